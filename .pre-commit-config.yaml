@@ -1,4 +1,4 @@
-# Checks before each commit: `make hooks` installs them. They use the locked tools in .venv, so they agree with CI.
+# Checks before each commit: `make hooks` installs them. They use the tools in .venv, so they agree with CI.
 repos:
   - repo: local
     hooks:
@@ -20,15 +20,9 @@ repos:
         pass_filenames: false
       - id: registry
         name: generated lists
-        entry: .venv/bin/python tools/registry.py --check
+        entry: .venv/bin/python -m tools.registry --check
         language: system
         files: registry
-        pass_filenames: false
-      - id: lock
-        name: locked dependencies
-        entry: .venv/bin/python tools/lock.py --check
-        language: system
-        files: ^(pyproject\.toml|tools/requirements/)
         pass_filenames: false
       - id: workflows
         name: GitHub workflows

@@ -16,7 +16,7 @@ FROM ${NATS} AS nats
 FROM ${BUILDER} AS engine-sources
 COPY . /all
 WORKDIR /all
-RUN mkdir /src && cp -a --parents Cargo.* LICENSE native tools/wheels.sh \
+RUN mkdir /src && cp -a --parents Cargo.* LICENSE native \
     core/Cargo.toml core/src core/stores security/Cargo.toml security/src consensus/Cargo.toml consensus/src /src
 
 FROM ${BUILDER} AS wheels
@@ -27,9 +27,9 @@ COPY tools/requirements/build.txt tools/requirements/
 RUN python3 -m venv .venv \
     && .venv/bin/pip install --no-cache-dir --disable-pip-version-check --require-hashes -r tools/requirements/build.txt
 COPY --from=engine-sources /src .
-RUN tools/wheels.sh /dist engine && rm -r target
+RUN .venv/bin/maturin build --release --compatibility linux --manifest-path native/Cargo.toml --out /dist && rm -r target
 COPY . .
-RUN tools/wheels.sh /dist python
+RUN .venv/bin/hatchling build --target wheel --directory /dist
 
 # Create the virtual environment on BASE, because it refers to the Python interpreter there.
 FROM ${BASE} AS environment
@@ -44,9 +44,9 @@ RUN /opt/meshfold/bin/pip install --no-cache-dir --disable-pip-version-check --n
     && /opt/meshfold/bin/pip uninstall --yes --quiet pip setuptools \
     && cd /opt/meshfold/lib/*/site-packages \
     && rm -f zstandard/*cffi* \
-    && find . \( -name '*.py[ix]' -o -name '*.px[di]' -o -name '*.h' -o -name '*.cc' -o -path './meshfold/*.md' \) -delete \
+    && find . \( -name '*.py[ix]' -o -name '*.px[di]' -o -name '*.h' -o -name '*.cc' -o -path './meshfold_*/*.md' \) -delete \
     && /opt/meshfold/bin/python -X no_debug_ranges -m compileall -q \
-        -x '/(cffi|markdown_it|meshfold/testing|pycparser|pydantic/v1|pygments/(formatters|lexers|styles)|pymodbus/server|rich/_unicode_data)/|/psutil/_ps(aix|bsd|osx|sunos|windows)' \
+        -x '/(cffi|markdown_it|meshfold_testing|pycparser|pydantic/v1|pygments/(formatters|lexers|styles)|pymodbus/server|rich/_unicode_data)/|/psutil/_ps(aix|bsd|osx|sunos|windows)' \
         "$PWD" \
     && /opt/meshfold/bin/python /tmp/dist/sbom.py /tmp/dist/Cargo.lock /opt/meshfold/bin/nats-server >/opt/meshfold/sbom.cdx.json
 

@@ -1,18 +1,22 @@
-# Every target works in a new clone. It first creates .venv and builds what has changed.
+# Shortcuts for uv, pytest and Cargo. Every target works in a new clone, and installs uv into target/uv if you have none.
 .DEFAULT_GOAL := help
-.PHONY: help bootstrap packages up test test-slow coverage soak test-deploy test-connectors test-library lint check imports clippy types \
+.PHONY: help uv bootstrap up test test-slow coverage soak test-deploy test-connectors test-library test-wheels lint check imports clippy types \
 	fix hooks docs lock wheels ci
 
 # Do not print the commands: `make up ARGS="--for 15s --json"` must print only a JSON document.
 .SILENT:
 MAKEFLAGS += --no-print-directory
 
+export PATH := $(PATH):$(HOME)/.cargo/bin:$(HOME)/.local/bin
+export UV_SYSTEM_CERTS := 1
+export UV := $(shell PATH="$(PATH)"; uv --version >/dev/null 2>&1 && echo uv || echo $(CURDIR)/target/uv/bin/uv)
 BIN := .venv/bin
 PYTEST := $(BIN)/python -m pytest
 PARALLEL := -n auto --dist loadscope --no-loadscope-reorder
 ARGS ?=
 
 help:
+	echo 'make bootstrap        create .venv, and build what has changed ("uv sync")'
 	echo 'make up ARGS="..."    run a complete encrypted mesh on this machine (ARGS are those of "meshfold up")'
 	echo 'make test             run the Rust and Python tests'
 	echo 'make test-slow        run the slower tests of CI: faults, commands, a NATS cluster, a container, a browser'
@@ -21,23 +25,27 @@ help:
 	echo 'make test-deploy      test the handbook for three hosts, the image, containers, Kubernetes and Jaeger'
 	echo 'make test-connectors  test every connector against its real server, and a gateway through 50 kills'
 	echo 'make test-library     test all families of the standard library, and its examples on real recordings'
+	echo 'make test-wheels      install both wheels into an empty environment, and use them there'
 	echo 'make lint             check format, lints and generated lists; takes seconds, and builds nothing'
 	echo 'make check            the same, and Clippy, types and layers'
 	echo 'make fix              format the code, apply automatic fixes, and write generated files'
 	echo 'make hooks            let Git check format and lints before each commit'
 	echo 'make docs             build the manual into target/site, and run the code in it'
-	echo 'make lock             update the hashed dependency lists in tools/requirements/'
+	echo 'make lock             update the hashed dependency lists of the image in tools/requirements/'
 	echo 'make wheels           build both release wheels into dist/'
 	echo 'make ci               run everything that CI runs'
 
-packages:
-	tools/bootstrap.sh dev
+uv:
 
-bootstrap: packages
-	tools/bootstrap.sh engine
+$(CURDIR)/target/uv/bin/uv:
+	python3 -m venv target/uv
+	target/uv/bin/pip install --quiet --disable-pip-version-check uv >&2
 
-up:
-	tools/bootstrap.sh run server engine
+bootstrap: $(UV)
+	$(UV) sync --inexact
+
+up: $(UV)
+	$(UV) sync --inexact --no-dev --group image --extra server
 	exec $(BIN)/meshfold up $(ARGS)
 
 test: bootstrap
@@ -56,13 +64,13 @@ soak: bootstrap
 	echo 'soak: twenty lives of three years'
 	$(PYTEST) -n auto --dist worksteal -m soak testing/tests/life $(ARGS)
 	echo 'soak: five minutes of chaos'
-	$(BIN)/python tools/chaos.py --minutes 5 --seed 1
+	$(BIN)/python -m tools.chaos --minutes 5 --seed 1
 	echo 'soak: two minutes of chaos for durable routes'
-	$(BIN)/python tools/chaos.py --workload durable --servers 1 --minutes 2 --seed 5457
+	$(BIN)/python -m tools.chaos --workload durable --servers 1 --minutes 2 --seed 5457
 	echo 'soak: twenty minutes of the life test'
 	$(BIN)/python -m testing.tests.life --seed 1000 --minutes 20
 	echo 'soak: fuzzing'
-	$(BIN)/python tools/fuzz.py --quick
+	$(BIN)/python -m tools.fuzz --quick
 
 test-deploy: bootstrap
 	tools/deploy_test.sh $(ARGS)
@@ -72,61 +80,65 @@ test-connectors: bootstrap
 	tools/install_peers.sh $(PEERS)
 	CI=true PATH="$$PATH:$(PEERS)" NODE_PATH=$(PEERS)/node_modules MESHFOLD_TEST_KAFKA=$(PEERS)/kafka $(PYTEST) connectors/tests ops/tests/cli/test_gateway_commands.py $(ARGS)
 
-test-library: bootstrap
-	tools/bootstrap.sh library
+test-library: $(UV)
+	$(UV) sync --inexact --group library
 	tools/library_test.sh $(ARGS)
 
-lint: packages
+test-wheels: bootstrap
+	tools/check_wheels.sh
+
+lint: $(UV)
+	$(UV) sync --inexact --only-group lint
 	cargo fmt --all --check
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/python tools/registry.py --check
-	$(BIN)/python tools/lock.py --check
+	$(BIN)/python -m tools.registry --check
+	$(BIN)/python -m tools.examples --check
 
 # Its parts are independent, so `make -j3 check` uses both cores while the engine is built.
 check: lint imports clippy types
 
 # The checks that import Meshfold.
 imports: bootstrap
-	PYTHONPATH=target/sources $(BIN)/lint-imports
-	$(BIN)/python tools/chart_values.py --check
-	$(BIN)/python -m mypy.stubtest meshfold._native --concise --ignore-disjoint-bases --allowlist tools/stubtest-allow.txt --ignore-unused-allowlist --mypy-config-file pyproject.toml
+	$(BIN)/lint-imports
+	$(BIN)/python -m tools.chart_values --check
+	$(BIN)/python -m mypy.stubtest meshfold_native --concise --ignore-disjoint-bases --allowlist tools/stubtest-allow.txt --ignore-unused-allowlist
 
 clippy:
 	cargo clippy --locked --workspace --all-targets -- -D warnings
 
-types: packages
-	$(BIN)/python -m mypy
-	MYPYPATH=tools:core/tests:helm/tests:mesh/tests/support:ops/tests/support:connectors/tests/support:library/tests/support:security/tests:consensus/tests $(BIN)/python -m mypy $(sort tools benchmarks $(filter-out tools/% benchmarks/%,$(wildcard */tests)))
-	MYPYPATH=tools:integration/containers:helm/cluster $(BIN)/python -m mypy integration/containers helm/cluster
-	$(BIN)/pyright --pythonpath $(BIN)/python
+types: bootstrap
+	$(BIN)/mypy
+	$(BIN)/pyright
 
 fix: bootstrap
-	$(BIN)/python tools/registry.py
-	$(BIN)/python tools/examples.py
-	$(BIN)/python tools/parity.py
-	$(BIN)/python tools/hostile_rows.py
-	$(BIN)/python tools/commands.py
-	$(BIN)/python tools/template_page.py
-	$(BIN)/python tools/api_pages.py
+	$(BIN)/python -m tools.registry
+	$(BIN)/python -m tools.examples
+	$(BIN)/python -m tools.parity
+	$(BIN)/python -m tools.hostile_rows
+	$(BIN)/python -m tools.commands
+	$(BIN)/python -m tools.template_page
+	$(BIN)/python -m tools.api_pages
 	cargo fmt --all
 	cargo clippy --quiet --fix --allow-dirty --allow-staged --workspace --all-targets
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-hooks: packages
+hooks: bootstrap
 	$(BIN)/pre-commit install
 
 docs: bootstrap
 	$(BIN)/zensical build --clean
 	$(PYTEST) tools/tests/test_docs.py
 
-lock: packages
-	$(BIN)/python tools/lock.py
+EXPORT := $(UV) export --quiet --no-header --no-annotate --no-emit-workspace --no-dev
+lock: $(UV)
+	$(EXPORT) --group image --output-file tools/requirements/run.txt
+	$(EXPORT) --only-group build --output-file tools/requirements/build.txt
 
-wheels:
-	tools/bootstrap.sh engine
-	tools/wheels.sh dist
+DIST ?= dist
+wheels: $(UV)
+	$(UV) build --all-packages --wheel --clear --out-dir $(DIST)
 
 ci:
 	.ci/run

@@ -7,7 +7,8 @@ import os
 import signal
 
 import pytest
-from leak_watch import pytest_runtest_makereport
+
+from security.tests.leak_watch import pytest_runtest_makereport
 
 __all__ = (
     "pytest_collection_finish",

@@ -8,13 +8,12 @@ from functools import partial
 from time import process_time
 from typing import Any
 
-from meshfold.core import Graph
-from meshfold.core.actors import Actor, In, Network, Out, Tick, actor, template
-from meshfold.core.actors.actor import Run
-from meshfold.core.actors.network import Addable
-
 from benchmarks.growth import apart, resident
 from benchmarks.reference import Case, Figure
+from meshfold.core import Graph
+from meshfold.core.actors import Actor, In, Network, Out, Tick, actor, template
+from meshfold_core.actors.actor import Run
+from meshfold_core.actors.network import Addable
 
 __all__ = ("ACTOR_CASES", "ACTOR_FIGURES")
 

@@ -6,9 +6,9 @@ import contextlib
 import socket
 from collections.abc import Generator
 
-from meshfold.mesh.member.enrolment import AuthorityFolder
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.transport.broker.server import EmbeddedServer
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.transport.broker.server import EmbeddedServer
 
 __all__ = ("clustered",)
 

@@ -19,16 +19,16 @@ from time import perf_counter
 from typing import Any, Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from meshfold.core import Schema, route
-from meshfold.mesh.live import Bridge
-from meshfold.mesh.member.enrolment import AuthorityFolder
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.transport.broker import Permissions
 from nats.aio.client import Client
 
 from benchmarks.reference import SYNC_INTERVAL, Case, Figure
 from benchmarks.takeover import TAKEOVER_FIGURES
+from meshfold.core import Schema, route
+from meshfold_mesh.live import Bridge
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.transport.broker import Permissions
 
 __all__ = ("DURABLE_FIGURES", "durable_cases")
 

@@ -7,7 +7,7 @@ import sys
 import time
 
 from meshfold.core import Schema, route
-from meshfold.mesh.node import Node
+from meshfold_mesh.node import Node
 
 __all__ = ("main", "records")
 

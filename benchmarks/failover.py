@@ -14,12 +14,11 @@ from asyncio.subprocess import PIPE, Process
 from pathlib import Path
 from typing import Final
 
-from meshfold.core.concurrency.scope import Scope
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.local import LocalMesh
-
 from benchmarks.edge import say
 from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
+from meshfold_core.concurrency.scope import Scope
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.local import LocalMesh
 
 __all__ = ("run_failover",)
 

@@ -18,13 +18,15 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-import meshfold as mf
 import psutil
+
+import meshfold as mf
+from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
 from meshfold.core import SystemClock
-from meshfold.core.concurrency.scope import Scope
-from meshfold.mesh.base.clocks import HybridClock
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.links import (
+from meshfold_core.concurrency.scope import Scope
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.links import (
     LINK_INVITE,
     LINK_JOIN,
     LINK_PLAN,
@@ -33,14 +35,12 @@ from meshfold.mesh.protocol.links import (
     JoinSite,
     LinkPlan,
 )
-from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
-from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
-from meshfold.mesh.sites.journal import LinkJournal, open_journal
-from meshfold.mesh.sites.relay_connection import RelayConnection
-from meshfold.mesh.sites.running_end import RunningEnd
-from meshfold.security.tunnel import LinkKey, Tunnel
-
-from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
+from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
+from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
+from meshfold_mesh.sites.journal import LinkJournal, open_journal
+from meshfold_mesh.sites.relay_connection import RelayConnection
+from meshfold_mesh.sites.running_end import RunningEnd
+from meshfold_security.tunnel import LinkKey, Tunnel
 
 __all__ = ("run_fleet",)
 

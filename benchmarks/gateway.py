@@ -22,11 +22,11 @@ from pathlib import Path
 from typing import Any, Final
 
 import psutil
-from meshfold.mesh import LocalMesh
 from paho.mqtt import client as paho
 from paho.mqtt.enums import CallbackAPIVersion
 
 from benchmarks.reference import SYNC_INTERVAL
+from meshfold.mesh import LocalMesh
 
 SUPPORT: Final = Path(__file__).parents[1] / "connectors/tests/support"
 WARM_UP: Final = 500
@@ -147,7 +147,7 @@ async def _start_path(
 
 async def _measure(path: str, messages: int, rate: int) -> dict[str, float]:
     """Return the microseconds for each message, by process."""
-    peers = importlib.import_module("real_peers")
+    peers = importlib.import_module("connectors.tests.support.real_peers")
     async with contextlib.AsyncExitStack() as stack:
         broker = stack.enter_context(contextlib.contextmanager(peers.Mosquitto.fixture)())
         database = stack.enter_context(contextlib.contextmanager(peers.Database.fixture)())
@@ -187,7 +187,6 @@ def main() -> None:
     if options.script:
         port, url = options.script.split()
         return asyncio.run(_script(int(port), url))
-    sys.path.append(str(SUPPORT))
     for path in ("script", "window", "rows"):
         figures = asyncio.run(_measure(path, options.messages, options.rate))
         words = ", ".join(f"{name} {micros:g}" for name, micros in figures.items())

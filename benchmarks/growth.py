@@ -15,9 +15,8 @@ from collections.abc import Callable
 from pathlib import Path
 from time import perf_counter_ns
 
-from meshfold.core import Event, Graph, Route, Schema, route
-
 from benchmarks.reference import ROOT, Figure
+from meshfold.core import Event, Graph, Route, Schema, route
 
 __all__ = ("GROWTH_FIGURES", "apart", "resident")
 

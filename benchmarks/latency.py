@@ -17,13 +17,12 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-from meshfold.core.model.registry import Action
-from meshfold.mesh.member.enrolment.local_enrolment import grant_locally
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.security import Capability
-
 from benchmarks.links import LINKS, SETTING, WAIT_S, Link, Setup
 from benchmarks.reference import ROOT, Result
+from meshfold.security import Capability
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.enrolment.local_enrolment import grant_locally
+from meshfold_mesh.node.local import LocalMesh
 
 __all__ = ("run_latency",)
 

@@ -20,13 +20,14 @@ from typing import Any, Final
 import cv2
 import numpy
 import onnxruntime
-from meshfold.core import Graph, route
-from meshfold.core.actors import Network, template
-from meshfold.library import Image, Signal, Spectrum
 from onnx import helper, numpy_helper
 from PIL import Image as Pillow
 from scipy import signal as dsp
 from scipy.spatial.transform import Rotation
+
+from meshfold.core import Graph, route
+from meshfold.core.actors import Network, template
+from meshfold.library import Image, Signal, Spectrum
 
 __all__ = ("main",)
 

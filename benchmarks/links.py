@@ -17,13 +17,14 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from nats.aio.client import Client
+
 from meshfold.core import Schema, route
 from meshfold.core.writes import WriteBinding
-from meshfold.mesh.member.enrolment import AuthorityFolder
-from meshfold.mesh.node import Node
-from meshfold.mesh.transport import Login
-from meshfold.mesh.transport.broker import Permissions
-from nats.aio.client import Client
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.node import Node
+from meshfold_mesh.transport import Login
+from meshfold_mesh.transport.broker import Permissions
 
 __all__ = ("EVENTS", "LINKS", "SETTING", "Link", "Setup", "main")
 

@@ -6,9 +6,8 @@ from array import array
 from functools import partial
 from time import perf_counter
 
-from meshfold.core import Event, Graph, Route, Schema, Tracing, route
-
 from benchmarks.reference import Case
+from meshfold.core import Event, Graph, Route, Schema, Tracing, route
 
 __all__ = ("LOCAL_CASES", "publish_rate")
 

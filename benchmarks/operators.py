@@ -8,10 +8,9 @@ from functools import partial
 from time import perf_counter
 from typing import Any
 
-from meshfold.core import Graph, Pipeline, Route, Schema, mean, route, value
-
 from benchmarks.local import publish_rate
 from benchmarks.reference import Case
+from meshfold.core import Graph, Pipeline, Route, Schema, mean, route, value
 
 __all__ = ("OPERATOR_CASES",)
 

@@ -12,14 +12,16 @@ from time import perf_counter, time_ns
 from typing import Any, Final
 
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from benchmarks.edge import record
+from benchmarks.reference import Case
 from meshfold.core import Action, Graph, Schema, SystemClock, route
-from meshfold.core.model.route import Secrecy
-from meshfold.mesh.live.outgoing import FRAME_BYTES_MAX, FRAME_EVENTS_MAX
-from meshfold.security import (
+from meshfold.security import Capability, Grant
+from meshfold_core.model.route import Secrecy
+from meshfold_mesh.live.outgoing import FRAME_BYTES_MAX, FRAME_EVENTS_MAX
+from meshfold_security import (
     Authority,
-    Capability,
     EventFrame,
-    Grant,
     GrantBook,
     Identity,
     Keyring,
@@ -28,9 +30,6 @@ from meshfold.security import (
     Opener,
     Sealer,
 )
-
-from benchmarks.edge import record
-from benchmarks.reference import Case
 
 __all__ = ("SEAL_CASES",)
 

@@ -21,14 +21,13 @@ from time import monotonic
 from typing import NamedTuple
 
 import meshfold as mf
-from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
-from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
-from meshfold.mesh.transport.broker.server import find_server, guarded
-
 from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
 from benchmarks.shaped_line import Direction, Shape, ip, open_tun
+from meshfold.mesh import Node
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
+from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
+from meshfold_mesh.transport.broker.server import find_server, guarded
 
 __all__ = ("run_sites",)
 

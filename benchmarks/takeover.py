@@ -20,22 +20,21 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from meshfold.core import Action, Graph, Schema, mean, route
-from meshfold.core.errors import MeshfoldError
-from meshfold.mesh.base.reply import Reply
-from meshfold.mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.store import DURABLE_STORE
-from meshfold.mesh.transport.broker.server import EmbeddedServer
-from meshfold.security import Capability
-
 from benchmarks.cluster import clustered
 from benchmarks.reference import SYNC_INTERVAL, Figure
+from meshfold.core import Action, Graph, Schema, mean, route
+from meshfold.core.errors import MeshfoldError
+from meshfold.security import Capability
+from meshfold_mesh.base.reply import Reply
+from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.store import DURABLE_STORE
+from meshfold_mesh.transport.broker.server import EmbeddedServer
 
 if TYPE_CHECKING:
-    from meshfold.mesh.consumers.consumer import Consumer
+    from meshfold_mesh.consumers.consumer import Consumer
 
 __all__ = ("TAKEOVER_FIGURES", "takeover")
 

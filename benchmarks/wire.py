@@ -17,12 +17,11 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from meshfold.core import Tap
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.local import LocalMesh
-
 from benchmarks.edge import records
 from benchmarks.reference import ROOT, Case
+from meshfold.core import Tap
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.local import LocalMesh
 
 __all__ = ("WIRE_CASES",)
 

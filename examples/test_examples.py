@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from jaeger import JaegerServer
-from linking import relay_server
-from meshfold.mesh.node.local import LocalMesh
+
+from integration.jaeger import JaegerServer
+from mesh.tests.support.linking import relay_server
+from meshfold.mesh import LocalMesh
 
 HERE = Path(__file__).parent
 RUN_S = 100

@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from meshfold.mesh.transport.broker.server import find_server
+
+from meshfold_mesh.transport.broker.server import find_server
 
 FLEET = Path(__file__).parent / "applications/fleet_tracker"
 PEER = FLEET / "with_faststream.py"

@@ -21,8 +21,9 @@ from typing import Any
 
 import asyncpg
 import pytest
-from jaeger import find_jaeger
-from meshfold.connectors.conformance.bench import WAIT_S, until
+
+from integration.jaeger import find_jaeger
+from meshfold_connectors.conformance.bench import WAIT_S, until
 
 PLANT = Path(__file__).parent / "applications" / "plant"
 PORTS = ("4301", "4302", "4318", "4333", "5020", "5433", "8090", "16685", "16686")

@@ -21,13 +21,12 @@ from time import monotonic
 from typing import Any
 
 import meshfold as mf
-from meshfold.mesh import sites
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
-from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
-from meshfold.mesh.transport.broker.server import find_server, guarded
-
 from benchmarks.shaped_line import Direction, Shape, ip, open_tun
+from meshfold_mesh import sites
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
+from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
+from meshfold_mesh.transport.broker.server import find_server, guarded
 
 READINGS = mf.route("sensor/line/readings", bytes, keep="1d")
 RELAY_HOST = "10.78.100.1"

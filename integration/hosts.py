@@ -14,7 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from machines import RUN_S, Machine
+from integration.machines import RUN_S, Machine
 
 __all__ = ("Host",)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from select import select
 from typing import Any
 
-from meshfold.mesh.transport.broker import find_server
+from meshfold_mesh.transport.broker import find_server
 
 __all__ = ("RUN_S", "Machine", "Server", "wait_for")
 

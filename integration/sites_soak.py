@@ -26,16 +26,17 @@ from pathlib import Path
 
 from meshfold.core import Event, Schema, route
 from meshfold.core.ports import Message
-from meshfold.mesh import Node, sites
-from meshfold.mesh.base.files import write_private
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.flow_totals import ACCOUNTING
-from meshfold.mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
-from meshfold.mesh.protocol.route_rows import ROWS, AskRows
-from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
-from meshfold.mesh.transport import NatsTransport
-from meshfold.mesh.transport.broker.server import find_server, guarded
-from meshfold.mesh.transport.connect import connect_within
+from meshfold.mesh import Node
+from meshfold_mesh import sites
+from meshfold_mesh.base.files import write_private
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.flow_totals import ACCOUNTING
+from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
+from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
+from meshfold_mesh.transport import NatsTransport
+from meshfold_mesh.transport.broker.server import find_server, guarded
+from meshfold_mesh.transport.connect import connect_within
 
 COUNTS = route("edge", "line", "counts", schema=Schema.int(), keep="7d")
 RELAY_HOST = "10.78.100.1"

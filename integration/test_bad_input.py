@@ -137,7 +137,8 @@ def test_a_secret_on_the_command_line_is_refused_and_not_repeated(meshfold: Call
 def token() -> str:
     """A valid token for a mesh that cannot be reached."""
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
-    from meshfold.security.join import JoinToken
+
+    from meshfold_security.join import JoinToken
 
     return JoinToken(
         mesh="plant",

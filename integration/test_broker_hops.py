@@ -10,11 +10,12 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
-from machines import RUN_S, Server
+
+from integration.machines import RUN_S, Server
 from meshfold.core import Graph, Schema, SpanRecord, Tracing, route
-from meshfold.core.ports.transport import Message
-from meshfold.mesh.telemetry.broker_hops import SERVERS_MAX, BrokerHops
-from meshfold.mesh.transport.nats import NatsTransport
+from meshfold_core.ports.transport import Message
+from meshfold_mesh.telemetry.broker_hops import SERVERS_MAX, BrokerHops
+from meshfold_mesh.transport.nats import NatsTransport
 
 READINGS = route("edge", "thermal", "raw", schema=Schema.float())
 CLUSTER = 'server_name: {}\ncluster {{\nname: test\nlisten: "127.0.0.1:-1"\nroutes: {}\n}}\n'

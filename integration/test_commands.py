@@ -14,8 +14,9 @@ from typing import Any
 
 import pytest
 import typer
-from machines import Machine, wait_for
-from meshfold.ops.cli.app import app
+
+from integration.machines import Machine, wait_for
+from meshfold_ops.cli.app import app
 
 
 def commands(group: Any = None, before: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:

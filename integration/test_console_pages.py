@@ -9,16 +9,17 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
+from playwright.async_api import Browser, Page, expect
+
 from meshfold.core import Action, Schema, route
 from meshfold.mesh import Node
-from meshfold.mesh.telemetry import TelemetrySettings
-from meshfold.ops.console.listener import listen_on
-from meshfold.ops.console.server import serve
 from meshfold.security import Capability
-from playwright.async_api import Browser, Page, expect
-from sample_plant import EARLIER_PARTS, Plant, celsius, parts, running_plant
-from sample_shop import running_shop
-from screenshots import CHROMIUM, WAIT_MS, chromium, show_fleet, surveyed_fleet, visit
+from meshfold_mesh.telemetry import TelemetrySettings
+from meshfold_ops.console.listener import listen_on
+from meshfold_ops.console.server import serve
+from tools.sample_plant import EARLIER_PARTS, Plant, celsius, parts, running_plant
+from tools.sample_shop import running_shop
+from tools.screenshots import CHROMIUM, WAIT_MS, chromium, show_fleet, surveyed_fleet, visit
 
 pytestmark = [
     pytest.mark.slow,

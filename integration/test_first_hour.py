@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from meshfold.mesh.node.local import LocalMesh
+
+from meshfold_mesh.node.local import LocalMesh
 
 MESHFOLD = (sys.executable, "-m", "meshfold")
 NOTEBOOK = Path(__file__).parent.parent / "examples/notebook.ipynb"

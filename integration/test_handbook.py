@@ -17,10 +17,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import nats_release
 import pytest
-from hosts import Host
-from machines import wait_for
+
+from integration import nats_release
+from integration.hosts import Host
+from integration.machines import wait_for
 
 HANDBOOK = Path(__file__).parents[1] / "docs/operate"
 CONTEXT = "--context node/context.json"

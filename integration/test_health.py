@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from meshfold.mesh.node.local import LocalMesh
+
+from meshfold_mesh.node.local import LocalMesh
 
 RUN_S = 100.0
 

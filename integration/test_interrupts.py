@@ -15,8 +15,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from machines import RUN_S, Machine, wait_for
-from meshfold.ops.demo.stale_state import remove_stale
+
+from integration.machines import RUN_S, Machine, wait_for
+from meshfold_ops.demo.stale_state import remove_stale
 
 pytestmark = pytest.mark.soak
 

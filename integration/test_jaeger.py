@@ -9,9 +9,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from jaeger import JaegerServer, JaegerSpan
-from machines import Machine
-from meshfold.mesh.node.local import LocalMesh
+
+from integration.jaeger import JaegerServer, JaegerSpan
+from integration.machines import Machine
+from meshfold_mesh.node.local import LocalMesh
 
 pytestmark = [pytest.mark.deploy, pytest.mark.timeout(300)]
 

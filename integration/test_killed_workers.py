@@ -5,17 +5,25 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
-
-TOOL = Path(__file__).parent.parent / "tools" / "kill_workers.py"
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("mode", ["work", "queue"])
 def test_killed_workers_produce_what_one_process_produces(mode: str) -> None:
-    command = [sys.executable, str(TOOL), mode, "--events", "10000", "--kills", "4", "--seed", "1"]
+    command = [
+        sys.executable,
+        "-m",
+        "tools.kill_workers",
+        mode,
+        "--events",
+        "10000",
+        "--kills",
+        "4",
+        "--seed",
+        "1",
+    ]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     found = json.loads(done.stdout)

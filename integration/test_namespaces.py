@@ -17,9 +17,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from machines import RUN_S, Machine, wait_for
-from meshfold.mesh.node.apps.host_sampler import routes_of
-from meshfold.mesh.transport.broker import find_server
+
+from integration.machines import RUN_S, Machine, wait_for
+from meshfold_mesh.node.apps.host_sampler import routes_of
+from meshfold_mesh.transport.broker import find_server
 
 pytestmark = pytest.mark.soak
 

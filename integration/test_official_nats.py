@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 import yaml
-from nats_release import CHECKOUT, VERSION, download, publish
+
+from integration.nats_release import CHECKOUT, VERSION, download, publish
 
 
 def test_the_image_the_chart_and_compose_use_the_same_official_image() -> None:

@@ -12,9 +12,10 @@ from typing import Any
 
 import nats
 import pytest
-from machines import Machine, Server, wait_for
-from meshfold.mesh.node.apps.host_sampler import routes_of
-from plain_server import write_pair
+
+from integration.machines import Machine, Server, wait_for
+from mesh.tests.support.plain_server import write_pair
+from meshfold_mesh.node.apps.host_sampler import routes_of
 
 pytestmark = pytest.mark.deploy
 

@@ -11,7 +11,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from otlp_sink import OtlpSink
+
+from mesh.tests.support.otlp_sink import OtlpSink
 
 
 def delivered(document: dict[str, Any]) -> list[dict[str, Any]]:
@@ -252,7 +253,7 @@ def test_ctrl_c_at_any_moment_of_the_start_leaves_nothing(
     code, _ = process.finish()
     assert process.leftovers() == []
     # Before Python runs our code, the signal ends it, or it prints its own message.
-    assert "Traceback" not in process.errors() or "meshfold/mesh" not in process.errors()
+    assert "Traceback" not in process.errors() or "meshfold_mesh" not in process.errors()
     assert code in (0, 130) or (children == 0 and code in (1, -signal.SIGINT))
 
 

@@ -6,7 +6,8 @@ import json
 from pathlib import Path
 
 import pytest
-from machines import Machine, wait_for
+
+from integration.machines import Machine, wait_for
 
 pytestmark = pytest.mark.soak
 

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from machines import Machine, Server, wait_for
+
+from integration.machines import Machine, Server, wait_for
 
 pytestmark = pytest.mark.soak
 

@@ -14,11 +14,12 @@ from typing import Final
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
-from machines import RUN_S, Machine, wait_for
-from meshfold.mesh.transport.broker import find_server
-from moving_clock import MovingClock
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
+
+from integration.machines import RUN_S, Machine, wait_for
+from integration.moving_clock import MovingClock
+from meshfold_mesh.transport.broker import find_server
 
 pytestmark = [
     pytest.mark.soak,

@@ -12,7 +12,7 @@ from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
-import public_api
+from tools import public_api
 
 ROOT = Path(__file__).resolve().parent.parent
 FOLDER = ROOT / "docs/reference/api"
@@ -29,8 +29,8 @@ def packages() -> dict[str, dict[str, Any]]:
     """Return the public things of each package by name."""
     return {
         package: {name: getattr(importlib.import_module(package), name) for name in names}
-        for package, init in sorted(public_api.packages(ROOT))
-        if (names := public_api.exported(init))
+        for package, _ in sorted(public_api.packages())
+        if (names := public_api.exported(package))
     }
 
 
@@ -38,8 +38,8 @@ def returned() -> dict[str, dict[str, Any]]:
     """Return the returned types of each package by name."""
     public = {id(thing) for things in packages().values() for thing in things.values()}
     types: dict[str, dict[str, Any]] = {}
-    for package, init in sorted(public_api.packages(ROOT)):
-        for name in public_api.returned(package, init):
+    for package, path in sorted(public_api.packages()):
+        for name in public_api.returned(path):
             thing = getattr(importlib.import_module(package), name)
             if id(thing) not in public:
                 types.setdefault(package, {})[name] = thing
@@ -71,7 +71,9 @@ def used(code: str) -> Iterator[Any]:
     for node in nodes:
         if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "mf":
             yield getattr(importlib.import_module("meshfold"), node.attr)
-        if isinstance(node, ast.ImportFrom) and (home := node.module or "").startswith("meshfold."):
+        if isinstance(node, ast.ImportFrom) and (home := node.module or "").startswith(
+            ("meshfold.", "meshfold_")
+        ):
             module = importlib.import_module(home)
             yield from (
                 getattr(module, alias.name) for alias in node.names if (alias.asname or alias.name) in words
@@ -119,7 +121,7 @@ def signature(name: str, thing: Any) -> str:
     text = re.sub(r"(: |-> )(['\"])(.*?)\2", r"\1\3", str(parameters))
     text = re.sub(r"ForwardRef\('(.*?)'\)", r"\1", text)
     text = re.sub(r"<function .*? at 0x\w+>|<[^<>]*>+", "...", re.sub(r"^\(self(, /)?(, )?", "(", text))
-    text = re.sub(r"\b(meshfold|typing|collections)(\.[a-z_]+)*\.", "", text)
+    text = re.sub(r"\b(meshfold\w*|typing|collections)(\.[a-z_]+)*\.", "", text)
     return f"`{'await ' if inspect.iscoroutinefunction(thing) else ''}{name}{text.removesuffix(' -> None')}`"
 
 
@@ -185,7 +187,7 @@ def main() -> int:
     present = {path.name: path.read_text("utf-8") for path in FOLDER.glob("*.md")}
     if "--check" in sys.argv[1:]:
         stale = sorted(name for name in wanted | present if wanted.get(name) != present.get(name))
-        sys.stdout.writelines(f"{name} is outdated: run python tools/api_pages.py\n" for name in stale)
+        sys.stdout.writelines(f"{name} is outdated: run python -m tools.api_pages\n" for name in stale)
         return int(bool(stale))
     for name in present.keys() - wanted.keys():
         (FOLDER / name).unlink()

@@ -1,9 +1,9 @@
 """Run a mesh of real processes under load, cause faults, and check that nothing is lost unnoticed.
 
-    tools/chaos.py --minutes 5           kill, pause and disconnect voters, nodes and servers; fill and lose their disks
-    tools/chaos.py --workload durable    the same for durable routes; also wipe the store, rotate keys and revoke the producer
-    tools/chaos.py growth --rounds 50    grow from 1 to 3 to 5 voters and back, while voters are killed
-    tools/chaos.py failover --rounds 20  kill a voter, and measure until the mesh works again
+    python -m tools.chaos --minutes 5           kill, pause and disconnect voters, nodes and servers; fill and lose their disks
+    python -m tools.chaos --workload durable    the same for durable routes; also wipe the store, rotate keys and revoke the producer
+    python -m tools.chaos growth --rounds 50    grow from 1 to 3 to 5 voters and back, while voters are killed
+    python -m tools.chaos failover --rounds 20  kill a voter, and measure until the mesh works again
 
 It prints a JSON document. The exit code is 1 if a check failed; the folder with the logs is kept then. The seed repeats the
 choices, but not the timing. `chaos_workloads.py` has the load and its checks.
@@ -31,13 +31,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from chaos_durable import Durable
-from chaos_mesh import ChaosMesh, ask_voters, until
-from chaos_workloads import WORKLOADS, Workload
-from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
 from meshfold.security import Capability
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
+from tools.chaos_durable import Durable
+from tools.chaos_mesh import ChaosMesh, ask_voters, until
+from tools.chaos_workloads import WORKLOADS, Workload
 
 ALL_WORKLOADS: Final = WORKLOADS | {"durable": Durable}
 #: How long a fault lasts, in seconds. One in ten is long enough for connections and members to time out.

@@ -14,21 +14,21 @@ from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from chaos_mesh import WAIT_S, ask_voters, until
-from chaos_workloads import EVENTS_PER_S, Workload
 from meshfold.core import Schema, route
 from meshfold.core.errors import MeshfoldError
-from meshfold.core.model.registry import Action
 from meshfold.mesh import Bridge, Node
-from meshfold.mesh.protocol.flow_totals import ACCOUNTING
-from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
-from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.security import Capability
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.flow_totals import ACCOUNTING
+from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from tools.chaos_mesh import WAIT_S, ask_voters, until
+from tools.chaos_workloads import EVENTS_PER_S, Workload
 
 if TYPE_CHECKING:
-    from chaos import Faults
+    from tools.chaos import Faults
 
 NUMBERS: Final = route("plant", "chaos", "numbers", schema=Schema.int(), keep="7d")
 COUNTED: Final = route("relay", "chaos", "counted", schema=Schema.int(), keep="7d")

@@ -14,21 +14,22 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Final
 
-from chaos_network import Network
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
-from meshfold.mesh.member.config.find_mesh import find_mesh
-from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock, capabilities_for
-from meshfold.mesh.member.enrolment.init_mesh import init_mesh
-from meshfold.mesh.member.enrolment.invites import Invites
-from meshfold.mesh.member.enrolment.join_client import join
-from meshfold.mesh.member.enrolment.local_enrolment import operator_of
-from meshfold.mesh.protocol.call import AnswerT, Call, RequestT
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
-from meshfold.mesh.rpc.voter_client import TRANSIENT
-from meshfold.mesh.voter.voter_admin import VoterAdmin
-from meshfold.ops.cli import main
-from meshfold.security import AT_ONCE, Capability, Grant
+from meshfold.security import Capability, Grant
+from meshfold_mesh.member.config.find_mesh import find_mesh
+from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock, capabilities_for
+from meshfold_mesh.member.enrolment.init_mesh import init_mesh
+from meshfold_mesh.member.enrolment.invites import Invites
+from meshfold_mesh.member.enrolment.join_client import join
+from meshfold_mesh.member.enrolment.local_enrolment import operator_of
+from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
+from meshfold_mesh.rpc.voter_client import TRANSIENT
+from meshfold_mesh.voter.voter_admin import VoterAdmin
+from meshfold_ops.cli import main
+from meshfold_security import AT_ONCE
+from tools.chaos_network import Network
 
 #: How long anything may take before the run fails.
 WAIT_S: Final = 180.0

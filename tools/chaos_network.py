@@ -12,10 +12,10 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
-from meshfold.core.concurrency.scope import Scope
-from meshfold.mesh.transport.broker.jwt import BrokerAccounts
-from meshfold.mesh.transport.broker.server import EmbeddedServer
-from meshfold.ops.deploy.systemd import CLUSTER_OPTIONS
+from meshfold_core.concurrency.scope import Scope
+from meshfold_mesh.transport.broker.jwt import BrokerAccounts
+from meshfold_mesh.transport.broker.server import EmbeddedServer
+from meshfold_ops.deploy.systemd import CLUSTER_OPTIONS
 
 
 class _End(asyncio.Protocol):

@@ -15,13 +15,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from chaos_mesh import WAIT_S, ChaosMesh, until
 from meshfold.core import Event, Schema, route
-from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.core.model.registry import Taint
 from meshfold.mesh import Node
-from meshfold.mesh.protocol.route_rows import ROWS, AskRows
-from meshfold.mesh.rpc.voter_client import TRANSIENT
+from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_core.model.registry import Taint
+from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.rpc.voter_client import TRANSIENT
+from tools.chaos_mesh import WAIT_S, ChaosMesh, until
 
 EVENTS_PER_S: Final = 2000
 #: Events of each kind that a reader describes. Its report has to fit on a full disk.

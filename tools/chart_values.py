@@ -1,7 +1,7 @@
 """Generate the table of the chart's values, and the schema of its value `config`, or check that they are up to date.
 
-python tools/chart_values.py          write docs/reference/chart-values.md, and `config` in values.schema.json
-python tools/chart_values.py --check  exit with 1 if one of them is outdated, or if a value has no description
+python -m tools.chart_values          write docs/reference/chart-values.md, and `config` in values.schema.json
+python -m tools.chart_values --check  exit with 1 if one of them is outdated, or if a value has no description
 
 The table comes from the `# --` comments in helm/meshfold/values.yaml. The schema of `config` comes from the types of the node's
 settings, without those that the chart sets itself.
@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from meshfold.mesh.member.config import json_schema
+
+from meshfold_mesh.member.config import json_schema
 
 ROOT = Path(__file__).resolve().parent.parent
 VALUES = Path("helm/meshfold/values.yaml")
@@ -131,7 +132,7 @@ def main(arguments: list[str], root: Path = ROOT) -> int:
         if arguments != ["--check"]:
             (root / path).write_text(text, encoding="utf-8")
         elif not (root / path).exists() or (root / path).read_text(encoding="utf-8") != text:
-            problems.append(f"{path} is outdated: run python tools/chart_values.py")
+            problems.append(f"{path} is outdated: run python -m tools.chart_values")
     for problem in problems:
         sys.stderr.write(f"chart: {problem}\n")
     return 1 if problems else 0

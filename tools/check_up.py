@@ -1,6 +1,6 @@
 """Check the JSON document that `meshfold up` prints. Writes one line for each check, and exits with 1 if one fails.
 
-python tools/check_up.py [--short] FILE
+python -m tools.check_up [--short] FILE
 
 --short is for runs of a few seconds: it does not require many routes and frames.
 """

@@ -1,4 +1,4 @@
-"""Add up the results of the test stages of .ci/run: python tools/ci_summary.py FOLDER
+"""Add up the results of the test stages of .ci/run: python -m tools.ci_summary FOLDER
 
 Reads every JUnit file (*.xml) and every log of cargo (*.log) in the folder. Prints the test files that took longest, each skipped
 test with its reason, and then `N passed, N failed`.

@@ -1,7 +1,7 @@
 """Generate docs/reference/commands.md from the help of the commands.
 
-python tools/commands.py          write the page
-python tools/commands.py --check  exit with 1 if the page is outdated
+python -m tools.commands          write the page
+python -m tools.commands --check  exit with 1 if the page is outdated
 """
 
 from __future__ import annotations
@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import typer
-from meshfold.ops.cli.app import app
+
+from meshfold_ops.cli.app import app
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = ROOT / "docs/reference/commands.md"
@@ -87,7 +88,7 @@ def main(arguments: list[str]) -> int:
     wanted = page()
     if "--check" in arguments:
         if not PAGE.exists() or PAGE.read_text() != wanted:
-            sys.stderr.write(f"{PAGE.relative_to(ROOT)} is outdated: run python tools/commands.py\n")
+            sys.stderr.write(f"{PAGE.relative_to(ROOT)} is outdated: run python -m tools.commands\n")
             return 1
         return 0
     PAGE.write_text(wanted)

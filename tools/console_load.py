@@ -18,12 +18,13 @@ from functools import partial
 from pathlib import Path
 
 import psutil
-from meshfold.core import Schema, route
-from meshfold.core.concurrency.tasks import end_jobs
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.ops.console.survey import WATCH_S
 from playwright.async_api import Page
-from screenshots import WAIT_MS, chromium, visit
+
+from meshfold.core import Schema, route
+from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_ops.console.survey import WATCH_S
+from tools.screenshots import WAIT_MS, chromium, visit
 
 #: The page parses one JSON line for each update.
 COUNT_UPDATES = """() => {

@@ -1,7 +1,7 @@
 """Generate the tables of examples in examples/README.md, or check it.
 
-python tools/examples.py          write the tables
-python tools/examples.py --check  exit with 1 if a table is outdated
+python -m tools.examples          write the tables
+python -m tools.examples --check  exit with 1 if a table is outdated
 
 The description comes from the docstring of each example, or from the first comment of its run.sh. The text after "Needs:" says
 what the example needs.
@@ -86,7 +86,7 @@ def main(arguments: list[str]) -> int:
     if arguments != ["--check"]:
         README.write_text(wanted, encoding="utf-8")
     elif text != wanted:
-        sys.stderr.write("examples: examples/README.md is outdated: run python tools/examples.py\n")
+        sys.stderr.write("examples: examples/README.md is outdated: run python -m tools.examples\n")
         return 1
     return 0
 

@@ -17,15 +17,13 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 
+from core.tests.core_fuzz_targets import CORE_TARGETS
+from core.tests.store_fuzz_targets import STORE_TARGETS
+from ops.tests.support.network_fuzz_targets import NETWORK_TARGETS
+from security.tests.fuzz_targets import TARGETS as SECURITY_TARGETS
+from security.tests.fuzz_targets import Target
+
 ROOT = Path(__file__).resolve().parent.parent
-sys.path[:0] = [str(ROOT / folder) for folder in ("security/tests", "core/tests", "ops/tests/support")]
-
-from core_fuzz_targets import CORE_TARGETS
-from fuzz_targets import TARGETS as SECURITY_TARGETS
-from fuzz_targets import Target
-from network_fuzz_targets import NETWORK_TARGETS
-from store_fuzz_targets import STORE_TARGETS
-
 QUICK_S = 15.0
 QUICK_SEED = 20
 CORPUS_MAX = 512

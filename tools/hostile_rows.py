@@ -1,8 +1,8 @@
 """Generate docs/contributing/hostile.md from docs/contributing/hostile.toml and the markers of the tests, or check it.
 
-python tools/hostile_rows.py                        write the table
-python tools/hostile_rows.py --check                exit with 1 if the table is outdated, or if a row has no test
-python tools/hostile_rows.py --results XML [XML...] exit with 1 if no test of a row passed in these runs
+python -m tools.hostile_rows                        write the table
+python -m tools.hostile_rows --check                exit with 1 if the table is outdated, or if a row has no test
+python -m tools.hostile_rows --results XML [XML...] exit with 1 if no test of a row passed in these runs
 
 A marker names the rows that a test covers: `@pytest.mark.covers("HG18", "HG19")`. Tests
 that may be skipped, or that are expected to fail, do not count.
@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from parity import HOSTILE, ROOT, Test, passed, tests
+from tools.parity import HOSTILE, ROOT, Test, passed, tests
 
 SOURCE = ROOT / "docs/contributing/hostile.toml"
 TARGET = ROOT / "docs/contributing/hostile.md"
@@ -88,7 +88,7 @@ def main(arguments: list[str]) -> int:
     elif arguments == ["--check"]:
         problems = [f"{row.name} has no test" for row in rows.values() if not row.tests]
         if not TARGET.exists() or TARGET.read_text(encoding="utf-8") != text(source, rows):
-            problems.append("docs/contributing/hostile.md is outdated: run python tools/hostile_rows.py")
+            problems.append("docs/contributing/hostile.md is outdated: run python -m tools.hostile_rows")
     else:
         TARGET.write_text(text(source, rows), encoding="utf-8")
         return 0

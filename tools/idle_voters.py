@@ -1,4 +1,4 @@
-"""Count the elections of idle voters: `tools/idle_voters.py --minutes 10 --disk-ms 100`.
+"""Count the elections of idle voters: `python -m tools.idle_voters --minutes 10 --disk-ms 100`.
 
 Idle voters should not hold elections, even on a busy machine or with a slow disk. Each group is a mesh with three voters, each in
 its own process, that gets no requests. The tool reads the term of each group once a minute. A higher term means that there was an
@@ -21,7 +21,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final, Self
 
-from meshfold.mesh.node.local import LocalMesh
+from meshfold_mesh.node.local import LocalMesh
 
 VOTERS: Final = ("hub", "hub-2", "hub-3")
 MESHFOLD: Final = Path(sys.executable).parent / "meshfold"

@@ -1,7 +1,7 @@
 """Kill and pause three worker processes at random, and compare their outputs with those of an undisturbed run.
 
-`python tools/kill_workers.py work --kills 200` runs a pipeline with failover, partitioned windows and a partitioned join, and compares them
-with one graph in this process. `python tools/kill_workers.py queue --events 1000000` runs a queue with ten consumers, and checks that
+`python -m tools.kill_workers work --kills 200` runs a pipeline with failover, partitioned windows and a partitioned join, and compares them
+with one graph in this process. `python -m tools.kill_workers queue --events 1000000` runs a queue with ten consumers, and checks that
 each job has one result. The exit code is 1 if anything is missing or repeated.
 """
 
@@ -24,10 +24,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshfold.core import Event, Graph, Retry, Schema, field, mean, route, value
-from meshfold.core.model.registry import Action
 from meshfold.mesh import Node, QueueConsumer
-from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability
+from meshfold_core.model.registry import Action
+from meshfold_mesh.node.local import LocalMesh
 
 __all__ = ("main", "run")
 
@@ -101,7 +101,7 @@ class Workers:
     def _start(self, name: str) -> None:
         processes = multiprocessing.get_context("forkserver")
         processes.set_forkserver_preload(
-            ["meshfold.mesh.node.local", "meshfold.mesh.consumers.queues.queues"]
+            ["meshfold_mesh.node.local", "meshfold_mesh.consumers.queues.queues"]
         )
         self._running[name] = processes.Process(target=work, args=(self._mode, name, self._context))
         self._running[name].start()

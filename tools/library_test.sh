@@ -13,7 +13,7 @@ fi
 export PATH="$PATH:$PWD/target/mediamtx/bin"
 command -v mediamtx >/dev/null || micromamba create --quiet --yes --prefix "$PWD/target/mediamtx" --channel conda-forge mediamtx
 
-.venv/bin/pyright --pythonpath .venv/bin/python --project library/pyrightconfig.json
-MYPYPATH=library/tests/support:core/tests .venv/bin/python -m mypy library/tests_heavy
-.venv/bin/python tools/template_page.py --check-library
+.venv/bin/pyright --project library/pyrightconfig.json
+.venv/bin/mypy library/tests_heavy
+.venv/bin/python -m tools.template_page --check-library
 .venv/bin/python -m pytest library/tests library/tests_heavy "$@"

@@ -1,8 +1,8 @@
 """Generate docs/contributing/parity.md from docs/contributing/parity.toml and the markers of the tests, or check it.
 
-python tools/parity.py                        write the table
-python tools/parity.py --check                exit with 1 if the table is outdated
-python tools/parity.py --results XML [XML...] exit with 1 if no test of a working row passed in these runs
+python -m tools.parity                        write the table
+python -m tools.parity --check                exit with 1 if the table is outdated
+python -m tools.parity --results XML [XML...] exit with 1 if no test of a working row passed in these runs
 
 A marker names the rows that a test covers: `@pytest.mark.covers("M36", "M37")`. A row counts as working
 only if it has such a test that always has to pass. The letter of a row says which system it comes from.
@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
-from meshfold.core.actors.reflow.components import COMPONENTS
-from meshfold.core.actors.reflow.library import COVERED, IMPORTED, MISSING
+from meshfold_core.actors.reflow.components import COMPONENTS
+from meshfold_core.actors.reflow.library import COVERED, IMPORTED, MISSING
 
 ROOT = Path(__file__).resolve().parent.parent
 SOURCE = ROOT / "docs/contributing/parity.toml"
@@ -225,7 +225,7 @@ def main(arguments: list[str]) -> int:
     wanted = text(source, rows) + components()
     if arguments == ["--check"]:
         if not TARGET.exists() or TARGET.read_text(encoding="utf-8") != wanted:
-            sys.stderr.write("parity: docs/contributing/parity.md is outdated: run python tools/parity.py\n")
+            sys.stderr.write("parity: docs/contributing/parity.md is outdated: run python -m tools.parity\n")
             return 1
         return 0
     TARGET.write_text(wanted, encoding="utf-8")

@@ -1,4 +1,4 @@
-"""Measure the cost of an event on each path through the engine, in ns of processor time: `python tools/paths.py`.
+"""Measure the cost of an event on each path through the engine, in ns of processor time: `python -m tools.paths`.
 
 Use a release build. `core/src/engine/path.rs` contains the table. The engine uses the cheapest path that is possible. The tool
 disables paths with features that exclude them: with a failure handler, events cannot be deferred; with declared taint bounds,
@@ -11,8 +11,8 @@ import sys
 import time
 from collections.abc import Callable
 
-from meshfold._native import on_failure
 from meshfold.core import Graph, Schema, Taint, route, value
+from meshfold_native import on_failure
 
 EVENTS = 20_000
 ROUNDS = 7

@@ -1,7 +1,7 @@
 """Generate the closed lists for Rust, Python and the documentation from core/registry.toml.
 
-python tools/registry.py          write the three files
-python tools/registry.py --check  exit with 1 if one of them is outdated
+python -m tools.registry          write the three files
+python -m tools.registry --check  exit with 1 if one of them is outdated
 """
 
 from __future__ import annotations
@@ -125,7 +125,7 @@ def outputs() -> dict[Path, str]:
     """Return each generated file with its content."""
     lists = tomllib.loads(SOURCE.read_text())
     return {
-        ROOT / "core/python/meshfold/core/model/registry.py": python(lists),
+        ROOT / "core/python/meshfold_core/model/registry.py": python(lists),
         ROOT / "core/src/registry.rs": rust(lists),
         ROOT / "docs/reference/registry.md": markdown(lists),
     }
@@ -136,7 +136,7 @@ def main() -> int:
     stale = [path for path, text in outputs().items() if not path.exists() or path.read_text() != text]
     if "--check" in sys.argv:
         for path in stale:
-            sys.stderr.write(f"{path.relative_to(ROOT)} is stale: run python tools/registry.py\n")
+            sys.stderr.write(f"{path.relative_to(ROOT)} is stale: run python -m tools.registry\n")
         return 1 if stale else 0
     for path in stale:
         path.parent.mkdir(parents=True, exist_ok=True)

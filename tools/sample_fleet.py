@@ -1,6 +1,6 @@
 """Print what the console sends to its page about a fleet of vans, of which some have fallen silent.
 
-python tools/sample_fleet.py VANS SILENT
+python -m tools.sample_fleet VANS SILENT
 
 The nodes and the console's survey are the real ones. They run in the simulation, so that hundreds need no fast machine.
 """
@@ -12,12 +12,13 @@ import sys
 import time
 from dataclasses import dataclass
 
-import meshfold as mf
 import msgspec
-from meshfold.core.concurrency.scope import Scope
-from meshfold.ops.console.schedule import next_step
-from meshfold.ops.console.survey import Survey
+
+import meshfold as mf
 from meshfold.testing import SimulatedMesh, simulate
+from meshfold_core.concurrency.scope import Scope
+from meshfold_ops.console.schedule import next_step
+from meshfold_ops.console.survey import Survey
 
 RULES = """
 [roles.tracker]

@@ -17,16 +17,16 @@ from unittest import mock
 
 from meshfold.core import Schema, key, mean, route, value
 from meshfold.core.actors import Network, Stop, actor, template
-from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import GrantDenied, NotLeader
 from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
-from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
-from meshfold.mesh.telemetry import TelemetrySettings
-from meshfold.mesh.transport.broker import find_server
-from meshfold.ops.console.listener import listen_on
-from meshfold.ops.console.server import serve
+from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
+from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
+from meshfold_mesh.telemetry import TelemetrySettings
+from meshfold_mesh.transport.broker import find_server
+from meshfold_ops.console.listener import listen_on
+from meshfold_ops.console.server import serve
 
 #: The machine that each node pretends to run on.
 HOSTS = {

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import meshfold as mf
-from meshfold.core.ports.connectors import Setup
-from meshfold.mesh.node.local import LocalMesh
+from meshfold_core.ports.connectors import Setup
+from meshfold_mesh.node.local import LocalMesh
 
 
 @dataclass

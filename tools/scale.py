@@ -1,8 +1,8 @@
 """Measures what idle nodes cost, as the mesh grows. Linux only.
 
-    python tools/scale.py real 100              a process for each node, and a nats-server
-    python tools/scale.py real 3 --routes 1000  the first node shares routes, and the second reads them
-    python tools/scale.py simulated 1000        whole nodes in the simulation of `meshfold.testing`
+    python -m tools.scale real 100              a process for each node, and a nats-server
+    python -m tools.scale real 3 --routes 1000  the first node shares routes, and the second reads them
+    python -m tools.scale simulated 1000        whole nodes in the simulation of `meshfold.testing`
 
 One of the nodes is the voter. The result is one line of JSON.
 """
@@ -20,8 +20,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from meshfold.mesh.node.local import LocalMesh
 from meshfold.testing import SimulatedMesh, simulate
+from meshfold_mesh.node.local import LocalMesh
 
 NODE = """
 import sys

@@ -1,6 +1,6 @@
 """Take the screenshots of the console for the README and the manual. Needs Chromium or Chrome on the PATH.
 
-python tools/screenshots.py [FOLDER]      the default is docs/images
+python -m tools.screenshots [FOLDER]      the default is docs/images
 """
 
 from __future__ import annotations
@@ -13,10 +13,11 @@ import tempfile
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
-from network_lock import network_lock
 from playwright.async_api import Browser, Page, async_playwright
-from sample_plant import running_plant
-from sample_shop import running_shop
+
+from tools.network_lock import network_lock
+from tools.sample_plant import running_plant
+from tools.sample_shop import running_shop
 
 ROOT = Path(__file__).resolve().parent.parent
 IMAGES = ROOT / "docs/images"

@@ -1,4 +1,4 @@
-"""A stress test of one graph: `tools/stress.py --events 10000000`.
+"""A stress test of one graph: `python -m tools.stress --events 10000000`.
 
 Four threads publish events. Meanwhile, one observer is slow, another one raises errors, and an operator is removed and added
 again. The exit code is 0 if all events arrived in order, every loss and failure was counted, nothing got stuck, and memory did
@@ -18,8 +18,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final
 
-from meshfold._native import EdgeCounters
 from meshfold.core import Event, Graph, Schema, mean, route
+from meshfold_native import EdgeCounters
 
 THREADS: Final = 4
 #: One event in so many makes the raising observer raise.

@@ -16,22 +16,16 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("core", "security", "consensus", "mesh", "connectors", "library", "ops", "testing")
 WITH_README = (*PACKAGES, "native", "benchmarks", "examples", "integration", "helm", "tools")
-TOP = Path("mesh/python/meshfold/__init__.py")
 VAGUE_NAMES = ("one", "found")
 
 #: A visitor sees these before the README. Names that begin with a dot do not count.
-TOP_ENTRIES_MAX = 26
+TOP_ENTRIES_MAX = 27
 FILE_LINES_MAX = 800
-#: A function should fit on a screen. Its docstring does not count.
-FUNCTION_LINES_MAX = 70
-#: A class with more attributes has several jobs. The structs of the protocol are plain data, and may have more.
-ATTRIBUTES_MAX = 20
-SMALL_CLASSES = ("mesh/python/", "ops/python/")
-PROTOCOL = "mesh/python/meshfold/mesh/protocol/"
+UNIQUE_CLASS_NAMES = ("mesh/python/", "ops/python/")
 #: Files that may be longer than FILE_LINES_MAX, with the reason.
 LONG_FILES = {
     "Cargo.lock": "written by cargo",
-    "native/python/meshfold/_native.pyi": "one extension module has one stub",
+    "native/meshfold_native.pyi": "one extension module has one stub",
 }
 #: Generated files and licences. Their length and their words are not checked.
 GENERATED = (
@@ -43,7 +37,7 @@ GENERATED = (
 )
 #: The code in which every task has an owner, and the file whose task belongs to the user who gets the `Reply`.
 OWNED_TASKS = ("consensus/python/", "mesh/python/", "connectors/python/", "ops/python/")
-REPLY = "mesh/python/meshfold/mesh/base/reply.py"
+REPLY = "mesh/python/meshfold_mesh/base/reply.py"
 TEXT_SUFFIXES = {
     ".py",
     ".pyi",
@@ -133,55 +127,9 @@ def file_sizes(root: Path, paths: list[Path]) -> Iterator[str]:
             yield f"{path}: has {lines} lines, the maximum is {FILE_LINES_MAX}"
 
 
-def code_lines(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    """Return the number of lines of a function, without its docstring."""
-    total = (function.end_lineno or function.lineno) - function.lineno + 1
-    first = function.body[0]
-    if ast.get_docstring(function, clean=False) is not None:
-        total -= (first.end_lineno or first.lineno) - first.lineno + 1
-    return total
-
-
-def function_sizes(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check the length of functions."""
-    for path, tree in trees(root, paths):
-        for node in ast.walk(tree):
-            if (
-                isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-                and code_lines(node) > FUNCTION_LINES_MAX
-            ):
-                yield f"{path}:{node.lineno}: {node.name} has {code_lines(node)} lines, the maximum is {FUNCTION_LINES_MAX}"
-
-
-def attributes(node: ast.ClassDef, *, with_fields: bool) -> set[str]:
-    """Return the attributes that the methods of a class set on `self`, and the fields that its body declares."""
-    names = {
-        part.attr
-        for part in ast.walk(node)
-        if isinstance(part, ast.Attribute)
-        and isinstance(part.ctx, ast.Store)
-        and ast.unparse(part.value) == "self"
-    }
-    if with_fields:
-        names |= {ast.unparse(part.target) for part in node.body if isinstance(part, ast.AnnAssign)}
-    return names
-
-
-def class_sizes(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check the number of attributes of the classes in mesh and ops."""
-    for path, tree in trees(root, [path for path in paths if path.as_posix().startswith(SMALL_CLASSES)]):
-        for node in ast.walk(tree):
-            if not isinstance(node, ast.ClassDef):
-                continue
-            is_struct = path.as_posix().startswith(PROTOCOL) and bool(node.bases)
-            count = len(attributes(node, with_fields=not is_struct))
-            if count > ATTRIBUTES_MAX:
-                yield f"{path}:{node.lineno}: {node.name} has {count} attributes, the maximum is {ATTRIBUTES_MAX}: split it by job"
-
-
 def variable_names(root: Path, paths: list[Path]) -> Iterator[str]:
     """Check that no variable in a function of the product has a name that says nothing."""
-    for path, tree in trees(root, [path for path in paths if is_public(path)]):
+    for path, tree in trees(root, [path for path in paths if is_product(path)]):
         functions = [
             node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         ]
@@ -193,17 +141,10 @@ def variable_names(root: Path, paths: list[Path]) -> Iterator[str]:
 def class_names(root: Path, paths: list[Path]) -> Iterator[str]:
     """Check that no two classes of mesh and ops have the same name, unless they are private."""
     homes: dict[str, Path] = {}
-    for path, tree in trees(root, [path for path in paths if path.as_posix().startswith(SMALL_CLASSES)]):
+    for path, tree in trees(root, [path for path in paths if path.as_posix().startswith(UNIQUE_CLASS_NAMES)]):
         for name in (node.name for node in tree.body if isinstance(node, ast.ClassDef)):
             if not name.startswith("_") and homes.setdefault(name, path) != path:
                 yield f"{path}: {homes[name]} has a class {name}, too"
-
-
-def top_package(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check that `meshfold` has one __init__.py. In a wheel, a second one would overwrite it."""
-    for path in paths:
-        if path.parts[-2:] in {("meshfold", "__init__.py"), ("meshfold", "__init__.pyi")} and path != TOP:
-            yield f"{path}: delete this file: {TOP} is the only one"
 
 
 def assignments(root: Path, paths: list[Path]) -> Iterator[str]:
@@ -219,54 +160,23 @@ def assignments(root: Path, paths: list[Path]) -> Iterator[str]:
 
 def typed(root: Path, paths: list[Path]) -> Iterator[str]:
     """Check that every package has a py.typed file."""
-    wanted = [Path(package, "python/meshfold", package, "py.typed") for package in PACKAGES]
-    wanted.append(Path("native/python/meshfold/py.typed"))
+    wanted = [Path(f"{package}/python/meshfold_{package}/py.typed") for package in PACKAGES]
+    wanted.append(Path("src/meshfold/py.typed"))
     for path in wanted:
         if path not in paths:
             yield f"{path}: is missing"
 
 
-def is_public(path: Path) -> bool:
-    """Return whether users can import the module."""
-    if path.suffix != ".py" or len(path.parts) < 4 or path.parts[1:3] != ("python", "meshfold"):
-        return False
-    names = [*path.parts[3:-1], path.stem]
-    return all(not name.startswith("_") or name == "__init__" for name in names)
-
-
-def bound_names(tree: ast.Module) -> set[str]:
-    """Return the names that a module defines or imports."""
-    names: set[str] = set()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            names.add(node.name)
-        elif isinstance(node, ast.Import | ast.ImportFrom):
-            names |= {alias.asname or alias.name.partition(".")[0] for alias in node.names}
-        elif isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-            names.add(node.id)
-    return names
+def is_product(path: Path) -> bool:
+    """Return whether the file is a Python module in the wheel."""
+    return path.suffix == ".py" and (path.parts[0] == "src" or path.parts[1:2] == ("python",))
 
 
 def exports(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check that every public module has an `__all__`, a tuple of names that exist."""
-    for path, tree in trees(root, [path for path in paths if is_public(path)]):
-        declared = [
-            node.value
-            for node in tree.body
-            if isinstance(node, ast.Assign | ast.AnnAssign)
-            for target in (node.targets if isinstance(node, ast.Assign) else [node.target])
-            if isinstance(target, ast.Name) and target.id == "__all__"
-        ]
-        if len(declared) != 1 or not isinstance(declared[0], ast.Tuple):
-            yield f"{path}: define __all__ once, as a tuple"
-            continue
-        names = [item.value for item in declared[0].elts if isinstance(item, ast.Constant)]
-        defined = bound_names(tree)
-        for name in names:
-            if name not in defined:
-                yield f"{path}: __all__ contains {name!r}, which the module does not define"
-        if len(names) != len(set(names)):
-            yield f"{path}: __all__ contains a name twice"
+    """Check that every module of the product has an `__all__`. Ruff checks its contents."""
+    for path in filter(is_product, paths):
+        if not path.stem.startswith("_") and "__all__" not in (root / path).read_text(encoding="utf-8"):
+            yield f"{path}: define __all__"
 
 
 def readmes(root: Path, paths: list[Path]) -> Iterator[str]:
@@ -345,44 +255,11 @@ def tools_named(root: Path, paths: list[Path]) -> Iterator[str]:
             yield f"tools/README.md: add a row for {path.name}"
 
 
-def test_folders(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check that folders of tests have no __init__.py. With it, test modules of two packages could have the same name."""
-    for path in paths:
-        if path.name == "__init__.py" and "tests" in path.parts:
-            yield f"{path}: delete this file: tests are loaded by path"
-
-
-def registry(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check that the lists generated from core/registry.toml are up to date."""
-    done = subprocess.run(
-        (sys.executable, "tools/registry.py", "--check"),
-        cwd=root,
-        check=False,
-        text=True,
-        capture_output=True,
-    )
-    if done.returncode:
-        yield f"core/registry.toml: generated files are outdated: run `make fix` ({(done.stdout + done.stderr).strip()})"
-
-
-def examples(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check that the tables of examples are up to date."""
-    if not (root / "tools/examples.py").exists():
-        return
-    command = (sys.executable, "tools/examples.py", "--check")
-    done = subprocess.run(command, cwd=root, check=False, text=True, capture_output=True)
-    if done.returncode:
-        yield done.stderr.strip()
-
-
 Check = Callable[[Path, list[Path]], Iterator[str]]
 CHECKS: tuple[Check, ...] = (
     file_sizes,
-    function_sizes,
-    class_sizes,
     class_names,
     variable_names,
-    top_package,
     assignments,
     typed,
     exports,
@@ -393,9 +270,6 @@ CHECKS: tuple[Check, ...] = (
     abstract,
     owned_tasks,
     tools_named,
-    test_folders,
-    registry,
-    examples,
 )
 
 

@@ -1,6 +1,6 @@
 """List the code that only some tests cover, from the last run of `make coverage`.
 
-python tools/unique_coverage.py PATTERN...  exit with 1 if the tests that match cover a line or branch that no other test does
+python -m tools.unique_coverage PATTERN...  exit with 1 if the tests that match cover a line or branch that no other test does
 
 A pattern is a regular expression for a part of a test's id, such as `test_queues.py::test_a_job`. `12->15` is a branch between two
 lines. Only the bodies of functions count, because the rest of a module runs in whichever test imports it first. Code that runs in
@@ -59,7 +59,7 @@ def unique(data: CoverageData, pattern: str) -> dict[str, list[str]]:
 def main(patterns: list[str], path: Path = DATA) -> int:
     """Print what only these tests cover."""
     if not patterns or not path.exists():
-        raise SystemExit("run `make coverage`, and then: python tools/unique_coverage.py PATTERN...")
+        raise SystemExit("run `make coverage`, and then: python -m tools.unique_coverage PATTERN...")
     data = CoverageData(str(path))
     data.read()
     for pattern in patterns:

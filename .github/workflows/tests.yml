@@ -38,4 +38,4 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.15"
-      - run: make test PYTHON=python
+      - run: make test UV_PYTHON=python

@@ -22,16 +22,16 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import psutil
-from meshfold.core import Action
-from meshfold.mesh import Consumer, Node
-from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
-from meshfold.mesh.consumers.task_consumer import TaskConsumer
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.transport.broker.server import find_server
-from meshfold.security import Capability
 
 from benchmarks.reference import SYNC_INTERVAL
 from benchmarks.workloads import profiles
+from meshfold.core import Action
+from meshfold.mesh import Consumer, Node
+from meshfold.security import Capability
+from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.consumers.task_consumer import TaskConsumer
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.transport.broker.server import find_server
 
 __all__ = (
     "WAIT_S",

@@ -11,12 +11,12 @@ import time
 from statistics import median
 from typing import Any, Final
 
-import meshfold as mf
 import numpy as np
 import zmq
-from meshfold.core import Schema
 
+import meshfold as mf
 from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, free_port, on_the_beat, until
+from meshfold.core import Schema
 
 __all__ = ("measure",)
 

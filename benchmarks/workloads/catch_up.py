@@ -10,10 +10,10 @@ import struct
 import time
 from typing import Final
 
-import meshfold as mf
 import nats
 from nats.aio.msg import Msg
 
+import meshfold as mf
 from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, Usage, events_read, until
 
 __all__ = ("measure",)

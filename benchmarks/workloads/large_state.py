@@ -15,13 +15,13 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
-import meshfold as mf
 import msgspec
 import nats
-from meshfold.core import sum_, value
 from nats.aio.msg import Msg
 
+import meshfold as mf
 from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, Usage, on_the_beat, until
+from meshfold.core import sum_, value
 
 __all__ = ("measure",)
 

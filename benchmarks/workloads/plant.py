@@ -9,11 +9,11 @@ import struct
 import time
 from typing import Final, Literal, TypeAlias
 
-import meshfold as mf
 import nats
 from nats.aio.msg import Msg
 from nats.js.api import AckPolicy, ConsumerConfig
 
+import meshfold as mf
 from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, on_the_beat, until
 
 __all__ = ("measure",)

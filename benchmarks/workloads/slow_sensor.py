@@ -10,7 +10,6 @@ from statistics import median
 from typing import Final
 
 import meshfold as mf
-
 from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, on_the_beat
 
 __all__ = ("measure",)

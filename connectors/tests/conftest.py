@@ -6,9 +6,10 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
-from certificates import Certificates
-from meshfold.connectors.conformance.bench import Bench
-from real_peers import Database, Mosquitto
+
+from connectors.tests.support.certificates import Certificates
+from connectors.tests.support.real_peers import Database, Mosquitto
+from meshfold_connectors.conformance.bench import Bench
 
 
 @pytest.fixture

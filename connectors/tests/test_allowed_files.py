@@ -10,14 +10,15 @@ from typing import Any
 
 import httpx
 import pytest
-from certificates import Certificates
-from direct import events_of, opened
+
+from connectors.tests.support.certificates import Certificates
+from connectors.tests.support.direct import events_of, opened
 from meshfold.connectors import Parquet
 from meshfold.connectors.conformance import ServerProcess
-from meshfold.connectors.conformance.bench import NUMBERS
-from meshfold.connectors.gateway.plan import Plan, Surroundings
 from meshfold.core.actors import Effects
 from meshfold.core.errors import EffectDenied, StoreDamaged
+from meshfold_connectors.conformance.bench import NUMBERS
+from meshfold_connectors.gateway.plan import Plan, Surroundings
 
 ROOT = Path(__file__).parents[2]
 HIDDEN = f".tested-{NUMBERS.tag.hex()}"
@@ -115,8 +116,8 @@ def test_no_connector_and_no_template_opens_a_file_by_its_path() -> None:
     #: what else has a method `open`: folders, FFmpeg on an open file or a device, a serial port, and byte streams
     may_open = {"folder.open", "self._folder.open", "av.open", "self._port.open", "tick.open"}
     files = [
-        *ROOT.glob("connectors/python/meshfold/connectors/*.py"),
-        *ROOT.glob("core/python/meshfold/core/actors/catalog/*.py"),
+        *ROOT.glob("connectors/python/meshfold_connectors/*.py"),
+        *ROOT.glob("core/python/meshfold_core/actors/catalog/*.py"),
         *ROOT.glob("library/python/**/*.py"),
     ]
     calls = {

@@ -8,13 +8,15 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import pytest
-from meshfold.connectors import Reading, Readings, Setup, catalog
-from meshfold.connectors.conformance.bench import Bench, until
-from meshfold.connectors.gateway.plan import Plan, Surroundings
+
+from connectors.tests.support.running_gateway import running
+from meshfold.connectors import Reading, Readings, Setup
 from meshfold.core import Event, Retry, route
 from meshfold.core.actors import Effects
 from meshfold.core.errors import EffectDenied, WiringError
-from running_gateway import running
+from meshfold_connectors import catalog
+from meshfold_connectors.conformance.bench import Bench, until
+from meshfold_connectors.gateway.plan import Plan, Surroundings
 
 EXAMPLE = (Path(__file__).parent / "support/mqtt_to_postgres.toml").read_text()
 
@@ -211,7 +213,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
     monkeypatch.setattr(metadata, "entry_points", entry_points)
     assert catalog.find_class("source", "counter") is Counter
-    monkeypatch.setattr("meshfold.connectors.gateway.running.LOOK_S", 0.05)
+    monkeypatch.setattr("meshfold_connectors.gateway.running.LOOK_S", 0.05)
     monkeypatch.setattr(Counter, "opened", [])
     monkeypatch.setattr(Memory, "lists", {"first": {}, "second": {}})
     (tmp_path / "line.toml").write_text(COUNTING)

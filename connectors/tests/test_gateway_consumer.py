@@ -11,15 +11,16 @@ from typing import Any
 
 import pyarrow.parquet
 import pytest
+
 from meshfold.connectors import Reading, Readings, Setup
-from meshfold.connectors.gateway.plan import Surroundings
-from meshfold.connectors.gateway.running import Gateway
 from meshfold.core import route
 from meshfold.core.actors import Effects, actor
 from meshfold.mesh import Node
-from meshfold.mesh.store.local_store import LocalStore
-from meshfold.mesh.store.row_log import Row
 from meshfold.testing import SimulatedMesh
+from meshfold_connectors.gateway.plan import Surroundings
+from meshfold_connectors.gateway.running import Gateway
+from meshfold_mesh.store.local_store import LocalStore
+from meshfold_mesh.store.row_log import Row
 
 HEAD = """format = "meshfold-network/1"
 name = "line"

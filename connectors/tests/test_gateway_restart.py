@@ -8,15 +8,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from meshfold.connectors import Reading, Readings, Setup
-from meshfold.connectors.gateway.plan import Surroundings
-from meshfold.connectors.gateway.running import Gateway
-from meshfold.connectors.gateway.saved_version import FOLDER
 from meshfold.core import Event, route
 from meshfold.core.actors import Actor, Effects, In, Out, Tick
 from meshfold.core.errors import EffectDenied, WiringError
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
+from meshfold_connectors.gateway.plan import Surroundings
+from meshfold_connectors.gateway.running import Gateway
+from meshfold_connectors.gateway.saved_version import FOLDER
 
 FILE = """format = "meshfold-network/1"
 name = "line"

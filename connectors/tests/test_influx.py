@@ -13,13 +13,14 @@ from typing import Any
 
 import httpx
 import pytest
-from certificates import Certificates
-from direct import events_of, opened
+
+from connectors.tests.support.certificates import Certificates
+from connectors.tests.support.direct import events_of, opened
+from connectors.tests.support.real_peers import Server, program
 from meshfold.connectors import Influx, Sink
 from meshfold.connectors.conformance import SinkConformance
 from meshfold.core import route
 from meshfold.core.errors import Rejected
-from real_peers import Server, program
 
 pytestmark = pytest.mark.peers
 

@@ -12,14 +12,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from certificates import Certificates
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
-from direct import events_of, opened, read_until
+
+from connectors.tests.support.certificates import Certificates
+from connectors.tests.support.direct import events_of, opened, read_until
+from connectors.tests.support.real_peers import Server, program
 from meshfold.connectors import KafkaSink, KafkaSource, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
-from meshfold.connectors.conformance.bench import NUMBERS
-from real_peers import Server, program
+from meshfold_connectors.conformance.bench import NUMBERS
 
 pytestmark = pytest.mark.peers
 

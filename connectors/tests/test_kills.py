@@ -12,8 +12,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from meshfold.connectors.conformance.bench import Bench, until
-from real_peers import Database, Mosquitto
+
+from connectors.tests.support.real_peers import Database, Mosquitto
+from meshfold_connectors.conformance.bench import Bench, until
 
 FILE = Path(__file__).parent / "support/mqtt_to_postgres.toml"
 START_MS = 1_600_000_020_000

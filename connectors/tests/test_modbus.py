@@ -15,15 +15,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from certificates import Certificates
-from direct import opened
+from pymodbus.framer import FramerRTU
+
+from connectors.tests.support.certificates import Certificates
+from connectors.tests.support.direct import opened
+from connectors.tests.support.real_peers import ModbusDevice, modbus_program
 from meshfold.connectors import Modbus, Source, Tls
 from meshfold.connectors.conformance import SourceConformance
-from meshfold.connectors.conformance.bench import NUMBERS, WAIT_S, Bench, until
 from meshfold.core import Schema, WriteBinding
 from meshfold.core.errors import Rejected
-from pymodbus.framer import FramerRTU
-from real_peers import ModbusDevice, modbus_program
+from meshfold_connectors.conformance.bench import NUMBERS, WAIT_S, Bench, until
 
 pytestmark = pytest.mark.slow
 

@@ -10,14 +10,16 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from certificates import Certificates
-from direct import events_of, opened, read_until
-from meshfold.connectors import MqttSink, MqttSource, Readings, Sink, Source, Tls, mqtt_connection
-from meshfold.connectors.conformance import SinkConformance, SourceConformance
-from meshfold.connectors.conformance.bench import NUMBERS, WAIT_S
-from meshfold.core.errors import Rejected
 from paho.mqtt import publish
-from real_peers import Mosquitto, program
+
+from connectors.tests.support.certificates import Certificates
+from connectors.tests.support.direct import events_of, opened, read_until
+from connectors.tests.support.real_peers import Mosquitto, program
+from meshfold.connectors import MqttSink, MqttSource, Readings, Sink, Source, Tls
+from meshfold.connectors.conformance import SinkConformance, SourceConformance
+from meshfold.core.errors import Rejected
+from meshfold_connectors import mqtt_connection
+from meshfold_connectors.conformance.bench import NUMBERS, WAIT_S
 
 pytestmark = pytest.mark.slow
 

@@ -11,14 +11,15 @@ from pathlib import Path
 
 import nats
 import pytest
-from certificates import Certificates
-from direct import events_of, opened, read_until
+from nats.aio.client import Client
+
+from connectors.tests.support.certificates import Certificates
+from connectors.tests.support.direct import events_of, opened, read_until
+from connectors.tests.support.real_peers import Server
 from meshfold.connectors import NatsSink, NatsSource, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
-from meshfold.connectors.conformance.bench import NUMBERS, WAIT_S, until
-from meshfold.mesh.transport.broker import find_server
-from nats.aio.client import Client
-from real_peers import Server
+from meshfold_connectors.conformance.bench import NUMBERS, WAIT_S, until
+from meshfold_mesh.transport.broker import find_server
 
 pytestmark = pytest.mark.peers
 

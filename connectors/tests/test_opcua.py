@@ -12,12 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from certificates import Certificates
-from direct import opened, read_until
+
+from connectors.tests.support.certificates import Certificates
+from connectors.tests.support.direct import opened, read_until
+from connectors.tests.support.real_peers import Server, program
 from meshfold.connectors import OpcUa, Reading, Source, Tls
 from meshfold.connectors.conformance import SourceConformance
 from meshfold.core.errors import Rejected
-from real_peers import Server, program
 
 pytestmark = pytest.mark.peers
 

@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 from asyncua.server.server import Server
-from direct import opened, read_until
+
+from connectors.tests.support.direct import opened, read_until
 from meshfold.connectors import OpcUa, Reading
-from meshfold.connectors.opcua_ids import NodeName
 from meshfold.core.errors import ConfigError, Rejected
+from meshfold_connectors.opcua_ids import NodeName
 
 GUID = "09087e75-8e5e-499b-954f-f2a9603db28a"
 
@@ -80,7 +81,7 @@ async def newest(source: OpcUa, *keys: str) -> dict[str | None, Reading]:
 
 @pytest.mark.slow
 async def test_a_namespace_uri_is_resolved_at_each_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshfold.connectors.opcua.AGAIN_S", 0.0)
+    monkeypatch.setattr("meshfold_connectors.opcua.AGAIN_S", 0.0)
     async with serving() as (server, url):
         first = await add_machine(server, "urn:press", 12.5)
         second = await add_machine(server, "urn:oven", 200.0)

@@ -11,12 +11,13 @@ from typing import Any
 
 import duckdb
 import pytest
-from direct import events_of, opened
+
+from connectors.tests.support.direct import events_of, opened
 from meshfold.connectors import Parquet, Sink
 from meshfold.connectors.conformance import SinkConformance
-from meshfold.connectors.conformance.bench import NUMBERS
 from meshfold.core import route
 from meshfold.core.errors import Rejected
+from meshfold_connectors.conformance.bench import NUMBERS
 
 
 def values_in(folder: Path) -> list[float]:

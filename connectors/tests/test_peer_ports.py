@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshfold.connectors.conformance.peers import ServerProcess
+from meshfold_connectors.conformance.peers import ServerProcess
 
 #: Linux gives ports from here on to sockets that ask for none, and macOS from a higher one.
 FIRST_EPHEMERAL_PORT = 32_768

@@ -13,14 +13,15 @@ from pathlib import Path
 
 import asyncpg
 import pytest
-from certificates import Certificates
-from direct import events_of, opened
+
+from connectors.tests.support.certificates import Certificates
+from connectors.tests.support.direct import events_of, opened
+from connectors.tests.support.real_peers import Database
 from meshfold.connectors import Postgres, Sink, Tls
 from meshfold.connectors.conformance import SinkConformance
-from meshfold.connectors.conformance.bench import RESULTS, Bench, until
 from meshfold.core import route
 from meshfold.core.errors import ConfigError, Rejected
-from real_peers import Database
+from meshfold_connectors.conformance.bench import RESULTS, Bench, until
 
 pytestmark = pytest.mark.slow
 

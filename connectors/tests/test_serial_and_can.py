@@ -15,7 +15,8 @@ from typing import Any
 import can
 import pytest
 from can.interfaces.virtual import VirtualBus
-from direct import opened, read_until
+
+from connectors.tests.support.direct import opened, read_until
 from meshfold.connectors import CanBus, SerialLines, Source
 from meshfold.connectors.conformance import SourceConformance
 
@@ -93,8 +94,8 @@ async def test_a_line_that_was_under_way_or_is_too_long_is_refused(
     items: list[Any] = []
     await scale.start()
     source = scale.connector()()
-    monkeypatch.setattr("meshfold.connectors.serial_lines.asyncio.sleep", send_the_rest)
-    monkeypatch.setattr("meshfold.connectors.serial_lines.LINE_BYTES_MAX", 16)
+    monkeypatch.setattr("meshfold_connectors.serial_lines.asyncio.sleep", send_the_rest)
+    monkeypatch.setattr("meshfold_connectors.serial_lines.LINE_BYTES_MAX", 16)
     async with opened(source):
         scale.write(b"1" * 40 + b"\n23.5\n")
         items += await read_until(source, lambda items: items and items[-1].value == 23.5)

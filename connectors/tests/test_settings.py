@@ -6,13 +6,14 @@ import sys
 from datetime import UTC, datetime
 from typing import Any
 
-import meshfold.connectors
 import pytest
+
+import meshfold.connectors
 from meshfold.connectors import Influx, Modbus, MqttSource, Postgres, Tls, WebFeed
-from meshfold.connectors.messages import MessageDecoder
-from meshfold.connectors.modbus_tags import blocks_of, read_tags
 from meshfold.core import Schema
 from meshfold.core.errors import ConfigError
+from meshfold_connectors.messages import MessageDecoder
+from meshfold_connectors.modbus_tags import blocks_of, read_tags
 
 
 @pytest.mark.parametrize(
@@ -49,7 +50,7 @@ def test_wrong_settings_are_refused_without_showing_a_secret(
 
 
 def test_a_missing_library_gives_the_command_that_installs_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(sys.modules, "meshfold.connectors.postgres")
+    monkeypatch.delitem(sys.modules, "meshfold_connectors.postgres")
     monkeypatch.setitem(sys.modules, "asyncpg", None)
     with pytest.raises(ConfigError, match=r"needs asyncpg.*pip install 'meshfold\[postgres\]'"):
         _ = meshfold.connectors.Postgres

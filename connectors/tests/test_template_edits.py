@@ -15,17 +15,18 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from certificates import Certificates
-from meshfold.connectors.conformance.bench import Bench, until
-from meshfold.connectors.gateway.running import Gateway
+
+from connectors.tests.support.certificates import Certificates
+from connectors.tests.support.running_gateway import running
 from meshfold.core import Graph
 from meshfold.core.actors import Effects, Network, Parameter, TemplateInfo, template, templates
-from meshfold.core.actors.actor import NativeActor
-from meshfold.core.actors.runtime.installed import installed_actors
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
-from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
-from running_gateway import running
+from meshfold_connectors.conformance.bench import Bench, until
+from meshfold_connectors.gateway.running import Gateway
+from meshfold_core.actors.actor import NativeActor
+from meshfold_core.actors.runtime.installed import installed_actors
+from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 
 #: No timer with so many seconds ends during the test.
 LONG = [86_400_000, 96_400_000]
@@ -196,7 +197,7 @@ async def until_it_runs(gateway: Gateway, nodes: list[Node], file: Path) -> None
 async def test_each_parameter_of_each_template_is_applied_with_the_state_kept_or_is_refused_by_name(
     bench: Bench, tmp_path: Path, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.connectors.gateway.running.LOOK_S", 0.02)
+    monkeypatch.setattr("meshfold_connectors.gateway.running.LOOK_S", 0.02)
     catalog = Catalog(tmp_path, certificates)
     edits = {
         f"{info.name}-{parameter.name}-{number}": edit

@@ -14,14 +14,15 @@ from pathlib import Path
 
 import httpx
 import pytest
-from certificates import Certificates
-from direct import events_of, opened
+from playwright.async_api import Page, async_playwright
+
+from connectors.tests.support.certificates import Certificates
+from connectors.tests.support.direct import events_of, opened
+from connectors.tests.support.real_peers import program
 from meshfold.connectors import WebFeed
 from meshfold.connectors.conformance import ServerProcess
-from meshfold.connectors.conformance.bench import NUMBERS, RESULTS, Bench, until
 from meshfold.core import route
-from playwright.async_api import Page, async_playwright
-from real_peers import program
+from meshfold_connectors.conformance.bench import NUMBERS, RESULTS, Bench, until
 
 pytestmark = pytest.mark.peers
 

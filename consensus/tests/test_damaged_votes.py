@@ -8,13 +8,14 @@ import random
 from pathlib import Path
 
 import pytest
-from disks import PowerCut, SimDisk
-from meshfold._native import Raft
-from meshfold.consensus.log_store import LogStore, Owner
-from meshfold.consensus.raft_disk import open_raft, persist
-from meshfold.consensus.timing import RaftTiming
-from meshfold.consensus.wal import Entry, Kind
+
+from consensus.tests.disks import PowerCut, SimDisk
 from meshfold.core.errors import StoreDamaged
+from meshfold_consensus.log_store import LogStore, Owner
+from meshfold_consensus.raft_disk import open_raft, persist
+from meshfold_consensus.timing import RaftTiming
+from meshfold_consensus.wal import Entry, Kind
+from meshfold_native import Raft
 
 FOUNDERS = (1, 2, 3)
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from meshfold.consensus.pace import MEMORY_NS, Pace
-from meshfold.consensus.timing import RaftTiming
+
+from meshfold_consensus.pace import MEMORY_NS, Pace
+from meshfold_consensus.timing import RaftTiming
 
 MS = 1_000_000
 TIMING = RaftTiming()

@@ -5,9 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from meshfold.consensus import Busy, Elections, Holder, RaftLog, Token
-from meshfold.consensus.timing import LeaseTiming, check_lease
+
+from meshfold.consensus import RaftLog, Token
 from meshfold.core.errors import ConfigError, Fenced, NoQuorum, QueueFull
+from meshfold_consensus import Busy, Elections, Holder
+from meshfold_consensus.timing import LeaseTiming, check_lease
 
 MS = 1_000_000
 A = Holder("aa", "a", "1", 300)
@@ -123,7 +125,7 @@ async def test_after_a_step_down_another_goes_first(tmp_path: Path) -> None:
 async def test_elections_are_bounded_and_make_room_where_nobody_leads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.consensus.elections.ELECTIONS_MAX", 2)
+    monkeypatch.setattr("meshfold_consensus.elections.ELECTIONS_MAX", 2)
     clock = Hands()
     log = RaftLog.alone(tmp_path)
     elections = Elections(log, clock)
@@ -139,7 +141,7 @@ async def test_elections_are_bounded_and_make_room_where_nobody_leads(
 
 
 async def test_one_node_cannot_take_every_election(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshfold.consensus.elections.ELECTIONS_EACH_MAX", 2)
+    monkeypatch.setattr("meshfold_consensus.elections.ELECTIONS_EACH_MAX", 2)
     clock = Hands()
     log = RaftLog.alone(tmp_path)
     elections = Elections(log, clock, owner_of=lambda name: name.partition("~")[0])

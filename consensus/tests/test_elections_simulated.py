@@ -13,11 +13,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import pytest
-from meshfold.consensus.holding import Holding
-from meshfold.consensus.lease_table import Busy, Holder, LeaseTable, Wanted
-from meshfold.consensus.timing import LAN, LeaseTiming
-from meshfold.consensus.token import Token
+
 from meshfold.core.errors import Fenced
+from meshfold_consensus.holding import Holding
+from meshfold_consensus.lease_table import Busy, Holder, LeaseTable, Wanted
+from meshfold_consensus.timing import LAN, LeaseTiming
+from meshfold_consensus.token import Token
 
 MS = 1_000_000
 SEEDS = range(60)

@@ -8,6 +8,7 @@ import threading
 from pathlib import Path
 
 import pytest
+
 from meshfold.consensus import Fence, Token
 from meshfold.core.errors import ConfigError, Fenced, QueueFull, StoreDamaged, WiringError
 
@@ -72,7 +73,7 @@ def test_a_folder_that_is_not_there_is_named(tmp_path: Path) -> None:
 
 
 def test_a_fence_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshfold.consensus.fence.ELECTIONS_MAX", 2)
+    monkeypatch.setattr("meshfold_consensus.fence.ELECTIONS_MAX", 2)
     for name in ("a", "b"):
         Fence(tmp_path / "fence", election=name).admit(Token(name, 1))
     with pytest.raises(QueueFull):

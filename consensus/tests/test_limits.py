@@ -7,12 +7,14 @@ import random
 from pathlib import Path
 
 import pytest
-from disks import SimDisk
-from meshfold.consensus import Command, Op, RaftLog
-from meshfold.consensus.applied_commands import AppliedCommands
-from meshfold.consensus.key_values import KeyValues
-from meshfold.consensus.usage import APPS_BYTES_MAX, Usage
+
+from consensus.tests.disks import SimDisk
+from meshfold.consensus import RaftLog
 from meshfold.core.errors import TooLarge
+from meshfold_consensus import Command, Op
+from meshfold_consensus.applied_commands import AppliedCommands
+from meshfold_consensus.key_values import KeyValues
+from meshfold_consensus.usage import APPS_BYTES_MAX, Usage
 
 FOLDER = Path("control")
 SIZE = 512 * 1024
@@ -21,9 +23,9 @@ SIZE = 512 * 1024
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Limits of 1000 bytes and 5 keys for each owner, and 16 times as many bytes in total."""
-    monkeypatch.setattr("meshfold.consensus.usage.OWNER_BYTES_MAX", 1000)
-    monkeypatch.setattr("meshfold.consensus.usage.OWNER_KEYS_MAX", 5)
-    monkeypatch.setattr("meshfold.consensus.usage.APPS_BYTES_MAX", 16_000)
+    monkeypatch.setattr("meshfold_consensus.usage.OWNER_BYTES_MAX", 1000)
+    monkeypatch.setattr("meshfold_consensus.usage.OWNER_KEYS_MAX", 5)
+    monkeypatch.setattr("meshfold_consensus.usage.APPS_BYTES_MAX", 16_000)
 
 
 @pytest.mark.usefixtures("small")
@@ -138,7 +140,7 @@ def test_a_busy_writer_makes_the_log_forget_no_command_of_others() -> None:
 
 
 def test_commands_of_many_writers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshfold.consensus.applied_commands.COMMANDS_MAX", 100)
+    monkeypatch.setattr("meshfold_consensus.applied_commands.COMMANDS_MAX", 100)
     commands = AppliedCommands()
     for number in range(1000):
         commands.add(number.to_bytes(8, "big") + bytes(8), number)

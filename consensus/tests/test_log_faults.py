@@ -10,13 +10,14 @@ import threading
 from pathlib import Path
 
 import pytest
-from disks import PowerCut, SimDisk
+
+from consensus.tests.disks import PowerCut, SimDisk
 from meshfold.consensus import RaftLog
-from meshfold.consensus.hard_state import SLOT_BYTES
-from meshfold.consensus.log_store import UNKNOWN_INDEXES, LogStore
-from meshfold.consensus.repair import discard_damage
-from meshfold.consensus.wal import Entry, Kind, Snapshot
 from meshfold.core.errors import ConfigError, NoQuorum, StoreDamaged
+from meshfold_consensus.hard_state import SLOT_BYTES
+from meshfold_consensus.log_store import UNKNOWN_INDEXES, LogStore
+from meshfold_consensus.repair import discard_damage
+from meshfold_consensus.wal import Entry, Kind, Snapshot
 
 FOLDER = Path("control")
 
@@ -36,7 +37,7 @@ async def test_power_cut_at_any_operation_keeps_what_was_acknowledged(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This includes compactions, and recoveries from an earlier power cut."""
-    monkeypatch.setattr("meshfold.consensus.raft_log.COMPACT_BYTES", 600)
+    monkeypatch.setattr("meshfold_consensus.raft_log.COMPACT_BYTES", 600)
     rng = random.Random(seed)
     disk = SimDisk()
     acked: dict[str, bytes] = {}
@@ -95,7 +96,7 @@ async def test_a_full_disk_is_a_typed_error_and_the_log_goes_on_when_there_is_sp
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Meanwhile a single voter answers reads, and keeps the leases of others alive."""
-    monkeypatch.setattr("meshfold.consensus.raft_log.DISK_RETRY_S", 0.001)
+    monkeypatch.setattr("meshfold_consensus.raft_log.DISK_RETRY_S", 0.001)
     disk = SimDisk()
     log = on(disk)
     kept = await log.put("kept", b"1")
@@ -175,7 +176,7 @@ async def test_a_log_file_that_is_gone_or_a_folder_is_named(tmp_path: Path) -> N
 @pytest.mark.covers("HF3")
 async def test_a_flipped_bit_anywhere_is_found_or_harmless(monkeypatch: pytest.MonkeyPatch) -> None:
     """The log either opens with all acknowledged entries, or reports where it is damaged."""
-    monkeypatch.setattr("meshfold.consensus.raft_log.COMPACT_BYTES", 300)
+    monkeypatch.setattr("meshfold_consensus.raft_log.COMPACT_BYTES", 300)
     disk = SimDisk()
     log = on(disk)
     for at in range(14):
@@ -246,9 +247,9 @@ async def test_where_nobody_knows_what_was_given_a_recovery_leaves_a_wide_gap() 
 async def test_a_compaction_keeps_state_versions_and_the_ids_of_commands(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    from meshfold.consensus.commands import Command, Op
+    from meshfold_consensus.commands import Command, Op
 
-    monkeypatch.setattr("meshfold.consensus.raft_log.COMPACT_BYTES", 2000)
+    monkeypatch.setattr("meshfold_consensus.raft_log.COMPACT_BYTES", 2000)
     disk = SimDisk()
     log = on(disk)
     once = Command(Op.PUT, "once", b"1", id=b"id-1")
@@ -274,7 +275,7 @@ async def test_a_compaction_keeps_state_versions_and_the_ids_of_commands(
 async def test_a_compaction_that_fails_changes_nothing(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("meshfold.consensus.raft_log.COMPACT_BYTES", 1000)
+    monkeypatch.setattr("meshfold_consensus.raft_log.COMPACT_BYTES", 1000)
     disk = SimDisk()
     log = on(disk)
 
@@ -299,7 +300,7 @@ async def test_a_compaction_that_fails_changes_nothing(
 async def test_a_watch_that_is_behind_the_history_gets_current_values_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("meshfold.consensus.key_values.HISTORY_MAX", 4)
+    monkeypatch.setattr("meshfold_consensus.key_values.HISTORY_MAX", 4)
     log = on(SimDisk())
     indexes = [await log.put(f"k{at % 2}", bytes([at])) for at in range(10)]
     seen = []
@@ -374,7 +375,7 @@ async def test_behind_a_disk_that_stands_still_only_so_many_wait(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Further callers wait until the disk works again. Reads are still possible."""
-    monkeypatch.setattr("meshfold.consensus.raft_log.WAITING_MAX", 8)
+    monkeypatch.setattr("meshfold_consensus.raft_log.WAITING_MAX", 8)
     disk = SimDisk()
     log = on(disk)
     before = await log.put("before", b"1")

@@ -10,8 +10,9 @@ import sys
 from pathlib import Path
 
 import pytest
+
 from meshfold.consensus import RaftLog
-from meshfold.consensus.disk import OsDisk
+from meshfold_consensus.disk import OsDisk
 
 #: Kills of one run; set MESHFOLD_KILLS for a longer one.
 KILLS = int(os.environ.get("MESHFOLD_KILLS", "5"))
@@ -20,7 +21,8 @@ KILLS = int(os.environ.get("MESHFOLD_KILLS", "5"))
 WRITER = """
 import asyncio, sys
 from pathlib import Path
-from meshfold.consensus import RaftLog, raft_log
+from meshfold.consensus import RaftLog
+from meshfold_consensus import raft_log
 
 raft_log.COMPACT_BYTES = 20_000
 
@@ -44,7 +46,8 @@ asyncio.run(main(*sys.argv[1:]))
 FULL = """
 import asyncio, resource, signal, sys
 from pathlib import Path
-from meshfold.consensus import RaftLog, raft_log
+from meshfold.consensus import RaftLog
+from meshfold_consensus import raft_log
 from meshfold.core.errors import NoQuorum
 
 raft_log.DISK_RETRY_S = 0.01

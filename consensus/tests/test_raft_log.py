@@ -13,11 +13,13 @@ from pathlib import Path
 from typing import TypeVar
 
 import pytest
-from disks import SimDisk
-from meshfold.consensus import Busy, Command, Elections, Holder, Op, RaftLog, RaftTiming, Token, raft_log
-from meshfold.consensus.disk import Disk
+
+from consensus.tests.disks import SimDisk
+from meshfold.consensus import RaftLog, Token
 from meshfold.core.errors import ConfigError, ConsensusError, NoQuorum, NotLeader, StoreUnavailable
 from meshfold.core.ports import LogStatus
+from meshfold_consensus import Busy, Command, Elections, Holder, Op, RaftTiming, raft_log
+from meshfold_consensus.disk import Disk
 
 T = TypeVar("T")
 WAIT_S = 100.0
@@ -199,7 +201,7 @@ async def test_a_lossy_wire_costs_time_and_nothing_else(group: Group) -> None:
 async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_reads_nothing(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.consensus.raft_log.WAIT_S", 0.3)
+    monkeypatch.setattr("meshfold_consensus.raft_log.WAIT_S", 0.3)
     await group.anywhere(lambda log: log.put("a", b"1"))
     leader = await group.leader()
     old = group.network.logs[leader]
@@ -208,7 +210,7 @@ async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_reads_nothing(
         await old.put("a", b"lost")
     with pytest.raises(ConsensusError):
         await old.get("a")
-    monkeypatch.setattr("meshfold.consensus.raft_log.WAIT_S", 5.0)
+    monkeypatch.setattr("meshfold_consensus.raft_log.WAIT_S", 5.0)
     index = await group.anywhere(lambda log: log.put("a", b"2"))
     await until(lambda: not old.may_answer() and old.status().leader != f"node-{leader}")
     group.network.apart = set()
@@ -221,7 +223,7 @@ async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_reads_nothing(
 async def test_a_voter_joins_as_learner_gets_a_snapshot_and_takes_the_place_of_another(
     group: Group, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.consensus.raft_log.COMPACT_BYTES", 5000)
+    monkeypatch.setattr("meshfold_consensus.raft_log.COMPACT_BYTES", 5000)
     for number in range(60):
         await group.anywhere(put(f"k{number % 7}", bytes(200)))
     assert any(name.name.startswith("snapshot.") for name in (group.folder / "1").iterdir())
@@ -291,7 +293,7 @@ async def test_a_voter_whose_disk_is_full_is_silent_and_takes_part_again_when_th
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Tests each of the three voters, including the leader. The other two continue without it."""
-    monkeypatch.setattr("meshfold.consensus.raft_log.DISK_RETRY_S", 0.05)
+    monkeypatch.setattr("meshfold_consensus.raft_log.DISK_RETRY_S", 0.05)
     group = Group(tmp_path)
     disks = {node: SimDisk() for node in group.founders}
     for node, disk in disks.items():

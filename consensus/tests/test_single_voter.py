@@ -8,15 +8,16 @@ import shutil
 from pathlib import Path
 
 import pytest
+
 from meshfold.consensus import RaftLog
-from meshfold.consensus.commands import Command, Op
-from meshfold.consensus.disk import OsDisk
-from meshfold.consensus.hard_state import SLOT_BYTES
-from meshfold.consensus.log_store import LogStore, Owner
-from meshfold.consensus.repair import discard_damage
-from meshfold.consensus.wal import Entry, Kind, encode_entry, scan
 from meshfold.core.errors import ConfigError, StoreDamaged, TooLarge
 from meshfold.core.ports import Versioned
+from meshfold_consensus.commands import Command, Op
+from meshfold_consensus.disk import OsDisk
+from meshfold_consensus.hard_state import SLOT_BYTES
+from meshfold_consensus.log_store import LogStore, Owner
+from meshfold_consensus.repair import discard_damage
+from meshfold_consensus.wal import Entry, Kind, encode_entry, scan
 
 #: Entry 1 names the voter, and entry 2 begins its first term.
 FIRST = 3

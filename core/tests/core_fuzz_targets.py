@@ -15,6 +15,7 @@ import numpy as np
 import pyarrow as pa
 import pydantic
 from google.protobuf import struct_pb2
+
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import DecodeError, MeshfoldError
 from meshfold.core.manifest import read_manifest

@@ -12,10 +12,10 @@ import signal
 import sys
 from pathlib import Path
 
+from core.tests.sample_actors import PATIENCE, Total
 from meshfold.core import Graph
 from meshfold.core.actors import Network, Tick
 from meshfold.core.stores import Keyspace
-from sample_actors import PATIENCE, Total
 
 
 def run(folder: Path, events: int, seed: int) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from meshfold._native import save_operator
 from meshfold.core import (
     Event,
     Graph,
@@ -24,6 +23,7 @@ from meshfold.core import (
     sum_,
     value,
 )
+from meshfold_native import save_operator
 
 IN = route("runs", "test", "in", schema=Schema.float())
 MID = route("runs", "test", "mid", schema=Schema.float())

@@ -26,7 +26,7 @@ from meshfold.core.actors import (
     Tick,
     by_key,
 )
-from meshfold.core.actors.actor import Run
+from meshfold_core.actors.actor import Run
 
 #: The number of events that a network gets. A value modulo this is the number of the event that it comes from.
 EVENTS = 24

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from meshfold._native import edges
 from meshfold.core import Graph
 from meshfold.core.actors import Actor, In, Network, NetworkEvent, Out, Tick, actor
+from meshfold_native import edges
 
 #: How long a test waits for something that must happen, in seconds.
 PATIENCE = 60.0

@@ -6,7 +6,7 @@ from typing import Any
 
 from meshfold.core import Event, Graph, ManualClock, unescape_token
 from meshfold.core.actors import Effects, Network, template
-from meshfold.core.concurrency.closing import Closing
+from meshfold_core.concurrency.closing import Closing
 
 #: How long a test waits for something that must happen, in seconds.
 PATIENCE = 60

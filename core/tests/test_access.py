@@ -9,11 +9,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+
 from meshfold.core import Action, Event, Graph, ManualClock, PayloadGone, Route, Schema, WiringError, route
-from meshfold.core.access.access import AuditEntry, Principal
 from meshfold.core.errors import GrantDenied
 from meshfold.core.query import AuditRow
-from meshfold.core.view import GraphView
+from meshfold_core.access.access import AuditEntry, Principal
+from meshfold_core.view import GraphView
 
 TEMPERATURE = route("kiln-7", "thermal", "temperature", schema=Schema.float("Celsius"))
 POWER = route("kiln-7", "heat", "power", schema=Schema.float("W"), plane="write", variant="request")

@@ -12,7 +12,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from meshfold._native import edges
+
+from core.tests.sample_actors import (
+    PATIENCE,
+    Burst,
+    Fragile,
+    Total,
+    double,
+    feed,
+    kinds,
+    reported,
+    results,
+    unexplained,
+    until,
+)
 from meshfold.core import (
     Graph,
     ManualClock,
@@ -33,21 +46,9 @@ from meshfold.core.actors import (
     by_key,
     template,
 )
-from meshfold.core.actors.actor import Run
 from meshfold.core.stores import Keyspace
-from sample_actors import (
-    PATIENCE,
-    Burst,
-    Fragile,
-    Total,
-    double,
-    feed,
-    kinds,
-    reported,
-    results,
-    unexplained,
-    until,
-)
+from meshfold_core.actors.actor import Run
+from meshfold_native import edges
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ import runpy
 from pathlib import Path
 
 import pytest
+
 from meshfold.core import WiringError
 
 SOURCE = """from meshfold.core.actors import Actor, In, Out

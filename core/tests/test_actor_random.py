@@ -8,7 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from meshfold._native import edges
+
+from core.tests.random_networks import EVENTS, build, certain, reference, shapes_of
+from core.tests.sample_actors import (
+    feed,
+    results,
+    unexplained,
+)
 from meshfold.core import (
     Graph,
 )
@@ -16,14 +22,9 @@ from meshfold.core.actors import (
     Network,
     actor,
 )
-from meshfold.core.actors.actor import Run
 from meshfold.core.stores import Keyspace
-from random_networks import EVENTS, build, certain, reference, shapes_of
-from sample_actors import (
-    feed,
-    results,
-    unexplained,
-)
+from meshfold_core.actors.actor import Run
+from meshfold_native import edges
 
 #: The seeds of all slow tests together. ACTOR_SEEDS=10000 makes them a long run.
 SEEDS = int(os.environ.get("ACTOR_SEEDS", "400"))

@@ -11,6 +11,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from core.tests.sample_actors import (
+    Fragile,
+    Total,
+    double,
+    feed,
+    reported,
+    results,
+    until,
+)
 from meshfold.core import (
     Graph,
     StoreDamaged,
@@ -26,15 +36,6 @@ from meshfold.core.actors import (
 )
 from meshfold.core.errors import StoreUnavailable
 from meshfold.core.stores import Keyspace
-from sample_actors import (
-    Fragile,
-    Total,
-    double,
-    feed,
-    reported,
-    results,
-    until,
-)
 
 
 @pytest.fixture
@@ -49,7 +50,7 @@ def store(tmp_path: Path) -> Iterator[Keyspace]:
 @pytest.mark.covers("R8")
 def test_after_sigkill_state_outputs_and_inputs_agree(tmp_path: Path, kills: int) -> None:
     events = 30 * kills + 10
-    command = [sys.executable, Path(__file__).with_name("killed_network.py"), tmp_path, events, kills]
+    command = [sys.executable, "-m", "core.tests.killed_network", tmp_path, events, kills]
     subprocess.run([*map(str, command)], check=True)
     seen: dict[str, dict[int, str]] = {}
     for name, value, mark in map(str.split, (tmp_path / "log").read_text().splitlines()):

@@ -13,12 +13,13 @@ from itertools import accumulate
 from typing import Any
 
 import pytest
+
+from core.tests.sample_actors import POLL_S, Fragile, feed, reported, results, unexplained, until
 from meshfold.core import Graph, WiringError
 from meshfold.core.actors import Actor, In, Network, Out, Retry, Tick
-from meshfold.core.actors.actor import Run
-from meshfold.core.actors.runtime import processes
-from meshfold.core.actors.runtime.step import LocalStep
-from sample_actors import POLL_S, Fragile, feed, reported, results, unexplained, until
+from meshfold_core.actors.actor import Run
+from meshfold_core.actors.runtime import processes
+from meshfold_core.actors.runtime.step import LocalStep
 
 
 @pytest.fixture

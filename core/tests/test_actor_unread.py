@@ -6,11 +6,12 @@ import random
 from typing import Any
 
 import pytest
-from meshfold._native import edges, keep_transcript
+
+from core.tests.sample_actors import feed, results
 from meshfold.core import Graph, ManualClock, WiringError
 from meshfold.core.actors import Actor, In, Network, Out, Retry, Tick, actor, template
-from meshfold.core.actors.actor import Run
-from sample_actors import feed, results
+from meshfold_core.actors.actor import Run
+from meshfold_native import edges, keep_transcript
 
 FIELDS = (
     "id",

@@ -14,7 +14,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from meshfold._native import edges
+
+from core.tests.sample_actors import (
+    PATIENCE,
+    Burst,
+    Fragile,
+    Total,
+    double,
+    feed,
+    kinds,
+    reported,
+    results,
+    unexplained,
+    until,
+)
 from meshfold.core import (
     Event,
     FlowPolicy,
@@ -41,22 +54,10 @@ from meshfold.core.actors import (
     Var,
     actor,
 )
-from meshfold.core.actors.actor import Run
-from meshfold.core.flow.credit_cycles import credit_cycles
 from meshfold.core.stores import Keyspace
-from sample_actors import (
-    PATIENCE,
-    Burst,
-    Fragile,
-    Total,
-    double,
-    feed,
-    kinds,
-    reported,
-    results,
-    unexplained,
-    until,
-)
+from meshfold_core.actors.actor import Run
+from meshfold_core.flow.credit_cycles import credit_cycles
+from meshfold_native import edges
 
 
 @pytest.fixture
@@ -634,7 +635,7 @@ def test_sigterm_drains() -> None:
 @pytest.mark.parametrize("end", ["pass", "os.kill(os.getpid(), 9)"])
 def test_worker_processes_end_with_a_program_that_did_not_close_its_network(end: str) -> None:
     program = f"""if True:
-        from sample_actors import *
+        from core.tests.sample_actors import *
         net = Network(Graph(), "desk")
         net.add("it", Fragile, run="process")
         feed(net, 1000)
@@ -647,6 +648,6 @@ def test_worker_processes_end_with_a_program_that_did_not_close_its_network(end:
         capture_output=True,
         check=False,
         timeout=PATIENCE,
-        cwd=Path(__file__).parent,
+        cwd=Path(__file__).parents[2],
     )
     assert done.stdout == b"runs\n"

@@ -10,10 +10,11 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from meshfold._native import edges
+
+from core.tests.sample_actors import double, results
 from meshfold.core import EncodeError, Event, Graph, Schema, SchemaMismatch, WiringError, WouldBlock, field
 from meshfold.core.actors import Actor, In, Network, NetworkEvent, Out, Tick, actor, by_key
-from sample_actors import double, results
+from meshfold_native import edges
 
 
 @actor

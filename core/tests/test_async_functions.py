@@ -8,11 +8,12 @@ from functools import partial
 from typing import Any
 
 import pytest
+
 from meshfold.core import Graph, Retry, Schema, route
 from meshfold.core.errors import WiringError
-from meshfold.core.middleware import Layer, Middleware
-from meshfold.core.operators.pipeline import Pipeline
 from meshfold.core.sensors import ManagedRunLoop
+from meshfold_core.middleware import Layer, Middleware
+from meshfold_core.operators.pipeline import Pipeline
 
 AMOUNTS = route("shop", "sales", "amount", schema=Schema.int())
 APPROVED = route("shop", "sales", "approved", schema=Schema.int())

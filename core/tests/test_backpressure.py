@@ -13,12 +13,13 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+
 from meshfold.core import Graph, Retry, Route, Schema, WiringError, route, sum_
 from meshfold.core.errors import Deadlock, QueueFull, WouldBlock
-from meshfold.core.flow.credit_cycles import credit_cycles
-from meshfold.core.flow.mailbox import MailboxDescriptor
-from meshfold.core.model.policy import FlowPolicy
-from meshfold.core.model.registry import Overflow
+from meshfold_core.flow.credit_cycles import credit_cycles
+from meshfold_core.flow.mailbox import MailboxDescriptor
+from meshfold_core.model.policy import FlowPolicy
+from meshfold_core.model.registry import Overflow
 
 FLOAT = Schema.float()
 IN = route("press", "test", "in", schema=FLOAT)

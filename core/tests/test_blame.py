@@ -6,10 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from meshfold._native import push_events
+
 from meshfold.core import Graph, KeyState, Pipeline, Retry, Schema, route, sum_, value
-from meshfold.core.kernel.consumer_hooks import ConsumerHooks
-from meshfold.core.operators.savepoints import Savepoints
+from meshfold_core.kernel.consumer_hooks import ConsumerHooks
+from meshfold_core.operators.savepoints import Savepoints
+from meshfold_native import push_events
 
 IN = route("blame", "test", "in", schema=Schema.int())
 SUMS = route("blame", "test", "sums", schema=Schema.int())

@@ -9,11 +9,12 @@ from queue import Queue
 from typing import Any
 
 import pytest
+
 from meshfold.core import Graph
 from meshfold.core.actors import Actor, ByteStream, In, Network, Out, Tick, actor, template
-from meshfold.core.actors.streams import receiver
-from meshfold.core.actors.streams.frames import DATA, END, Frame
 from meshfold.core.errors import StreamClosed, StreamFailed, WiringError, WouldBlock
+from meshfold_core.actors.streams import receiver
+from meshfold_core.actors.streams.frames import DATA, END, Frame
 
 WAIT_S = 60.0
 CHUNK = bytes(65_536)

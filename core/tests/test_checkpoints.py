@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from meshfold.core import (
     Event,
     Graph,
@@ -26,10 +27,10 @@ from meshfold.core import (
     top,
     value,
 )
-from meshfold.core.kernel.consumer_hooks import ConsumerHooks
-from meshfold.core.model.failure_policy import Retry
-from meshfold.core.operators.savepoints import Savepoints
-from meshfold.core.operators.stage import Port, Stage
+from meshfold_core.kernel.consumer_hooks import ConsumerHooks
+from meshfold_core.model.failure_policy import Retry
+from meshfold_core.operators.savepoints import Savepoints
+from meshfold_core.operators.stage import Port, Stage
 
 A, B, OUT, PULSE, SIDE = (
     route("check", "test", name, schema=Schema.int()) for name in ("a", "b", "out", "pulse", "side")

@@ -6,6 +6,7 @@ from pathlib import Path
 from queue import SimpleQueue
 
 import pytest
+
 from meshfold.core import (
     Event,
     Graph,

@@ -10,6 +10,7 @@ import numpy
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+
 from meshfold.core import Action, Columns, Event, Graph, Schema, Taint, route
 from meshfold.core.errors import DecodeError, PayloadGone, WiringError
 

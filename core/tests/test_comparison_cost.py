@@ -8,10 +8,11 @@ from types import FrameType
 from typing import Any
 
 import pytest
+
 from meshfold.core.errors import SchemaMismatch
-from meshfold.core.schema import changes
-from meshfold.core.schema.changes import StepBudget, compare
-from meshfold.core.schema.contract import check_successor
+from meshfold_core.schema import changes
+from meshfold_core.schema.changes import StepBudget, compare
+from meshfold_core.schema.contract import check_successor
 
 Shape = dict[str, Any]
 STEPS = 2000

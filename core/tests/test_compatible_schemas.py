@@ -17,9 +17,10 @@ import pydantic
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
+
 from meshfold.core import DecodeError, Schema, SchemaMismatch
-from meshfold.core.schema.contract import check_successor
-from meshfold.core.schema.json_shape import normal_form
+from meshfold_core.schema.contract import check_successor
+from meshfold_core.schema.json_shape import normal_form
 
 
 def struct(*fields: Any, **options: Any) -> Any:

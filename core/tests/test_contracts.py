@@ -7,8 +7,9 @@ from typing import Any
 
 import msgspec
 import pytest
+
 from meshfold.core import DecodeError, Event, Graph, Route, Schema, SchemaMismatch, route
-from meshfold.core.schema import rewrite_payloads
+from meshfold_core.schema import rewrite_payloads
 
 
 @dataclass

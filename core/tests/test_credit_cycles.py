@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import pytest
+
+from core.tests.problems import wiring_problems
 from meshfold.core import Graph, Route, Schema, route
-from meshfold.core.flow.connections import connections
-from meshfold.core.flow.credit_cycles import credit_cycles
-from meshfold.core.model.policy import FlowPolicy
-from problems import wiring_problems
+from meshfold_core.flow.connections import connections
+from meshfold_core.flow.credit_cycles import credit_cycles
+from meshfold_core.model.policy import FlowPolicy
 
 RUNGS = 40
 

@@ -6,12 +6,13 @@ import math
 from typing import Any
 
 import pytest
+
+from core.tests.problems import wiring_problems
 from meshfold.core import Graph, Schema, route
-from meshfold.core.flow.connections import connections
-from meshfold.core.flow.mailbox import MailboxDescriptor
-from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.query import CreditRow, EdgeCreditRow
-from problems import wiring_problems
+from meshfold_core.flow.connections import connections
+from meshfold_core.flow.mailbox import MailboxDescriptor
+from meshfold_core.model.policy import FlowPolicy
 
 A = route("loop", "test", "a", schema=Schema.int())
 B = route("loop", "test", "b", schema=Schema.int())

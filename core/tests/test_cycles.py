@@ -7,8 +7,9 @@ from functools import partial
 from random import Random
 
 import pytest
+
 from meshfold.core import Graph, Schema, WiringError, route, value
-from meshfold.core.kernel.edge import Edge
+from meshfold_core.kernel.edge import Edge
 
 ROUTES = [route("order", "test", f"r{place}", schema=Schema.int()) for place in range(12)]
 

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+
+from core.tests.plans import ASIDE, IN, MID, OTHER, OUT, PLANS, Plan, all_of, plain, wired
 from meshfold.core import Event, Graph, LogClock, mean, value
-from plans import ASIDE, IN, MID, OTHER, OUT, PLANS, Plan, all_of, plain, wired
 
 #: As `DEFERRED_MAX` of the engine.
 WAITING_MAX = 1024

@@ -6,6 +6,7 @@ import threading
 from typing import Any
 
 import pytest
+
 from meshfold.core import (
     Event,
     Graph,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from meshfold.core import Graph, Schema, mean, route
-from meshfold.core.model.display import ROWS_MAX
+from meshfold_core.model.display import ROWS_MAX
 
 notes = route("kiln-7", "log", "notes", schema=Schema.str())
 celsius, means = (route("kiln-7", "thermal", name, schema=Schema.float()) for name in ("celsius", "mean"))

@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+
 from meshfold.core import Event, Graph, Schema, SchemaMismatch, WiringError, route
-from meshfold.core.model.clocks import ManualClock, SystemClock
-from meshfold.core.operators.elements import RateMatchedSensor
+from meshfold_core.model.clocks import ManualClock, SystemClock
+from meshfold_core.operators.elements import RateMatchedSensor
 
 SOURCE = route("pump-1", "flow", "rate", schema=Schema.int())
 SINK = route("pump-1", "flow", "rate-out", schema=Schema.int())

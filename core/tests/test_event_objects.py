@@ -8,6 +8,7 @@ import threading
 from typing import Any
 
 import pytest
+
 from meshfold.core import Event, Graph, Route, Schema, route
 
 IN: Route[float] = route("objects", "test", "in", schema=Schema.float())

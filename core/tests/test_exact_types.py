@@ -12,9 +12,10 @@ import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+
 from meshfold.core import Schema, route
 from meshfold.core.errors import DecodeError, EncodeError
-from meshfold.core.schema.exact_types import exact_type
+from meshfold_core.schema.exact_types import exact_type
 
 
 class Mode(enum.Enum):

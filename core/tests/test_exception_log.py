@@ -6,8 +6,8 @@ import gc
 import weakref
 
 from meshfold.core import Schema, route
-from meshfold.core.concurrency.exception_log import KINDS_MAX, TRACEBACK_CHARS_MAX, ExceptionLog
-from meshfold.core.ports.connectors import Setup
+from meshfold_core.concurrency.exception_log import KINDS_MAX, TRACEBACK_CHARS_MAX, ExceptionLog
+from meshfold_core.ports.connectors import Setup
 
 
 def raised(error: BaseException) -> BaseException:

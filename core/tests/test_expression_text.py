@@ -14,9 +14,10 @@ import msgspec
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+
 from meshfold.core import Expr, Graph, Schema, WiringError, expression, field, if_else, route, value
-from meshfold.core.operators.expression_form import DEPTH_MAX
-from meshfold.core.operators.expression_text import FUNCTIONS
+from meshfold_core.operators.expression_form import DEPTH_MAX
+from meshfold_core.operators.expression_text import FUNCTIONS
 
 ANY: Any = Any
 VALUES = route("expr", "text", "values", schema=Schema.json(ANY))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from meshfold.core import Event, Graph, Schema, route
-from meshfold.core.flow.failures_route import Failure
+from meshfold_core.flow.failures_route import Failure
 
 IN = route("line-4", "press", "force", schema=Schema.float())
 OUT = route("line-4", "press", "scaled", schema=Schema.float())

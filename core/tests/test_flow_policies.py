@@ -7,9 +7,10 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+
 from meshfold.core import Event, Graph, QueueFull, Schema, SchemaMismatch, WiringError, route
-from meshfold.core.flow.mailbox import Mailbox, MailboxDescriptor
-from meshfold.core.model.policy import CREDIT_CLASSES, FlowPolicy, builtin_policy
+from meshfold_core.flow.mailbox import Mailbox, MailboxDescriptor
+from meshfold_core.model.policy import CREDIT_CLASSES, FlowPolicy, builtin_policy
 
 INT: Schema[int] = Schema.int()
 A = route("dock", "crane", "a", schema=INT)

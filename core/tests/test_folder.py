@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+
 from meshfold.core import EffectDenied
 from meshfold.core.actors import Effects, Folder
 

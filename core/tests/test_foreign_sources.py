@@ -7,9 +7,10 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any
 
 import pytest
+
 from meshfold.core import Graph, Schema, Taint, route
-from meshfold.core.concurrency import sources
 from meshfold.core.errors import QueueFull, WiringError
+from meshfold_core.concurrency import sources
 
 numbers = route("desk", "count", "numbers", schema=Schema.int())
 

@@ -11,8 +11,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from meshfold._native import on_failure
+
 from meshfold.core import Graph, Schema, WiringError, route
+from meshfold_native import on_failure
 
 READING = route("kiln-7", "thermal", "temperature", schema=Schema.float())
 OTHER = route("kiln-7", "thermal", "other", schema=Schema.float())

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import pydantic
 import pytest
+
 from meshfold.core import (
     EncodeError,
     Event,

@@ -8,6 +8,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
+
 from meshfold.core import Graph, Retry, Schema, SchemaMismatch, StoreDamaged, WiringError, route
 from meshfold.core.stores import Keyspace
 

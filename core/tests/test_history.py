@@ -10,12 +10,13 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-import meshfold as mf
 import polars
 import pyarrow as pa
 import pytest
+
+import meshfold as mf
 from meshfold.core.errors import ConfigError, SchemaMismatch, WiringError
-from meshfold.core.history.gap import Gap
+from meshfold_core.history.gap import Gap
 
 SECOND = 10**9
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)

@@ -21,7 +21,7 @@ import pytest
 from google.protobuf import struct_pb2, timestamp_pb2
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from meshfold._native import check_json
+
 from meshfold.core import (
     DecodeError,
     EncodeError,
@@ -33,8 +33,9 @@ from meshfold.core import (
     event_id,
     route,
 )
-from meshfold.core.model.address import escape_token
-from meshfold.core.schema import VALUE_BYTES_MAX
+from meshfold_core.model.address import escape_token
+from meshfold_core.schema import VALUE_BYTES_MAX
+from meshfold_native import check_json
 
 VARIANTS = range(120)
 #: What a message about foreign bytes may take in a log.

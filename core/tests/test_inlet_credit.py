@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+
 from meshfold.core import Event, Graph, Schema, WouldBlock, route
 from meshfold.core.errors import DecodeError
-from meshfold.core.flow.mailbox import MailboxDescriptor
-from meshfold.core.links.inlet import HELD_BATCHES_MAX, Inlet
+from meshfold_core.flow.mailbox import MailboxDescriptor
+from meshfold_core.links.inlet import HELD_BATCHES_MAX, Inlet
 
 IN = route("far", "pump", "flow", schema=Schema.int())
 BYTES = route("far", "pump", "frames", schema=Schema.bytes())

@@ -11,9 +11,10 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+
 from meshfold.core import Graph, Schema, Stream, WiringError, route
-from meshfold.core.flow.mailbox import Consumer, MailboxDescriptor
-from meshfold.core.kernel.stream import EventStream
+from meshfold_core.flow.mailbox import Consumer, MailboxDescriptor
+from meshfold_core.kernel.stream import EventStream
 
 READING = route("kiln-7", "thermal", "temperature", schema=Schema.float())
 WAIT_S = 60

@@ -6,10 +6,11 @@ import asyncio
 from typing import Any
 
 import pytest
-from meshfold.core.concurrency import tasks
-from meshfold.core.concurrency.scope import Scope
-from meshfold.core.concurrency.tasks import end_jobs
+
 from meshfold.core.errors import TransportClosed
+from meshfold_core.concurrency import tasks
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import end_jobs
 
 
 async def test_a_job_that_lost_one_cancellation_is_cancelled_again(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+
 from meshfold.core import Event, Graph, ManualClock, Schema, Taint, WiringError, field, route, value
 
 LEFT = route("join", "test", "left", schema=Schema.int())

@@ -7,6 +7,7 @@ from typing import Any
 
 import pydantic
 import pytest
+
 from meshfold.core import Graph, KeyState, ManualClock, Pipeline, Schema, Taint, count, route, sum_, value
 from meshfold.core.sensors import ChangeFilter
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy
 import pytest
+
 from meshfold.core import Graph, Schema, event_document, route
 from meshfold.core.query import EventRow
 

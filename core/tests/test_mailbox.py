@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+
 from meshfold.core import Event, Graph, QueueFull, Retry, Schema, WiringError, WouldBlock, route
 from meshfold.core.errors import LeaseExpired, TooLarge
-from meshfold.core.flow.mailbox import Consumer, Mailbox, MailboxDescriptor
-from meshfold.core.manifest.document import descriptor_of
-from meshfold.core.model.clocks import ManualClock
+from meshfold_core.flow.mailbox import Consumer, Mailbox, MailboxDescriptor
+from meshfold_core.manifest.document import descriptor_of
+from meshfold_core.model.clocks import ManualClock
 
 INT: Schema[int] = Schema.int()
 A = route("dock", "crane", "a", schema=INT)

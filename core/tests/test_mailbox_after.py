@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from meshfold.core import Event, Graph, QueueFull, Schema, route
-from meshfold.core.flow.mailbox import MailboxDescriptor
+from meshfold_core.flow.mailbox import MailboxDescriptor
 
 INT: Schema[int] = Schema.int()
 A = route("dock", "crane", "a", schema=INT)
@@ -25,7 +26,7 @@ def test_what_a_crash_left_on_disk_is_marked_because_it_may_have_been_delivered(
         """
         import os, sys
         from meshfold.core import Graph, Schema
-        from meshfold.core.flow.mailbox import MailboxDescriptor
+        from meshfold_core.flow.mailbox import MailboxDescriptor
         graph = Graph()
         descriptor = MailboxDescriptor(capacity=2, spill=sys.argv[1])
         box = graph.mailbox("orders", descriptor, schema=Schema.int())
@@ -64,7 +65,7 @@ def test_what_was_acknowledged_before_a_restart_does_not_come_again(
         """
         import os, sys
         from meshfold.core import Graph, Schema
-        from meshfold.core.flow.mailbox import MailboxDescriptor
+        from meshfold_core.flow.mailbox import MailboxDescriptor
         graph = Graph()
         descriptor = MailboxDescriptor(capacity=4, spill=sys.argv[1])
         box = graph.mailbox("orders", descriptor, schema=Schema.int())

@@ -10,6 +10,7 @@ from xml.etree import ElementTree
 
 import numpy as np
 import pytest
+
 from meshfold.core import Graph, Schema, SchemaMismatch, WiringError, route
 from meshfold.core.manifest import Manifest, diff, read_manifest
 from meshfold.core.writes import WriteBinding

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
+
 from meshfold.core import (
     Graph,
     Link,
@@ -20,11 +21,11 @@ from meshfold.core import (
     WiringError,
     route,
 )
-from meshfold.core.flow.mailbox import MailboxDescriptor
 from meshfold.core.manifest import Manifest, diff, read_manifest
-from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.query import LinkRow
 from meshfold.core.writes import Frame
+from meshfold_core.flow.mailbox import MailboxDescriptor
+from meshfold_core.model.policy import FlowPolicy
 
 JOBS = route("dock", "crane", "jobs", schema=Schema.int())
 DONE = route("dock", "crane", "done", schema=Schema.int())

@@ -5,9 +5,10 @@ from decimal import Decimal
 from typing import Any, Literal
 
 import pytest
+from pydantic import BaseModel, SecretStr
+
 from meshfold.core import Schema
 from meshfold.core.errors import DecodeError, EncodeError, SchemaMismatch
-from pydantic import BaseModel, SecretStr
 
 
 class Placed(BaseModel):

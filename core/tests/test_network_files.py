@@ -11,13 +11,14 @@ from xml.etree import ElementTree
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+
 from meshfold.core import Graph, Schema
 from meshfold.core.actors import Actor, DeadLetter, In, Network, Out, Retry, Tick, template
-from meshfold.core.actors.diagram.layout import arrange
-from meshfold.core.actors.files.document import read_network, write_network
-from meshfold.core.actors.spec import ActorSpec, NetworkSpec
 from meshfold.core.errors import MeshfoldError, WiringError
-from meshfold.core.model.policy import FlowPolicy
+from meshfold_core.actors.diagram.layout import arrange
+from meshfold_core.actors.files.document import read_network, write_network
+from meshfold_core.actors.spec import ActorSpec, NetworkSpec
+from meshfold_core.model.policy import FlowPolicy
 
 HEAD = 'format = "meshfold-network/1"\nname = "desk"\n'
 

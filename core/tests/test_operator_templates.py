@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from core.tests.template_rig import Rig
 from meshfold.core.stores import Keyspace
-from template_rig import Rig
 
 
 def test_a_window_is_for_one_key_and_a_late_value_has_a_port_of_its_own() -> None:

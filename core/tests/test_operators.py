@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+
 from meshfold.core import Graph, Pipeline, Port, Schema, Stage, Taint, WiringError, route
 
 A = route("op", "test", "a", schema=Schema.float())

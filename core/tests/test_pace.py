@@ -6,6 +6,7 @@ import threading
 from typing import Any
 
 import pytest
+
 from meshfold.core import Graph, ManualClock, Schema, Taint, WiringError, count, mean, route, sum_
 
 IN = route("pace", "test", "in", schema=Schema.int())

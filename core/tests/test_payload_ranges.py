@@ -7,11 +7,12 @@ import zipfile
 from pathlib import Path
 
 import pytest
+
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import PayloadDamaged, PayloadGone, TooLarge
-from meshfold.core.payloads.chunks import CHUNK_BYTES
-from meshfold.core.payloads.lazy import LazyPayloadSource, PayloadPolicy
 from meshfold.core.stores import Keyspace
+from meshfold_core.payloads.chunks import CHUNK_BYTES
+from meshfold_core.payloads.lazy import LazyPayloadSource, PayloadPolicy
 
 SCANS = route("rover", "lidar", "scans", schema=Schema.bytes())
 OTHER = route("rover", "lidar", "other", schema=Schema.bytes())

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from meshfold.core import (
     Event,
     Graph,
@@ -19,10 +20,10 @@ from meshfold.core import (
     value,
 )
 from meshfold.core.errors import PayloadDamaged, TooLarge
-from meshfold.core.model.clocks import ManualClock
-from meshfold.core.operators.checkpoint import restore_checkpoint, save_checkpoint
-from meshfold.core.payloads.lazy import LazyPayloadSource, PayloadPolicy
 from meshfold.core.stores import Keyspace
+from meshfold_core.model.clocks import ManualClock
+from meshfold_core.operators.checkpoint import restore_checkpoint, save_checkpoint
+from meshfold_core.payloads.lazy import LazyPayloadSource, PayloadPolicy
 
 CLOUD = route("lidar-1", "scan", "cloud", schema=Schema.str(), layer="bulk")
 NUMBERS = route("lidar-1", "scan", "numbers", schema=Schema.int())

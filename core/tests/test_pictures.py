@@ -13,6 +13,7 @@ import numpy
 import pytest
 from hypothesis import given, settings
 from hypothesis.extra import numpy as arrays
+
 from meshfold.core import Graph, Schema, route
 
 Array = numpy.ndarray[Any, Any]

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+
 from meshfold.core import Address, Event, Graph, Schema, route, sum_
 from meshfold.core.errors import SchemaMismatch, WiringError, WouldBlock
-from meshfold.core.model.route_finder import RouteFinder
+from meshfold_core.model.route_finder import RouteFinder
 
 SPEEDS = route("{vehicle}", "gps", "speed", schema=Schema.float())
 TOTALS = route("tracker", "fleet", "total", schema=Schema.float())

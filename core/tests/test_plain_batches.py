@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from core.tests.plans import plain
 from meshfold.core import Event, Graph, LogClock, Schema, Taint, record, route
-from plans import plain
 
 KINDS: tuple[tuple[Schema[Any], Callable[[int], Any]], ...] = (
     (Schema.float(), float),

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+
 from meshfold.core import (
     Action,
     Event,
@@ -18,9 +19,9 @@ from meshfold.core import (
     WiringError,
     route,
 )
-from meshfold.core.catalog import parts
 from meshfold.core.errors import GrantDenied
-from meshfold.core.middleware import Middleware
+from meshfold_core.catalog import parts
+from meshfold_core.middleware import Middleware
 
 TEMPERATURE = route("kiln-7", "thermal", "temperature", schema=Schema.float("Celsius"))
 

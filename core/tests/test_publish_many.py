@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pytest
+
 from meshfold.core import EncodeError, Graph, Route, Schema, route
 
 FLOAT = route("o", "f", "float", schema=Schema.float())

@@ -6,6 +6,7 @@ import random
 from typing import Any
 
 import pytest
+
 from meshfold.core import FlowPolicy, Graph, ManualClock, Schema, event_document, route
 
 

@@ -14,8 +14,9 @@ from statistics import fmean
 from typing import Any
 
 import pytest
+
+from core.tests.references import Entry, IntervalJoin, Latest, Lookup, Rolling, Sessions, Windows
 from meshfold.core import Event, Graph, ManualClock, Operator, Schema, count, max_, mean, min_, route, sum_
-from references import Entry, IntervalJoin, Latest, Lookup, Rolling, Sessions, Windows
 
 #: Cases of each kind; they are run in parts, so that they can be spread over processes.
 CASES = 500

@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from core.tests.reflow_exports import CASES, KILN, export, single
 from meshfold.core.actors import Effects, Network, actor, templates
-from meshfold.core.actors.reflow.components import COMPONENTS
 from meshfold.core.errors import WiringError
-from reflow_exports import CASES, KILN, export, single
+from meshfold_core.actors.reflow.components import COMPONENTS
 
 
 def outputs(net: Network, *ports: str) -> list[list[Any]]:

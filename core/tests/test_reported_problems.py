@@ -6,11 +6,12 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+
+from core.tests.sample_actors import Complaining, Total, reported, until
 from meshfold.core import Graph, OpenProblem, Problems
 from meshfold.core.actors import Network, Stop, actor
 from meshfold.core.errors import WiringError
-from meshfold.core.model.problems import CHARS_MAX, PROBLEMS_MAX
-from sample_actors import Complaining, Total, reported, until
+from meshfold_core.model.problems import CHARS_MAX, PROBLEMS_MAX
 
 
 def test_a_subject_has_one_problem_until_it_is_cleared() -> None:

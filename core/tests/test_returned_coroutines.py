@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
+
 from meshfold.core import Graph, Schema, route
 
 COUNTS = route("plant", "kiln", "counts", schema=Schema.int())

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from meshfold.core import (
     Event,
     Graph,
@@ -23,8 +24,8 @@ from meshfold.core import (
     route,
     value,
 )
-from meshfold.core.model.registry import Action
 from meshfold.core.writes import WriteBinding
+from meshfold_core.model.registry import Action
 
 IN = route("rows", "taints", "in", schema=Schema.float())
 OTHER = route("rows", "taints", "other", schema=Schema.float())

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from meshfold.core import Event, Graph, LogClock, Route, Tracing, transcript_of
-from plans import (
+
+from core.tests.plans import (
     ALL,
     IN,
     OTHER,
@@ -28,6 +28,7 @@ from plans import (
     two_nodes,
     wired,
 )
+from meshfold.core import Event, Graph, LogClock, Route, Tracing, transcript_of
 
 
 def _publish(

@@ -7,8 +7,9 @@ from typing import Any
 
 import msgspec
 import pytest
+
 from meshfold.core import DecodeError, Graph, Route, Schema, SchemaMismatch, route
-from meshfold.core.operators.graph_state import GraphState, capture_state, restore_state
+from meshfold_core.operators.graph_state import GraphState, capture_state, restore_state
 
 Price: Any = make_dataclass("Price", [("cents", int)])
 Noted: Any = make_dataclass("Price", [("cents", int), ("note", str, field(default="none"))])

@@ -8,11 +8,12 @@ from functools import partial
 from typing import Any
 
 import pytest
-from meshfold._native import published, push_events
+
 from meshfold.core import Event, Graph, ManualClock, Pipeline, Retry, Schema, route, sum_
-from meshfold.core.kernel.consumer_hooks import ConsumerHooks
-from meshfold.core.operators.key_state import KeyState
-from meshfold.core.operators.savepoints import Savepoints
+from meshfold_core.kernel.consumer_hooks import ConsumerHooks
+from meshfold_core.operators.key_state import KeyState
+from meshfold_core.operators.savepoints import Savepoints
+from meshfold_native import published, push_events
 
 NUMBERS = route("plant", "line", "numbers", schema=Schema.int())
 RESULTS = route("plant", "line", "results", schema=Schema.str())

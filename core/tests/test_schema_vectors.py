@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
+
 from meshfold.core import Schema
 
 

@@ -14,6 +14,7 @@ import pydantic
 import pytest
 from google.protobuf import descriptor_pb2, struct_pb2, timestamp_pb2
 from google.protobuf.message import Message
+
 from meshfold.core import EncodeError, Graph, Schema, SchemaMismatch, event_document, route
 
 IMU_DTYPE = np.dtype([("t", "<i8"), ("accel", "<f4", (3,)), ("ok", "?")])

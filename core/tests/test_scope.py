@@ -13,9 +13,10 @@ from functools import partial
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from meshfold.core.concurrency.scope import Scope
-from meshfold.core.concurrency.tasks import Backoff, all_of, first_of, uninterrupted, wait_for_event
+
 from meshfold.core.errors import NoQuorum, StoreUnavailable, WiringError
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import Backoff, all_of, first_of, uninterrupted, wait_for_event
 
 AT_ONCE = Backoff(0.0, 0.0)
 
@@ -171,7 +172,7 @@ async def test_a_task_that_ignores_a_cancellation_is_cancelled_again(monkeypatch
             await forever()
         await forever()
 
-    monkeypatch.setattr("meshfold.core.concurrency.tasks.AGAIN_S", 0.01)
+    monkeypatch.setattr("meshfold_core.concurrency.tasks.AGAIN_S", 0.01)
     async with Scope("node") as scope:
         task = scope.spawn("stubborn", stubborn())
     assert task.cancelled()
@@ -188,7 +189,7 @@ async def test_nothing_begins_in_a_closed_scope() -> None:
 
 
 async def test_a_task_can_close_its_own_scope(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshfold.core.concurrency.tasks.AGAIN_S", 0.01)
+    monkeypatch.setattr("meshfold_core.concurrency.tasks.AGAIN_S", 0.01)
     scope = Scope("node")
     scope.spawn("closing", scope.close())
     await until(lambda: scope.closed)

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+
 from meshfold.core import Event, Graph, ManualClock, Retry, Schema, WiringError, route
 from meshfold.core.sensors import (
     BoundedRingBuffer,

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+
 from meshfold.core import Graph, ManualClock, Route, Schema, SchemaMismatch, WiringError, route
 
 WAIT_S = 60.0

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 
 import pytest
-from meshfold.core.actors.runtime.shared_memory import SharedMemory
+
+from meshfold_core.actors.runtime.shared_memory import SharedMemory
 
 
 def test_it_is_a_temporary_file_if_python_lacks_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:

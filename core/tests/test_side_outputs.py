@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+
 from meshfold.core import Graph, Route, Schema, WriteBinding, count, route
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+
 from meshfold.core import Graph, ManualClock
 from meshfold.core.actors import Network, actor, template
 

@@ -19,9 +19,10 @@ import msgspec
 import numpy as np
 import pydantic
 import pytest
+
 from meshfold.core import Graph, Schema, WiringError, restore_checkpoint, route, save_checkpoint
-from meshfold.core.operators.saved_state import load_state, save_state
 from meshfold.core.stores import Keyspace
+from meshfold_core.operators.saved_state import load_state, save_state
 
 IN = route("check", "state", "in", schema=Schema.float())
 

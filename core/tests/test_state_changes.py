@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
+
 from meshfold.core import Graph, KeyState, ManualClock, Pipeline, Schema, count, key, mean, route, sum_
-from meshfold.core.operators.graph_state import capture_state
-from meshfold.core.operators.state_changes import Increment, StateChanges
+from meshfold_core.operators.graph_state import capture_state
+from meshfold_core.operators.state_changes import Increment, StateChanges
 
 LEFT = route("plant", "in", "left", schema=Schema.int())
 RIGHT = route("plant", "in", "right", schema=Schema.int())

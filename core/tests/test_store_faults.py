@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import StoreUnavailable
 from meshfold.core.stores import EventLog

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+
 from meshfold.core import Graph, Schema, StoreDamaged, route
 from meshfold.core.errors import StoreUnavailable
 from meshfold.core.stores import EventLog, Keyspace

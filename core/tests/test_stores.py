@@ -17,10 +17,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+
+from core.tests.store_fuzz_targets import STORE_TARGETS
 from meshfold.core import Event, Graph, Schema, SchemaMismatch, StoreDamaged, WiringError, route
 from meshfold.core.errors import Fenced, StoreUnavailable, TooLarge, VersionConflict
 from meshfold.core.stores import EventLog, Keyspace, Memory, SnapshotStore
-from store_fuzz_targets import STORE_TARGETS
 
 LEVEL = route("tank-2", "water", "level", schema=Schema.int())
 COMMITTED = route("tank-2", "water", "level-committed", schema=Schema.int())

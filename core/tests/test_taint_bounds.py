@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+
 from meshfold.core import Event, Graph, MeshfoldError, Schema, Taint, TaintBound, TaintExceeded, route
 from meshfold.core.query import BoundRow, TaintRow
 

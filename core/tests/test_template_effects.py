@@ -21,12 +21,13 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from core.tests.template_rig import PATIENCE, Rig
 from meshfold.core import EffectDenied, EncodeError, Event, Graph, WiringError
 from meshfold.core.actors import Effects, Network, template
-from meshfold.core.actors.catalog.draft import Draft
-from meshfold.core.actors.streams.frames import DATA, END, ERROR, FRAMES, Frame
-from meshfold.core.folder import open_to_read
-from template_rig import PATIENCE, Rig
+from meshfold_core.actors.catalog.draft import Draft
+from meshfold_core.actors.streams.frames import DATA, END, ERROR, FRAMES, Frame
+from meshfold_core.folder import open_to_read
 
 LOOPBACK = Effects(http=["127.0.0.1:*"], listen=["127.0.0.1:*"])
 
@@ -446,7 +447,7 @@ def test_a_value_that_was_half_appended_during_a_crash_is_removed(
     # The kernel kills a process that writes beyond its limit for the size of files.
     program = """if True:
         import os, pathlib, resource, signal, sys
-        from meshfold.core.actors.catalog.draft import Draft
+        from meshfold_core.actors.catalog.draft import Draft
         draft = Draft(pathlib.Path(sys.argv[1]), make_folders=False)
         draft.file.write(b"two and more")
         signal.signal(signal.SIGXFSZ, signal.SIG_DFL)

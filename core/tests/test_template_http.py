@@ -13,6 +13,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+
 from meshfold.core import Graph
 from meshfold.core.actors import Effects, Network, template
 from meshfold.core.errors import EffectDenied, WiringError

@@ -13,12 +13,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+
+from core.tests.sample_actors import kinds, unexplained
+from core.tests.template_rig import PATIENCE, Rig
 from meshfold.core import Graph, Schema, SchemaMismatch, WiringError, WouldBlock, expression, route
 from meshfold.core.actors import DeadLetter, Network, Restart, Retry, Skip, Stop, actor, template
-from meshfold.core.actors.streams.frames import DATA, END, STREAMS_MAX, Frame
 from meshfold.core.stores import Keyspace
-from sample_actors import kinds, unexplained
-from template_rig import PATIENCE, Rig
+from meshfold_core.actors.streams.frames import DATA, END, STREAMS_MAX, Frame
 
 
 @dataclass

@@ -12,11 +12,12 @@ from typing import Any
 
 import msgspec
 import pytest
+
+from core.tests.template_cases import CASES
+from core.tests.template_rig import Rig
 from meshfold.core import EncodeError, Graph, SchemaMismatch, WiringError, field
 from meshfold.core.actors import Network, template, templates
-from meshfold.core.actors.streams.frames import FRAMES, Frame
-from template_cases import CASES
-from template_rig import Rig
+from meshfold_core.actors.streams.frames import FRAMES, Frame
 
 KINDS = "bdex"
 ROWS = [

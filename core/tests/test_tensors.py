@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
+
 from meshfold.core import Graph, Schema, route
 from meshfold.core.actors import Actor, In, Network, Out, Tick
 from meshfold.core.errors import DecodeError, EncodeError, SchemaMismatch

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+
 from meshfold.core import Event, Graph, LazyPayloadSource, Schema, route
 from meshfold.core.actors import Actor, In, Network, Out, Tick
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+
 from meshfold.core import Graph, Schema, SpanRecord, Tracing, WiringError, event_span, route
 
 SOURCE = route("rig", "thermal", "raw", schema=Schema.float())

@@ -13,6 +13,7 @@ from uuid import UUID
 import msgspec
 import pydantic
 import pytest
+
 from meshfold.core import Graph, Pipeline, Schema, count, expression, field, mean, route, sum_, value
 from meshfold.core.errors import WiringError
 

@@ -15,6 +15,8 @@ import msgspec
 import numpy as np
 import pydantic
 import pytest
+from typing_extensions import TypeAliasType
+
 from meshfold import core
 from meshfold.core import (
     EncodeError,
@@ -30,7 +32,6 @@ from meshfold.core import (
     value,
 )
 from meshfold.core.sensors import ChangeFilter, ThresholdFilter
-from typing_extensions import TypeAliasType
 
 FLOATS = route("val", "test", "floats", schema=Schema.float())
 INTS = route("val", "test", "ints", schema=Schema.int())

@@ -10,6 +10,7 @@ from typing import Any, assert_type
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+
 from meshfold.core import (
     Graph,
     ManualClock,

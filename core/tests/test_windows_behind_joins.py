@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
+
 from meshfold.core import Graph, ManualClock, Operator, Pipeline, Route, Schema, count, route, value
 
 LEFT = route("shop", "test", "left", schema=Schema.int())

@@ -8,6 +8,8 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+
+from core.tests.problems import wiring_problems
 from meshfold.core import EncodeError, Event, Graph, ManualClock, Retry, Schema, WiringError, route
 from meshfold.core.actors import Stop
 from meshfold.core.errors import QueueFull
@@ -18,7 +20,6 @@ from meshfold.core.writes import (
     Shadow,
     WriteBinding,
 )
-from problems import wiring_problems
 
 PENDING = "COHERENCE_WRITE_PENDING"
 STALE = "COHERENCE_STALE_REPORTED"

@@ -15,9 +15,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import two_sites
-from meshfold.mesh.transport.broker import find_server
-from one_node_cluster import NODE, WAIT_S, Cluster, eventually, run
+
+from helm.cluster import two_sites
+from helm.cluster.one_node_cluster import NODE, WAIT_S, Cluster, eventually, run
+from meshfold_mesh.transport.broker import find_server
 
 pytestmark = pytest.mark.timeout(3 * WAIT_S)
 

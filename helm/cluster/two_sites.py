@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import nats
-from meshfold.mesh.transport.broker import find_server
-from one_node_cluster import NODE, WAIT_S, eventually, run
+
+from helm.cluster.one_node_cluster import NODE, WAIT_S, eventually, run
+from meshfold_mesh.transport.broker import find_server
 
 SCALES = f"{NODE}:4300"
 RELAY = f"{NODE}:4333"

@@ -11,9 +11,10 @@ from typing import Any
 
 import kubernetes_validate  # type: ignore[import-untyped] # it ships no types
 import pytest
-from chart_under_test import BASE, BUNDLED, RELEASE, Chart, Objects, merged, pods
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
+
+from helm.tests.chart_under_test import BASE, BUNDLED, RELEASE, Chart, Objects, merged, pods
 
 VOTERS = f"{RELEASE}-meshfold-voters"
 WORKERS = f"{RELEASE}-meshfold-workers"
@@ -144,7 +145,7 @@ def test_the_container_of_an_app_has_no_join_token(chart: Chart) -> None:
 
 
 def test_workers_keep_their_folders_or_know_that_they_are_temporary(chart: Chart) -> None:
-    from meshfold.mesh.member.config import load_settings
+    from meshfold_mesh.member.config import load_settings
 
     def is_temporary(spec: dict[str, Any]) -> bool:
         env = spec["template"]["spec"]["containers"][0]["env"]
@@ -196,7 +197,7 @@ def test_a_gateway_is_one_pod_with_a_volume_and_a_change_of_its_file_keeps_the_p
 
 
 def test_the_rules_are_given_as_tables_or_as_the_text_of_their_file(chart: Chart) -> None:
-    from meshfold.mesh.rules import parse_rules
+    from meshfold_mesh.rules import parse_rules
 
     def rendered(rules: object) -> str:
         secret = chart.render({"rules": rules})["Secret", f"{RELEASE}-meshfold-mesh-plan"]
@@ -280,7 +281,7 @@ def test_the_configuration_is_toml_and_a_change_of_it_rolls_the_pods(chart: Char
 
 @pytest.mark.parametrize("name", SETS)
 def test_a_node_takes_the_settings_that_are_rendered(chart: Chart, tmp_path: Path, name: str) -> None:
-    from meshfold.mesh.member.config import load_settings
+    from meshfold_mesh.member.config import load_settings
 
     objects = chart.render(SETS[name])
     file = tmp_path / "meshfold.toml"
@@ -295,8 +296,8 @@ def test_a_node_takes_the_settings_that_are_rendered(chart: Chart, tmp_path: Pat
 
 @pytest.mark.parametrize("voters", [1, 5])
 def test_a_server_accepts_the_rendered_configuration(chart: Chart, tmp_path: Path, voters: int) -> None:
-    from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock
-    from meshfold.mesh.transport.broker import server
+    from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock
+    from meshfold_mesh.transport.broker import server
 
     objects = chart.render(merged(BUNDLED, {"voters": {"replicas": voters}}))
     text = objects["ConfigMap", f"{RELEASE}-meshfold-nats"]["data"]["nats-server.conf"]
@@ -326,7 +327,8 @@ def test_the_servers_run_the_official_image_and_no_other_program_in_it(chart: Ch
 
 def test_the_controller_creates_the_token_that_each_worker_mounts(chart: Chart) -> None:
     import msgspec
-    from meshfold.ops.deploy.kubernetes.plan import Plan
+
+    from meshfold_ops.deploy.kubernetes.plan import Plan
 
     objects = chart.render(FULL)
     raw = base64.b64decode(objects["Secret", f"{RELEASE}-meshfold-mesh-plan"]["data"]["plan"])

@@ -9,7 +9,8 @@ from typing import Any
 import helm_python
 import pytest
 import yaml
-from chart_under_test import BASE, BUNDLED, CHART, RELEASE, Chart, merged, pods
+
+from helm.tests.chart_under_test import BASE, BUNDLED, CHART, RELEASE, Chart, merged, pods
 
 VOTERS = f"{RELEASE}-meshfold-voters"
 DEV = {"dev": {"enabled": True}}
@@ -233,7 +234,7 @@ OTHERS: dict[str, Any] = {
 
 def described() -> dict[str, Any]:
     """Return the default of every value that has a description."""
-    import chart_values
+    from tools import chart_values
 
     source = (CHART / "values.yaml").read_text()
     return {value.path: value.default for value in chart_values.described(source)}
@@ -314,7 +315,7 @@ def test_no_secret_is_mounted_into_a_pod_that_does_not_need_it(chart: Chart) -> 
 
 
 def test_the_written_table_and_schema_are_those_of_the_chart() -> None:
-    import chart_values
+    from tools import chart_values
 
     assert chart_values.main(["--check"]) == 0
 
@@ -322,7 +323,7 @@ def test_the_written_table_and_schema_are_those_of_the_chart() -> None:
 def test_a_value_without_a_description_and_a_stale_table_are_found(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    import chart_values
+    from tools import chart_values
 
     for path in (chart_values.VALUES, chart_values.SCHEMA, chart_values.TABLE):
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)

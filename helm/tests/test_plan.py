@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from meshfold.mesh.protocol.members import InviteRow, RecordedMember
-from meshfold.ops.deploy.kubernetes.plan import gone_members, is_due, of_fleet, voter_changes
 from msgspec import structs
+
+from meshfold_mesh.protocol.members import InviteRow, RecordedMember
+from meshfold_ops.deploy.kubernetes.plan import gone_members, is_due, of_fleet, voter_changes
 
 DAY_MS = 86_400_000
 

@@ -19,15 +19,16 @@ from typing import Any, TypeVar
 from unittest.mock import patch
 
 import msgspec
-from meshfold._native import Raft
-from meshfold.consensus.raft_log import RaftLog
-from meshfold.mesh import protocol
-from meshfold.mesh.protocol import records
-from meshfold.mesh.protocol.call import Call
-from meshfold.mesh.sites import messages, packets
+
 from meshfold.testing import SimulatedMesh
-from meshfold.testing.broker.client import ClientConnection
-from meshfold.testing.broker.router import Packet, Router
+from meshfold_consensus.raft_log import RaftLog
+from meshfold_mesh import protocol
+from meshfold_mesh.protocol import records
+from meshfold_mesh.protocol.call import Call
+from meshfold_mesh.sites import messages, packets
+from meshfold_native import Raft
+from meshfold_testing.broker.client import ClientConnection
+from meshfold_testing.broker.router import Packet, Router
 
 T = TypeVar("T")
 
@@ -116,10 +117,10 @@ def recorded_bodies() -> Generator[dict[str, list[bytes]]]:
         enter(watch(Call, "decode_request", lambda _, call, body: (f"request {call.name}", body)))
         enter(watch(Call, "decode_answer", lambda _, call, body, sender: (f"answer {call.name}", body)))
         for name in _READERS:
-            module = importlib.import_module(f"meshfold.mesh.{name}")
+            module = importlib.import_module(f"meshfold_mesh.{name}")
             enter(watch(module, "decode", lambda _, body, kind: (f"record {kind.__name__}", body)))
         for name, user in _OF_LINKS.items():
-            enter(watch(importlib.import_module(f"meshfold.mesh.sites.{user}"), name, partial(of_link, name)))
+            enter(watch(importlib.import_module(f"meshfold_mesh.sites.{user}"), name, partial(of_link, name)))
         enter(watch(RaftLog, "receive", of_raft))
         yield bodies
     for kind, group in sorted(seen.items()):

@@ -10,13 +10,14 @@ from pathlib import Path
 from typing import TypeVar
 
 import msgspec
-from meshfold.mesh.member.enrolment import AuthorityFolder
+
 from meshfold.testing import SimulatedMesh
-from meshfold.testing.broker import BrokerStore
-from meshfold.testing.broker.store import Record, Stream, StreamConfig
-from meshfold.testing.programs import BrokerProgram
-from meshfold.testing.running import Run
-from meshfold.testing.simulation import Simulation
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_testing.broker import BrokerStore
+from meshfold_testing.broker.store import Record, Stream, StreamConfig
+from meshfold_testing.programs import BrokerProgram
+from meshfold_testing.running import Run
+from meshfold_testing.simulation import Simulation
 
 T = TypeVar("T")
 

@@ -6,15 +6,15 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-import meshfold as mf
 import pytest
-from meshfold.core.stores import EventLog, Keyspace
 
+import meshfold as mf
 from integration.compatibility import plant
 from integration.compatibility.plant import Panel, Weight, weights_of
 from integration.compatibility.recording import BODIES, PACKETS, Sent, Wire, load, understood
 from integration.compatibility.saved_mesh import ARCHIVE, SavedMesh, reopen
 from integration.compatibility.write import start_a_listener
+from meshfold.core.stores import EventLog, Keyspace
 
 pytestmark = pytest.mark.slow
 

@@ -13,13 +13,12 @@ import tempfile
 from pathlib import Path
 
 import meshfold as mf
-from meshfold.core.stores import EventLog, Keyspace
-from meshfold.testing import SimulatedMesh, simulate
-
 from integration.compatibility import plant
 from integration.compatibility.plant import Panel, Weight, weights_of
 from integration.compatibility.recording import BODIES, PACKETS, Sent, Wire, recorded_bodies, save
 from integration.compatibility.saved_mesh import ARCHIVE, SavedMesh, archive_of, reopen
+from meshfold.core.stores import EventLog, Keyspace
+from meshfold.testing import SimulatedMesh, simulate
 
 HERE = Path(__file__).parent
 VOTERS = ("a", "b", "c")

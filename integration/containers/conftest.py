@@ -7,17 +7,19 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from network_lock import network_lock
+
+from tools.network_lock import network_lock
 
 if TYPE_CHECKING:
-    from docker_mesh import ContainerMesh
+    from integration.containers.docker_mesh import ContainerMesh
 
 
 @pytest.fixture(scope="session")
 def engine() -> Iterator[Any]:
     """The Docker engine. Without one, the tests are skipped, or fail if `CI` is set."""
-    import docker_engine
     from docker.errors import DockerException
+
+    from integration.containers import docker_engine
 
     try:
         client = docker_engine.connect()
@@ -33,7 +35,7 @@ def engine() -> Iterator[Any]:
 @pytest.fixture
 def containers(engine: Any, request: pytest.FixtureRequest) -> Iterator[ContainerMesh]:
     """A running mesh with a NATS server, a hub and an edge node that exchange numbers. It is removed after the test."""
-    from docker_mesh import ContainerMesh
+    from integration.containers.docker_mesh import ContainerMesh
 
     with network_lock(changes_interfaces=True):
         mesh = ContainerMesh(engine)

@@ -17,10 +17,11 @@ os.environ["TESTCONTAINERS_RYUK_DISABLED"] = (
 import docker
 import yaml
 from docker.errors import NotFound
-from docker_engine import ROOT, Image, labels, nats_image, node_image
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 from testcontainers.core.wait_strategies import LogMessageWaitStrategy
+
+from integration.containers.docker_engine import ROOT, Image, labels, nats_image, node_image
 
 __all__ = ("Box", "ContainerMesh")
 

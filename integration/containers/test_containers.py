@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 
 if TYPE_CHECKING:
-    from docker_mesh import Box, ContainerMesh
+    from integration.containers.docker_mesh import Box, ContainerMesh
 
 Until = Callable[[Callable[[], Any], str], Any]
 
@@ -109,8 +109,8 @@ def test_three_containers_give_the_sealed_routes_that_up_gives_on_one_machine(
     engine: Any, until: Until
 ) -> None:
     """`init`, `invite`, `join` and `node run` lead to the same encrypted routes as `up`."""
-    from docker_mesh import ContainerMesh
-    from meshfold.mesh.node.apps.host_sampler import routes_of
+    from integration.containers.docker_mesh import ContainerMesh
+    from meshfold_mesh.node.apps.host_sampler import routes_of
 
     routes = routes_of("edge")
     mesh = ContainerMesh(engine)
@@ -249,7 +249,7 @@ def test_a_cut_network_heals_and_what_was_lost_is_counted(containers: ContainerM
 
 
 def test_nothing_of_an_earlier_run_is_left(engine: Any) -> None:
-    import docker_engine
+    from integration.containers import docker_engine
 
     stale = engine.containers.create(
         docker_engine.nats_image(engine), ["--version"], labels={docker_engine.LABEL: "1-0"}

@@ -7,11 +7,12 @@ from pathlib import Path
 
 import numpy
 import pytest
+
 from meshfold.core import Graph
 from meshfold.core.actors import Network, template, templates
-from meshfold.core.actors.catalog.extensions import extension
 from meshfold.core.errors import WiringError
 from meshfold.library import Signal
+from meshfold_core.actors.catalog.extensions import extension
 
 
 @pytest.mark.parametrize("family", ["signal", "geometry", "animation"])
@@ -35,7 +36,7 @@ def test_a_network_of_templates_is_saved_and_loaded(tmp_path: Path) -> None:
 
 def test_a_missing_library_names_the_extra_and_a_typo_the_template(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "wgpu", None)
-    monkeypatch.delitem(sys.modules, "meshfold.library.gpu", raising=False)
+    monkeypatch.delitem(sys.modules, "meshfold_library.gpu", raising=False)
     extension.cache_clear()
     with pytest.raises(WiringError, match=r"install meshfold\[gpu\]"):
         template("gpu.shader")

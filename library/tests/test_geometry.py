@@ -7,14 +7,15 @@ from typing import Any
 
 import numpy
 import pytest
+from numpy.testing import assert_allclose, assert_array_equal
+from scipy.spatial.transform import Rotation
+
+from library.tests.support.workbench import Workbench, blocks
 from meshfold.core import Graph, ManualClock
 from meshfold.core.errors import WiringError
 from meshfold.core.stores import Keyspace
 from meshfold.library import Points, Poses, Signal
-from meshfold.library.geometry.frames import Question
-from numpy.testing import assert_allclose, assert_array_equal
-from scipy.spatial.transform import Rotation
-from workbench import Workbench, blocks
+from meshfold_library.geometry.frames import Question
 
 HALF = 0.5**0.5
 QUARTER_TURN = [0, 0, HALF, HALF]

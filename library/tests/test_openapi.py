@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from library.tests.support.workbench import PATIENCE, Workbench
 from meshfold.core.actors import Effects
 from meshfold.core.errors import EffectDenied, WiringError
-from workbench import PATIENCE, Workbench
 
 DOCUMENT = """
 openapi: 3.1.0

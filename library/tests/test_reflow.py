@@ -6,13 +6,14 @@ import itertools
 
 import numpy
 import pytest
+
+from core.tests.reflow_exports import export, single
 from meshfold.core.actors import Network
-from meshfold.core.actors.catalog import template_names
-from meshfold.core.actors.reflow.components import COMPONENTS
-from meshfold.core.actors.reflow.library import COVERED, IMPORTED, MISSING
 from meshfold.core.errors import WiringError
 from meshfold.library import Signal
-from reflow_exports import export, single
+from meshfold_core.actors.catalog import template_names
+from meshfold_core.actors.reflow.components import COMPONENTS
+from meshfold_core.actors.reflow.library import COVERED, IMPORTED, MISSING
 
 
 def test_each_of_the_248_components_is_accounted_for_once() -> None:

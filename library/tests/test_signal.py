@@ -8,16 +8,18 @@ from typing import Any
 
 import numpy
 import pytest
-from meshfold.core import Graph, ManualClock
-from meshfold.core.actors import Network, template
-from meshfold.core.errors import SchemaMismatch, WiringError
-from meshfold.core.stores import Keyspace
-from meshfold.library import Signal, stateful
 from numpy.testing import assert_allclose, assert_array_equal
 from scipy import signal as dsp
 from scipy import stats
 from scipy.io import wavfile
-from workbench import Workbench, blocks
+
+from library.tests.support.workbench import Workbench, blocks
+from meshfold.core import Graph, ManualClock
+from meshfold.core.actors import Network, template
+from meshfold.core.errors import SchemaMismatch, WiringError
+from meshfold.core.stores import Keyspace
+from meshfold.library import Signal
+from meshfold_library import stateful
 
 RATE = 1000.0
 NOISE = numpy.random.default_rng(1).standard_normal((1500, 2))

@@ -11,12 +11,13 @@ from typing import Any
 
 import numpy
 import pytest
+from numpy.testing import assert_array_equal
+from PIL import Image as Pillow
+
+from library.tests.support.workbench import Workbench
 from meshfold.core import Graph
 from meshfold.core.actors import Effects, Network, template, templates
 from meshfold.core.errors import EffectDenied, WiringError
-from numpy.testing import assert_array_equal
-from PIL import Image as Pillow
-from workbench import Workbench
 
 PRODUCT = """
 @group(0) @binding(0) var<storage, read> a: array<i32>;

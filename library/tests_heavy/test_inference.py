@@ -11,14 +11,15 @@ import numpy
 import onnx
 import pytest
 from huggingface_hub import constants
+from numpy.testing import assert_allclose
+from onnx import helper, numpy_helper
+
+from library.tests.support.workbench import PATIENCE, Workbench
 from meshfold.core import Graph, Schema, route
 from meshfold.core.actors import Effects, Network, template
 from meshfold.core.errors import EffectDenied, SchemaMismatch, WiringError
 from meshfold.library import Box, Boxes, Image
-from meshfold.library.inference.model import Model
-from numpy.testing import assert_allclose
-from onnx import helper, numpy_helper
-from workbench import PATIENCE, Workbench
+from meshfold_library.inference.model import Model
 
 MODELS = route("lab", "sorter", "models", schema=Schema.bytes())
 ROW = numpy.array([[1, 2, 3]], "float32")

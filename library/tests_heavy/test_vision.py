@@ -11,12 +11,13 @@ from typing import Any
 import cv2
 import numpy
 import pytest
-from meshfold.core.actors import Network
-from meshfold.library import Box, Boxes, Image
 from numpy.testing import assert_array_equal
 from PIL import Image as Pillow
-from reflow_exports import export
-from workbench import Workbench
+
+from core.tests.reflow_exports import export
+from library.tests.support.workbench import Workbench
+from meshfold.core.actors import Network
+from meshfold.library import Box, Boxes, Image
 
 PIXELS = numpy.random.default_rng(2).integers(0, 256, (240, 320, 3), "uint8")
 GRAY = cv2.cvtColor(PIXELS, cv2.COLOR_RGB2GRAY)[:, :, None]

@@ -1,5 +1,5 @@
 """The fixtures that run a mesh."""
 
-from mesh_fixtures import mesh, patient_starts, relay, three
+from mesh.tests.support.mesh_fixtures import mesh, patient_starts, relay, three
 
 __all__ = ("mesh", "patient_starts", "relay", "three")

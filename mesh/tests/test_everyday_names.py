@@ -6,8 +6,9 @@ import importlib.metadata
 import subprocess
 import sys
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
 from meshfold import core, mesh
 from meshfold.core import actors, errors
 

@@ -44,7 +44,7 @@ impl Wakeup {
 }
 
 /// The handle of the sleeping thread. It does not keep the graph alive: dropping the graph closes it.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct Alarm {
     pub(crate) wakeup: Arc<Wakeup>,
     pub(crate) clock: Steady,

@@ -12,7 +12,7 @@ use pyo3::ffi;
 use pyo3::prelude::*;
 
 /// The bytes of an event, as a read-only buffer.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct PayloadView(pub(crate) Payload);
 
 #[allow(unsafe_code, reason = "the buffer protocol works with pointers")]
@@ -35,7 +35,7 @@ impl PayloadView {
 }
 
 /// A writable buffer that becomes the payload of one event.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct PayloadDraft {
     bytes: Arc<[MaybeUninit<u8>]>,
     /// Whether an event has it. It gives only read-only buffers then.

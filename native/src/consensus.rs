@@ -18,13 +18,13 @@ type Row<'a> = (u64, u64, u8, Bound<'a, PyBytes>);
 type State<'a> = (u64, u64, Bound<'a, PyBytes>, Bound<'a, PyBytes>);
 
 /// What the caller has to do now. Handle the fields in this order.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct RaftReady {
     inner: meshfold_consensus::raft::Ready,
 }
 
 /// One node of a Raft group. It does no I/O: pass messages and ticks in, and handle what `ready` returns.
-#[pyclass(module = "meshfold._native")]
+#[pyclass(module = "meshfold_native")]
 pub(crate) struct Raft {
     inner: Core,
 }

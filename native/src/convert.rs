@@ -101,7 +101,7 @@ pub(crate) fn ids(py: Python<'_>, parents: &Bound<'_, PyAny>) -> PyResult<Vec<Ev
             continue;
         }
         let parse = py
-            .import("meshfold.core.model.ids")?
+            .import("meshfold_core.model.ids")?
             .getattr("parse_event_id")?;
         let parts: Ids = vec![parse.call1((parent,))?.extract()?];
         let (producer, incarnation, route, seq) = parts[0];

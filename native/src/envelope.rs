@@ -12,7 +12,7 @@ use crate::convert::{ids, taint_bits, texts};
 use crate::errors::error;
 use crate::values::instant;
 
-/// The keyword arguments of `publish`. `meshfold.core.model.envelope.Envelope` declares their types.
+/// The keyword arguments of `publish`. `meshfold_core.model.envelope.Envelope` declares their types.
 pub(crate) type Given<'a, 'py> = Option<&'a Bound<'py, PyDict>>;
 
 /// Whether no arguments are given.
@@ -40,7 +40,7 @@ pub(crate) fn input(py: Python<'_>, given: Given<'_, '_>, now: Moment) -> PyResu
             }
             "time" => input.time = of(&name, &value)?,
             "key" if !value.is_instance_of::<PyString>() => {
-                let module = py.import("meshfold.core.model.keys")?;
+                let module = py.import("meshfold_core.model.keys")?;
                 input.key = Some(text(&name, &module.call_method1("plain_key", (value,))?)?);
             }
             "key" => input.key = Some(text(&name, &value)?),

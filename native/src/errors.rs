@@ -34,7 +34,7 @@ pub(crate) fn raise(
         for (name, value) in given {
             value.put(&fields, name)?;
         }
-        let kind = py.import("meshfold.core.errors")?.getattr(class)?;
+        let kind = py.import("meshfold_core.errors")?.getattr(class)?;
         Ok(PyErr::from_value(kind.call((what,), Some(&fields))?))
     };
     build().unwrap_or_else(|error| error)

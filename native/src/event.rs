@@ -13,7 +13,7 @@ use crate::errors::error;
 use crate::route::RouteBase;
 
 /// An immutable event. The fields of the envelope are attributes, and `value` is decoded on first use.
-#[pyclass(frozen, generic, module = "meshfold._native")]
+#[pyclass(frozen, generic, module = "meshfold_native")]
 pub(crate) struct Event {
     pub(crate) inner: Inner,
     route: Py<RouteBase>,

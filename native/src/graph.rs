@@ -94,7 +94,7 @@ impl State {
 }
 
 /// The base class of `meshfold.core.Graph`. It owns the engine.
-#[pyclass(subclass, frozen, module = "meshfold._native")]
+#[pyclass(subclass, frozen, module = "meshfold_native")]
 pub(crate) struct GraphBase {
     /// Identifies the graph in the caches of routes. Never 0. It changes when a route switches to another schema.
     pub(crate) number: AtomicU32,

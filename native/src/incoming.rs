@@ -16,7 +16,7 @@ use crate::rows::{EdgeCounters, ProducerInfo};
 use crate::turn::Full;
 
 /// A decoded batch. Some of its events may still wait for credit.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct Incoming {
     pub(crate) inner: Mutex<engine::Incoming>,
 }

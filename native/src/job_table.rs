@@ -19,7 +19,7 @@ type GroupRow = (String, Vec<String>, usize, usize, [u64; 5]);
 const NOT_BEFORE: &str = "not_before ";
 
 /// The jobs of a queue. Times are ns of one steady clock.
-#[pyclass(module = "meshfold._native")]
+#[pyclass(module = "meshfold_native")]
 pub(crate) struct JobTable {
     mailbox: Mailbox,
     route: Py<RouteBase>,

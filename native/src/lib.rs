@@ -1,4 +1,4 @@
-//! The extension module `meshfold._native`. This is the only crate that depends on Python.
+//! The extension module `meshfold_native`. This is the only crate that depends on Python.
 
 mod actors;
 mod alarm;
@@ -55,7 +55,7 @@ mod writes;
 
 // `spare.rs` changes an object that has no other references. That is safe only under the interpreter lock.
 #[pyo3::pymodule(gil_used = true)]
-mod _native {
+mod meshfold_native {
     #[pymodule_export]
     use crate::actors::{
         Leases, StepBase, TickBase, between_turns, drain_operator, in_turn, is_closed,

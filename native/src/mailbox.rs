@@ -33,7 +33,7 @@ pub(crate) struct Spill {
 }
 
 /// The reading end of a mailbox.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct MailboxBase {
     graph: Py<GraphBase>,
     edge: u32,

@@ -9,7 +9,7 @@ fn out_of_turn() -> PyErr {
 }
 
 /// One side of a Noise IK handshake.
-#[pyclass(module = "meshfold._native")]
+#[pyclass(module = "meshfold_native")]
 pub(crate) struct NoiseHandshake(Option<Handshake>);
 
 #[pymethods]
@@ -45,7 +45,7 @@ impl NoiseHandshake {
 }
 
 /// The keys that a handshake has led to.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct NoiseSession(Session);
 
 #[pymethods]

@@ -20,14 +20,14 @@ use crate::rows::EdgeCounters;
 const DETACH_BYTES: usize = 1 << 20;
 
 /// The reading end of an edge's queue.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct Queue {
     pub(crate) graph: Py<GraphBase>,
     pub(crate) edge: u32,
 }
 
 /// Encoded events of one route and incarnation with consecutive numbers, in the batch format MB1.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct Batch {
     #[pyo3(get)]
     count: usize,
@@ -58,7 +58,7 @@ impl Batch {
 }
 
 /// Iterates over the events of a queue. No Python code runs while events wait.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 struct QueueIterator {
     queue: Py<Queue>,
     later: Py<PyIterator>,

@@ -185,7 +185,7 @@ fn write_fitting(value: &Bound<'_, PyAny>, library: &Py<PyAny>, out: &mut Vec<u8
 }
 
 /// The functions with which a library writes and reads the JSON of one type.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct RecordCodec {
     exact: Option<Exact>,
     write: Py<PyAny>,

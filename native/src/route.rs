@@ -12,7 +12,7 @@ use crate::codec::{decode_bytes, encode};
 use crate::records::RecordCodec;
 
 /// The base class of `meshfold.core.Route`.
-#[pyclass(subclass, frozen, module = "meshfold._native")]
+#[pyclass(subclass, frozen, module = "meshfold_native")]
 pub(crate) struct RouteBase {
     pub(crate) tag: Tag,
     pub(crate) codec: Codec,

@@ -11,7 +11,7 @@ use crate::route::RouteBase;
 macro_rules! row {
     ($(#[$about:meta])* $name:ident { $($(#[$says:meta])* $field:ident: $kind:ty,)* } $($more:tt)*) => {
         $(#[$about])*
-        #[pyclass(frozen, get_all, module = "meshfold._native")]
+        #[pyclass(frozen, get_all, module = "meshfold_native")]
         pub(crate) struct $name { $($(#[$says])* pub(crate) $field: $kind,)* }
 
         #[pymethods]

@@ -16,7 +16,7 @@ fn unfit(what: &str) -> PyErr {
 }
 
 /// An Ed25519 private key.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct SigningKey(inner::SigningKey);
 
 #[pymethods]
@@ -39,7 +39,7 @@ impl SigningKey {
 }
 
 /// An Ed25519 public key.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct VerifyingKey(inner::VerifyingKey);
 
 #[pymethods]
@@ -58,7 +58,7 @@ impl VerifyingKey {
 }
 
 /// A key that encrypts and decrypts sections with one cipher suite.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct SectionKey(inner::SectionKey);
 
 #[pymethods]
@@ -117,7 +117,7 @@ fn section_key(suite: u8, key: &[u8]) -> PyResult<inner::SectionKey> {
 }
 
 /// A sealed batch. It can be sent with its payload, or with the digest of the payload.
-#[pyclass(frozen, module = "meshfold.security.seal")]
+#[pyclass(frozen, module = "meshfold_security.seal")]
 pub(crate) struct EventFrame {
     whole: Py<PyBytes>,
     meta_len: usize,
@@ -179,7 +179,7 @@ impl EventFrame {
 
 /// The current subkeys of one route, and how much they have been used. It works only in the process that created it: a
 /// second process with the same subkey and counter would reuse a nonce.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct RouteSeal {
     pid: u32,
     inner: Mutex<inner::RouteSeal>,

@@ -23,7 +23,7 @@ pub(crate) struct Runner {
 }
 
 /// Stored with the done callbacks of a task, so that it is dropped when the task ends.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 struct TaskLife {
     _life: Arc<()>,
 }

@@ -17,7 +17,7 @@ use crate::errors::error;
 use crate::graph::{GraphBase, locked};
 use crate::held::show;
 
-const SAVED_STATE: &str = "meshfold.core.operators.saved_state";
+const SAVED_STATE: &str = "meshfold_core.operators.saved_state";
 
 /// The Python objects that the engine refers to. Releasing one may run Python code, so objects that the engine drops
 /// wait here until no lock is held.
@@ -166,7 +166,7 @@ fn take_other(value: &Bound<'_, PyAny>, deferred_drops: &DeferredDrops) -> Value
 }
 
 /// The result of a function with the parts that later expressions read. It lives until the engine takes it.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 struct Viewed {
     value: Py<PyAny>,
     view: View,
@@ -220,7 +220,7 @@ pub(crate) fn take_key(key: &Bound<'_, PyAny>, deferred_drops: &DeferredDrops) -
     if needs_no_view(key) {
         return Ok(take(key, deferred_drops));
     }
-    let module = key.py().import("meshfold.core.model.keys")?;
+    let module = key.py().import("meshfold_core.model.keys")?;
     Ok(take(
         &module.call_method1("plain_key", (key,))?,
         deferred_drops,
@@ -234,7 +234,7 @@ pub(crate) fn instant(time: &Bound<'_, PyAny>) -> PyResult<i64> {
         if !time.hasattr("tzinfo")? {
             return Err(failure);
         }
-        let module = time.py().import("meshfold.core.durations")?;
+        let module = time.py().import("meshfold_core.durations")?;
         module.call_method1("instant_ns", (time, "time"))?.extract()
     })
 }

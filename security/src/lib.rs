@@ -1,7 +1,7 @@
 //! The security functions that run for each frame: encryption and decryption of sections, the layout of frames, and
 //! signatures.
 //!
-//! Python (`meshfold.security`) decides which key a frame needs, who may send it, and what is refused. This crate has
+//! Python (`meshfold_security`) decides which key a frame needs, who may send it, and what is refused. This crate has
 //! the primitives and the layout of MF1 (see `docs/reference/wire.md`). It needs no clock and no randomness, because nonces are
 //! counters. Only the handshake between sites, which is Noise, draws random keys.
 

@@ -13,15 +13,17 @@ from dataclasses import dataclass
 from typing import Any
 
 import zstandard
+
 from meshfold.core.errors import FrameRejected, KeyMissing
-from meshfold.core.model.registry import Action, FrameKind
-from meshfold.security import Capability, Grant, PolicyRecord, ReplayGuard, StartRecord, voters_hash
-from meshfold.security.capability import check_pattern
-from meshfold.security.channel_table import ChannelTable, open_reset
-from meshfold.security.compress import SECTION_BYTES_MAX, unpack
-from meshfold.security.voter_list import VoterList
-from parties import CLUSTER, NOW_MS, SECRET, Mesh, channel_sides
-from voter_lists import VoterLists
+from meshfold.security import Capability, Grant
+from meshfold_core.model.registry import Action, FrameKind
+from meshfold_security import PolicyRecord, ReplayGuard, StartRecord, voters_hash
+from meshfold_security.capability import check_pattern
+from meshfold_security.channel_table import ChannelTable, open_reset
+from meshfold_security.compress import SECTION_BYTES_MAX, unpack
+from meshfold_security.voter_list import VoterList
+from security.tests.parties import CLUSTER, NOW_MS, SECRET, Mesh, channel_sides
+from security.tests.voter_lists import VoterLists
 
 __all__ = ("TARGETS", "Target", "Violation")
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from meshfold.core.errors import FrameRejected, KeyMissing
-from parties import SECRET, Mesh, Party
+from security.tests.parties import SECRET, Mesh, Party
 
 __all__ = ("ANY_REASON", "VARIANTS", "Row", "refused_as")
 

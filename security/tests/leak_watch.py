@@ -11,8 +11,9 @@ from collections.abc import Callable, Generator
 from typing import Any, Final
 
 import pytest
-from meshfold.security import KeyStore, NodeKeys
-from meshfold.security.join import JoinToken
+
+from meshfold_security import KeyStore, NodeKeys
+from meshfold_security.join import JoinToken
 
 __all__ = ("WATCHED", "leaked", "pytest_runtest_makereport")
 

@@ -1,6 +1,6 @@
 """Generates the test vectors in security/vectors: inputs, the keys to read them, and the expected content or refusal.
 
-Run it after a change of a format: `python security/tests/make_vectors.py`. HPKE uses a new random key for each message, so files
+Run it after a change of a format: `python -m security.tests.make_vectors`. HPKE uses a new random key for each message, so files
 with such messages differ after each run. The expected results do not change.
 """
 
@@ -16,26 +16,18 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
 from meshfold.core import Address
-from meshfold.core.model.registry import Action, FrameKind
-from meshfold.security import (
-    Capability,
-    Caveat,
-    CaveatKind,
-    Grant,
-    PolicyRecord,
-    Raise,
-    StartRecord,
-    WrapRecord,
-    voters_hash,
-)
-from meshfold.security.channel_table import ChannelTable
-from meshfold.security.epochs import Epochs
-from meshfold.security.grant import KeySigner
-from meshfold.security.join import JoinToken, new_body, seal_request
-from meshfold.security.seal import SIG_DOMAIN, signed_bytes
-from parties import CLUSTER, LIFE_MS, NOW_MS, OTHER, SECRET, Mesh, Party, channel_sides
-from voter_lists import VoterLists
+from meshfold.security import Capability, Caveat, CaveatKind, Grant
+from meshfold_core.model.registry import Action, FrameKind
+from meshfold_security import PolicyRecord, Raise, StartRecord, WrapRecord, voters_hash
+from meshfold_security.channel_table import ChannelTable
+from meshfold_security.epochs import Epochs
+from meshfold_security.grant import KeySigner
+from meshfold_security.join import JoinToken, new_body, seal_request
+from meshfold_security.seal import SIG_DOMAIN, signed_bytes
+from security.tests.parties import CLUSTER, LIFE_MS, NOW_MS, OTHER, SECRET, Mesh, Party, channel_sides
+from security.tests.voter_lists import VoterLists
 
 FOLDER = Path(__file__).resolve().parent.parent / "vectors"
 Case = dict[str, Any]

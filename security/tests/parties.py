@@ -6,14 +6,14 @@ import os
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
 from meshfold.core import Address
-from meshfold.core.model.registry import Action
-from meshfold.security import (
+from meshfold.security import Capability, Grant
+from meshfold_core.model.registry import Action
+from meshfold_security import (
     Authority,
-    Capability,
     Epochs,
     EventFrame,
-    Grant,
     GrantBook,
     Identity,
     Keyring,

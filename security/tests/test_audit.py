@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import random
 
-from hostile import VARIANTS
-from meshfold.security import AuditChain, NodeKeys, read_audit
+from meshfold_security import AuditChain, NodeKeys, read_audit
+from security.tests.hostile import VARIANTS
 
 
 def chain_of(keys: NodeKeys, count: int = 30) -> list[bytes]:

@@ -8,10 +8,10 @@ from __future__ import annotations
 import os
 import random
 
-from meshfold.core.model.registry import Action
 from meshfold.security import Capability, covers
-from meshfold.security.capability import check_pattern, pattern_covers
-from meshfold.security.caveat import Caveat, CaveatKind
+from meshfold_core.model.registry import Action
+from meshfold_security.capability import check_pattern, pattern_covers
+from meshfold_security.caveat import Caveat, CaveatKind
 
 CHAINS = 100_000 if os.environ.get("MESHFOLD_LONG") else 10_000
 TOKENS = ("read", "logical", "a", "b", "ab")

@@ -5,12 +5,13 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+
 from meshfold.core.errors import FrameRejected
-from meshfold.security import CLOCK_MS_MAX, NodeKeys
-from meshfold.security.channel import Channel, KeyShare, Party
-from meshfold.security.channel_table import ACCEPT_MS, CHANNELS_EACH_MAX, ROTATE_MS, ChannelTable, open_reset
-from meshfold.security.hash_chain import LINKS_MAX, HashChain, steps_between
-from meshfold.security.replay import WINDOW
+from meshfold_security import CLOCK_MS_MAX, NodeKeys
+from meshfold_security.channel import Channel, KeyShare, Party
+from meshfold_security.channel_table import ACCEPT_MS, CHANNELS_EACH_MAX, ROTATE_MS, ChannelTable, open_reset
+from meshfold_security.hash_chain import LINKS_MAX, HashChain, steps_between
+from meshfold_security.replay import WINDOW
 
 CLUSTER = bytes(16)
 ASKER = NodeKeys.generate()

@@ -6,16 +6,18 @@ import random
 from collections.abc import Sequence
 
 import pytest
-from hostile import VARIANTS, refused_as
+
 from meshfold.core import Address
 from meshfold.core.errors import KeyMissing
-from meshfold.core.model.registry import Action
-from meshfold.security import Capability, Header, Opened, Raise
-from meshfold.security.caveat import Caveat, CaveatKind
-from meshfold.security.earlier_keys import HeldRight, KeyTerm, held_rights, may_have, term_of
-from meshfold.security.epochs import OUTSIDE, OVERLAP_MS, ZERO, unpack_vector
-from meshfold.security.stored import stored_address
-from parties import SECRET, Mesh, Party
+from meshfold.security import Capability
+from meshfold_core.model.registry import Action
+from meshfold_security import Header, Opened, Raise
+from meshfold_security.caveat import Caveat, CaveatKind
+from meshfold_security.earlier_keys import HeldRight, KeyTerm, held_rights, may_have, term_of
+from meshfold_security.epochs import OUTSIDE, OVERLAP_MS, ZERO, unpack_vector
+from meshfold_security.stored import stored_address
+from security.tests.hostile import VARIANTS, refused_as
+from security.tests.parties import SECRET, Mesh, Party
 
 READING = Action.META_READ | Action.PAYLOAD_OPEN
 READ = Capability(READING, SECRET.text)
@@ -187,7 +189,7 @@ def test_the_key_of_recorded_frames_is_derived_once(monkeypatch: pytest.MonkeyPa
     past = Past()
     party = past.reader(READ, REPLAY)
     opened = past.opened(party)
-    monkeypatch.delattr("meshfold.security.keyring.derive")
+    monkeypatch.delattr("meshfold_security.keyring.derive")
     assert past.opened(party) == opened
 
 

@@ -9,12 +9,12 @@ import struct
 from pathlib import Path
 
 import pytest
-from hostile import VARIANTS, Row, refused_as
+
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, KeyMissing
-from meshfold.core.model.registry import Action, FrameKind
-from meshfold.security import (
-    Capability,
+from meshfold.security import Capability
+from meshfold_core.model.registry import Action, FrameKind
+from meshfold_security import (
     Epochs,
     EventFrame,
     Keyring,
@@ -25,10 +25,11 @@ from meshfold.security import (
     Sealer,
     WrapRecord,
 )
-from meshfold.security.epochs import EPOCH_MAX, OUTSIDE, OVERLAP_MS, RAISES_BYTES_MAX, ZERO, unpack_vector
-from meshfold.security.frame import Header
-from meshfold.security.key_tree import commitment
-from parties import CLUSTER, NOW_MS, OTHER, SECRET, Mesh, Party
+from meshfold_security.epochs import EPOCH_MAX, OUTSIDE, OVERLAP_MS, RAISES_BYTES_MAX, ZERO, unpack_vector
+from meshfold_security.frame import Header
+from meshfold_security.key_tree import commitment
+from security.tests.hostile import VARIANTS, Row, refused_as
+from security.tests.parties import CLUSTER, NOW_MS, OTHER, SECRET, Mesh, Party
 
 READ = Action.META_READ | Action.PAYLOAD_OPEN
 KC = (b"k" * 32,) * 3
@@ -416,7 +417,7 @@ def test_a_node_has_one_whole_wrapping_key_wherever_a_rotation_was_cut_off(
         if step == "rename":
             patch.setattr(Path, "rename", cut)
         else:
-            patch.setattr(f"meshfold.security.keys.{step}", cut)
+            patch.setattr(f"meshfold_security.keys.{step}", cut)
         with pytest.raises(OSError, match="power"):
             keys.rotate_wrap()
     known = keys.wrap_pub
@@ -486,7 +487,7 @@ def test_there_is_always_room_for_what_a_revocation_replaces() -> None:
 def test_an_epoch_that_is_not_in_force_any_more_can_still_be_shredded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("meshfold.security.epochs.RAISES_BYTES_MAX", 8192)
+    monkeypatch.setattr("meshfold_security.epochs.RAISES_BYTES_MAX", 8192)
     epochs = Epochs()
     now = NOW_MS
     for epoch in range(1, 4):

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+
 from meshfold.core import Address
 from meshfold.core.errors import (
     ConfigError,
@@ -18,18 +19,10 @@ from meshfold.core.errors import (
     GrantRevoked,
     KeyMissing,
 )
-from meshfold.core.model.registry import Action, FrameKind
-from meshfold.security import (
-    Capability,
-    Grant,
-    Identity,
-    NodeKeys,
-    Policy,
-    check_ed25519_public,
-    check_x25519_public,
-    covers,
-)
-from parties import CLUSTER, NOW_MS, OTHER, SECRET, Mesh
+from meshfold.security import Capability, Grant, covers
+from meshfold_core.model.registry import Action, FrameKind
+from meshfold_security import Identity, NodeKeys, Policy, check_ed25519_public, check_x25519_public
+from security.tests.parties import CLUSTER, NOW_MS, OTHER, SECRET, Mesh
 
 
 @pytest.fixture(scope="module")
@@ -220,7 +213,7 @@ def test_the_points_of_small_order_are_points_of_small_order() -> None:
     """The list is arithmetic, not memory: x^2 = (y^2 - 1) / (d y^2 + 1) has a solution, and 8 P = 0."""
     p = 2**255 - 19
     d = -121665 * pow(121666, p - 2, p) % p
-    from meshfold.security import keys
+    from meshfold_security import keys
 
     def add(a: tuple[int, int], b: tuple[int, int]) -> tuple[int, int]:
         (x1, y1) = a
@@ -263,7 +256,7 @@ patterns = st.tuples(tokens, st.integers(0, 6)).map(
 def test_what_is_covered_never_allows_more(
     parent: str, child: str, address: list[str], above: int, below: int
 ) -> None:
-    from meshfold.security.capability import pattern_covers
+    from meshfold_security.capability import pattern_covers
 
     wide = Capability(Action(above), parent)
     narrow = Capability(Action(below), child)

@@ -8,10 +8,10 @@ import struct
 from collections.abc import Iterator
 
 import pytest
-from hostile import ANY_REASON, VARIANTS, Row
+
 from meshfold.core.errors import TooLarge
-from meshfold.core.model.registry import FrameKind
-from meshfold.security.chunks import (
+from meshfold_core.model.registry import FrameKind
+from meshfold_security.chunks import (
     CHUNK_BYTES,
     CHUNKS_MAX,
     OPEN_BYTES_MAX,
@@ -21,7 +21,8 @@ from meshfold.security.chunks import (
     Reassembly,
     cut,
 )
-from parties import NOW_MS, SECRET, Mesh
+from security.tests.hostile import ANY_REASON, VARIANTS, Row
+from security.tests.parties import NOW_MS, SECRET, Mesh
 
 LARGE = CHUNK_BYTES * 2 + 1000
 

@@ -13,15 +13,17 @@ from unittest import mock
 import pytest
 import zstandard
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from hostile import ANY_REASON, VARIANTS, Row, refused_as
+
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import DecodeError, FrameRejected
-from meshfold.core.model.registry import Action, FrameKind
-from meshfold.security import Capability, Sealer
-from meshfold.security.compress import SECTION_BYTES_MAX, unpack
-from meshfold.security.replay import SEQ_GAP_MAX, ReplayGuard
-from meshfold.security.seal import SIG_DOMAIN, signed_bytes
-from parties import CLUSTER, LIFE_MS, NOW_MS, OTHER, SECRET, Mesh, Party
+from meshfold.security import Capability
+from meshfold_core.model.registry import Action, FrameKind
+from meshfold_security import Sealer
+from meshfold_security.compress import SECTION_BYTES_MAX, unpack
+from meshfold_security.replay import SEQ_GAP_MAX, ReplayGuard
+from meshfold_security.seal import SIG_DOMAIN, signed_bytes
+from security.tests.hostile import ANY_REASON, VARIANTS, Row, refused_as
+from security.tests.parties import CLUSTER, LIFE_MS, NOW_MS, OTHER, SECRET, Mesh, Party
 
 HEADER = 96
 SIGNATURE = 64
@@ -251,7 +253,7 @@ def test_a_compressed_section_is_bounded_whole_and_alone(row: Row, mesh: Mesh) -
 def _with_section(mesh: Mesh, compressed: bytes) -> bytes:
     """Return a frame of the owner with a payload section that is marked as compressed."""
     with mock.patch(
-        "meshfold.security.seal.pack", lambda data: compressed if data.startswith(b"the payload") else data
+        "meshfold_security.seal.pack", lambda data: compressed if data.startswith(b"the payload") else data
     ):
         return mesh.edge.seal(payload=b"the payload" + bytes(len(compressed)), compress=True).whole()
 
@@ -303,7 +305,7 @@ def test_a_sender_that_nobody_knows_is_refused(row: Row, mesh: Mesh) -> None:
 
 
 def test_a_revoked_sender_is_refused_at_once(mesh: Mesh) -> None:
-    from meshfold.security import Policy
+    from meshfold_security import Policy
 
     other = Party(mesh, "second", Capability(Action.OWN, SECRET.text))
     row = Row(mesh)
@@ -315,7 +317,7 @@ def test_a_revoked_sender_is_refused_at_once(mesh: Mesh) -> None:
 def test_what_a_tally_covered_before_a_revocation_is_taken_and_nothing_more(
     mesh: Mesh, renewed: bool
 ) -> None:
-    from meshfold.security import Policy
+    from meshfold_security import Policy
 
     other = Party(mesh, "second")
     if renewed:

@@ -14,17 +14,19 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from hostile import VARIANTS, refused_as
+
 from meshfold.core.errors import FrameRejected, GrantDenied, GrantExpired, GrantRevoked
-from meshfold.core.model.registry import Action
 from meshfold.core.ports import Reason
-from meshfold.security import Capability, Challenges, Grant, GrantBook, Policy, prove_possession
-from meshfold.security.capability import check_pattern
-from meshfold.security.caveat import Caveat, CaveatKind, decode_caveats, encode_caveats
-from meshfold.security.grant import KeySigner
-from meshfold.security.grant_book import CHECKS_MAX
-from meshfold.security.identity import SKEW_MS
-from parties import CLUSTER, LIFE_MS, NOW_MS, SECRET, Mesh, Party
+from meshfold.security import Capability, Grant
+from meshfold_core.model.registry import Action
+from meshfold_security import Challenges, GrantBook, Policy, prove_possession
+from meshfold_security.capability import check_pattern
+from meshfold_security.caveat import Caveat, CaveatKind, decode_caveats, encode_caveats
+from meshfold_security.grant import KeySigner
+from meshfold_security.grant_book import CHECKS_MAX
+from meshfold_security.identity import SKEW_MS
+from security.tests.hostile import VARIANTS, refused_as
+from security.tests.parties import CLUSTER, LIFE_MS, NOW_MS, SECRET, Mesh, Party
 
 READ = Action.META_READ | Action.PAYLOAD_OPEN
 ALL = READ | Action.DELEGATE
@@ -199,7 +201,7 @@ def test_times_that_do_not_hold_are_refused(bench: Bench) -> None:
 def test_a_grant_of_another_mesh_is_refused(bench: Bench) -> None:
     other = Mesh()
     bench.refuses([other.hub.grant.raw] * VARIANTS, "root")
-    from meshfold.security import Authority
+    from meshfold_security import Authority
 
     elsewhere = Authority(b"d" * 16, bench.mesh.authority._identity_key, bench.mesh.authority._grant_key)
     strays = (
@@ -298,7 +300,7 @@ def test_a_pattern_of_other_tokens_is_refused(bench: Bench) -> None:
 @pytest.mark.covers("HG18", "HG19")
 def test_payload_and_metadata_are_apart() -> None:
     from meshfold.core.errors import KeyMissing
-    from parties import Party
+    from security.tests.parties import Party
 
     mesh = Mesh()
     payload = Party(mesh, "payload", Capability(Action.PAYLOAD_OPEN, ">"))
@@ -403,7 +405,7 @@ def test_a_proof_is_taken_once_in_time_and_from_its_subject(bench: Bench) -> Non
 
 
 def test_the_receiver_keeps_the_budget_of_a_senders_grant() -> None:
-    from parties import Party
+    from security.tests.parties import Party
 
     mesh = Mesh()
     caveats = (Caveat(CaveatKind.EVENTS_PER_S, (100,)), Caveat(CaveatKind.OPEN_BYTES, (10_000,)))

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
-from hostile import VARIANTS
+
 from meshfold.core.errors import ConfigError, FrameRejected
-from meshfold.security import NodeKeys, verify
-from meshfold.security.keys import load_secret
-from parties import Mesh
+from meshfold_security import NodeKeys, verify
+from meshfold_security.keys import load_secret
+from security.tests.hostile import VARIANTS
+from security.tests.parties import Mesh
 
 
 def a_link(path: Path, target: str = "real") -> None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+
 from meshfold.core.errors import FrameRejected
-from meshfold.security.frame import SIGNATURE_BYTES
-from meshfold.security.linked_frames import link_to
-from meshfold.security.stored import stored_address
-from parties import SECRET, Mesh
+from meshfold_security.frame import SIGNATURE_BYTES
+from meshfold_security.linked_frames import link_to
+from meshfold_security.stored import stored_address
+from security.tests.parties import SECRET, Mesh
 
 
 def linked(mesh: Mesh, previous: bytes, numbers: range, **changes: Any) -> list[bytes]:

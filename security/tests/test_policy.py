@@ -6,13 +6,14 @@ import os
 import random
 
 import pytest
-from hostile import VARIANTS, Row, refused_as
+
 from meshfold.core.errors import FrameRejected
-from meshfold.security import Identity, NodeKeys, PolicyKeeper, PolicyRecord, Raise, voters_hash
-from meshfold.security.epochs import Epochs
-from meshfold.security.policy_keeper import JUMP_MAX
-from meshfold.security.policy_record import GRACE_MS
-from parties import CLUSTER, NOW_MS, SECRET, Mesh
+from meshfold_security import Identity, NodeKeys, PolicyKeeper, PolicyRecord, Raise, voters_hash
+from meshfold_security.epochs import Epochs
+from meshfold_security.policy_keeper import JUMP_MAX
+from meshfold_security.policy_record import GRACE_MS
+from security.tests.hostile import VARIANTS, Row, refused_as
+from security.tests.parties import CLUSTER, NOW_MS, SECRET, Mesh
 
 
 class Voters:

@@ -8,11 +8,12 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from make_vectors import resigned
+
 from meshfold.core.errors import FrameRejected, KeyMissing
-from meshfold.security import CLOCK_MS_MAX, Opened, Opener
-from meshfold.security.epochs import OVERLAP_MS
-from parties import CLUSTER, LIFE_MS, OTHER, SECRET, Mesh
+from meshfold_security import CLOCK_MS_MAX, Opened, Opener
+from meshfold_security.epochs import OVERLAP_MS
+from security.tests.make_vectors import resigned
+from security.tests.parties import CLUSTER, LIFE_MS, OTHER, SECRET, Mesh
 
 
 def outcome(opener: Opener, frame: bytes) -> Opened | str:

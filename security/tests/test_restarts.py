@@ -9,10 +9,10 @@ import traceback
 from functools import partial
 
 import pytest
-from hostile import VARIANTS, Row, refused_as
+
 from meshfold.core.errors import ConfigError, FrameRejected, KeyMissing
-from meshfold.core.model.registry import FrameKind
-from meshfold.security import (
+from meshfold_core.model.registry import FrameKind
+from meshfold_security import (
     CLOCK_MS_MAX,
     Challenges,
     FreshnessNonce,
@@ -22,9 +22,10 @@ from meshfold.security import (
     StartBook,
     StartRecord,
 )
-from meshfold.security.frame import Header
-from meshfold.security.starts import START_OVERLAP_MS
-from parties import CLUSTER, NOW_MS, SECRET, Mesh, Party
+from meshfold_security.frame import Header
+from meshfold_security.starts import START_OVERLAP_MS
+from security.tests.hostile import VARIANTS, Row, refused_as
+from security.tests.parties import CLUSTER, NOW_MS, SECRET, Mesh, Party
 
 INCARNATION = b"edge----"
 
@@ -332,7 +333,7 @@ def test_a_restored_backup_begins_a_life_of_its_own() -> None:
 
 @pytest.mark.covers("HK14")
 def test_a_broken_random_source_makes_no_key(monkeypatch: pytest.MonkeyPatch) -> None:
-    from meshfold.security import KeyStore, NodeKeys
+    from meshfold_security import KeyStore, NodeKeys
 
     for broken in (lambda size: bytes(size), lambda size: b"\x07" * size, lambda size: bytes(range(size))):
         monkeypatch.setattr(os, "urandom", broken)
@@ -416,8 +417,8 @@ def test_the_opener_takes_a_signed_word_of_an_ended_life_for_a_clone_and_no_othe
 def test_a_node_that_begins_life_after_life_makes_a_reader_forget_only_its_own(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("meshfold.security.replay.WINDOWS_MAX", 400)
-    monkeypatch.setattr("meshfold.security.replay.WINDOWS_EACH_MAX", 100)
+    monkeypatch.setattr("meshfold_security.replay.WINDOWS_MAX", 400)
+    monkeypatch.setattr("meshfold_security.replay.WINDOWS_EACH_MAX", 100)
     guard = ReplayGuard()
     honest = (b"c", b"honest--", b"one-----")
     guard.commit(honest, 7)

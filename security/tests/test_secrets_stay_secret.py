@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
 from meshfold.core.errors import MeshfoldError
-from meshfold.security import (
+from meshfold_security import (
     Authority,
     Issuer,
     KeyStore,
@@ -22,8 +23,8 @@ from meshfold.security import (
     seal_secret,
     unseal_secret,
 )
-from meshfold.security.join import JoinToken
-from parties import CLUSTER, LIFE_MS, NOW_MS, OTHER, SECRET, Mesh
+from meshfold_security.join import JoinToken
+from security.tests.parties import CLUSTER, LIFE_MS, NOW_MS, OTHER, SECRET, Mesh
 
 
 def forms(secret: bytes) -> Iterator[str]:
@@ -125,7 +126,7 @@ def test_authorities_and_keys_print_as_redacted() -> None:
 
 
 def test_the_watch_over_printed_output_sees_a_leak() -> None:
-    from leak_watch import WATCHED, leaked
+    from security.tests.leak_watch import WATCHED, leaked
 
     keys = NodeKeys.generate()
     assert keys._sign is not None

@@ -5,9 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+
 from meshfold.core.errors import FrameRejected, KeyMissing
-from meshfold.security import KeyStore
-from meshfold.security.key_store import MEMBERS_KEPT
+from meshfold_security import KeyStore
+from meshfold_security.key_store import MEMBERS_KEPT
 
 ROUTE = ("read", "logical", "edge", "vault", "secret", "meta")
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 import os
 
 import pytest
+
 from meshfold.core.errors import FrameRejected
-from meshfold.security.tunnel import (
+from meshfold_security.tunnel import (
     SESSION_MS,
     Card,
     LinkKey,

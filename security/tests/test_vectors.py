@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected, KeyMissing
 from meshfold.core.ports import Decision, Reason
-from meshfold.security import (
-    Grant,
+from meshfold.security import Grant
+from meshfold_security import (
     Identity,
     Keyring,
     NodeKeys,
@@ -25,13 +26,13 @@ from meshfold.security import (
     StartRecord,
     WrapRecord,
 )
-from meshfold.security.channel_table import open_reset
-from meshfold.security.epochs import DEPTH, Epochs
-from meshfold.security.issuer import Trust
-from meshfold.security.join import JoinToken, open_request
-from meshfold.security.voter_list import VoterList
-from parties import CLUSTER, NOW_MS, StillClock, channel_sides
-from second_decoder import DECODERS, Refused
+from meshfold_security.channel_table import open_reset
+from meshfold_security.epochs import DEPTH, Epochs
+from meshfold_security.issuer import Trust
+from meshfold_security.join import JoinToken, open_request
+from meshfold_security.voter_list import VoterList
+from security.tests.parties import CLUSTER, NOW_MS, StillClock, channel_sides
+from security.tests.second_decoder import DECODERS, Refused
 
 FOLDER = Path(__file__).resolve().parent.parent / "vectors"
 CASES = [

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import itertools
 
-from meshfold.core.model.registry import Action
 from meshfold.security import Capability
-from meshfold.security.capability import pattern_covers, pattern_overlap
-from meshfold.security.key_tree import keyed_paths
+from meshfold_core.model.registry import Action
+from meshfold_security.capability import pattern_covers, pattern_overlap
+from meshfold_security.key_tree import keyed_paths
 
 START = "read.logical.x."
 ADDRESSES = [START + ".".join(tokens) for tokens in itertools.product("abc", repeat=3)]

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from meshfold.security.issuer import Issuer
-from meshfold.security.voter_list import Voter, VoterList
-from parties import LIFE_MS, NOW_MS, Mesh, Party
+from meshfold_security.issuer import Issuer
+from meshfold_security.voter_list import Voter, VoterList
+from security.tests.parties import LIFE_MS, NOW_MS, Mesh, Party
 
 
 class VoterLists:

@@ -8,12 +8,13 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-import meshfold as mf
 import pytest
-from meshfold.core.errors import WiringError
-from meshfold.mesh.protocol.route_rows import FlowRow
-from meshfold.testing import MeshFailed, SimulatedMesh, simulate
 from msgspec import structs
+
+import meshfold as mf
+from meshfold.core.errors import WiringError
+from meshfold.testing import MeshFailed, SimulatedMesh, simulate
+from meshfold_mesh.protocol.route_rows import FlowRow
 
 pytest_plugins = ("pytester",)
 
@@ -122,7 +123,7 @@ async def test_an_app_that_raises_ends_its_node(mesh: SimulatedMesh) -> None:
 
 def test_an_unexplained_event_fails_the_test(monkeypatch: pytest.MonkeyPatch) -> None:
     """No healthy node has one, so the test makes a reader miscount."""
-    from meshfold.mesh.node.reporter import Reporter
+    from meshfold_mesh.node.reporter import Reporter
 
     own = Reporter.own
 

@@ -17,11 +17,12 @@ from datetime import UTC, datetime
 from time import monotonic
 from typing import TypeVar
 
-import meshfold as mf
 import pytest
-from meshfold.testing.machine.process import Process
-from meshfold.testing.machine.threads import start_program
-from meshfold.testing.simulation import Simulation
+
+import meshfold as mf
+from meshfold_testing.machine.process import Process
+from meshfold_testing.machine.threads import start_program
+from meshfold_testing.simulation import Simulation
 
 T = TypeVar("T")
 

@@ -8,8 +8,9 @@ import time
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
 from meshfold.core.errors import ConfigError, GrantDenied, WiringError
 from meshfold.testing import CommandFailed, SimulatedMesh
 

@@ -6,8 +6,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from chaos_durable import COUNT_SHIFT, count_faults
-from chaos_workloads import EventCounts, event_faults
+
+from tools.chaos_durable import COUNT_SHIFT, count_faults
+from tools.chaos_workloads import EventCounts, event_faults
 
 READER = {"retained": 0, "received": 10, "delivered": 10, "unexplained": 0, "out_of_order": 0, "last": 9}
 PRODUCER = {"published": 10, "last": 9}

@@ -7,10 +7,9 @@ import json
 from pathlib import Path
 from typing import Any
 
-import check_up
-import ci_summary
-import lock
 import pytest
+
+from tools import check_up, ci_summary
 
 GOOD: dict[str, Any] = {
     "routes": [
@@ -91,20 +90,6 @@ def test_anything_but_one_document_is_refused(content: str, tmp_path: Path) -> N
     path = tmp_path / "up.json"
     path.write_text(content)
     assert check_up.main([str(path)]) == 2
-
-
-def test_requirement_lists_cover_what_is_declared() -> None:
-    assert not lock.problems()
-
-
-def test_missing_hash_and_host_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in lock.HEADS:
-        (tmp_path / name).write_text("-i somewhere\nrich==15\n")
-    monkeypatch.setattr(lock, "FOLDER", tmp_path)
-    found = "\n".join(lock.problems())
-    assert "run.txt does not contain typer" in found
-    assert "run.txt: rich has no hash" in found
-    assert "run.txt contains a URL" in found
 
 
 def test_summary_adds_up_both_languages(tmp_path: Path) -> None:

@@ -50,7 +50,7 @@ def found(pattern: str, texts: dict[Path, str]) -> bool:
 
 
 def error_names() -> list[str]:
-    text = (ROOT / "core/python/meshfold/core/errors.py").read_text("utf-8")
+    text = (ROOT / "core/python/meshfold_core/errors.py").read_text("utf-8")
     return [name for name in re.findall(r"^class (\w+)\(", text, re.MULTILINE) if name not in FAMILIES]
 
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import commands
 import typer
-from meshfold.ops.cli.app import app
+
+from meshfold_ops.cli.app import app
+from tools import commands
 
 
 def test_the_page_is_what_the_help_of_the_commands_says() -> None:
-    assert commands.PAGE.read_text() == commands.page(), "outdated: run python tools/commands.py"
+    assert commands.PAGE.read_text() == commands.page(), "outdated: run python -m tools.commands"
 
 
 def test_every_command_and_option_stands_on_the_page() -> None:

@@ -27,7 +27,8 @@ from types import CodeType, ModuleType, UnionType
 from typing import Any, get_origin, is_typeddict
 
 import pytest
-from meshfold.mesh.node.local import LocalMesh
+
+from meshfold_mesh.node.local import LocalMesh
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 FENCE = re.compile(
@@ -138,7 +139,7 @@ def test_document_runs(path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPat
         if "meshfold up" in needs(path):
             stack.enter_context(stack.enter_context(LocalMesh(tmp_path / "mesh")).node("hub"))
         if "nats-server" in needs(path):
-            from sample_plant import plain_server
+            from tools.sample_plant import plain_server
 
             monkeypatch.setenv("BROKER_URL", stack.enter_context(plain_server()))
         run(path.read_text("utf-8"), identify(path))
@@ -225,7 +226,7 @@ def test_the_manual_builds_and_loads_nothing_from_elsewhere(site: Path) -> None:
 
 @pytest.mark.soak
 async def test_search_leads_to_the_page_in_a_browser(site: Path) -> None:
-    from screenshots import CHROMIUM, WAIT_MS, chromium
+    from tools.screenshots import CHROMIUM, WAIT_MS, chromium
 
     if CHROMIUM is None and not os.environ.get("CI"):
         pytest.skip("needs Chromium")

@@ -10,10 +10,11 @@ import inspect
 from functools import cache
 from typing import Any
 
-import api_pages
 import pytest
+
 from meshfold import call, core
 from meshfold.core import Graph, Schema, actors, errors, route
+from tools import api_pages
 
 #: Methods of `Graph` without an example.
 PLAIN = {

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
-
-import fuzz
-from fuzz import TARGETS
-from fuzz_targets import Target
+from security.tests.fuzz_targets import Target
+from tools import fuzz
+from tools.fuzz import TARGETS
 
 
 @pytest.mark.parametrize("name", sorted(TARGETS))

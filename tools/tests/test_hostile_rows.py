@@ -5,10 +5,10 @@ from __future__ import annotations
 import tomllib
 from pathlib import Path
 
-import hostile_rows
-import parity
 import pytest
-from parity import passed
+
+from tools import hostile_rows, parity
+from tools.parity import passed
 
 
 def test_a_test_of_an_unknown_row_is_an_error() -> None:
@@ -36,4 +36,4 @@ def test_the_table_has_every_row_once_and_a_test_for_each() -> None:
     # A copied folder is two lives of one node: that is HK10.
     expected.remove("HF8")
     assert names == expected
-    assert hostile_rows.main(["--check"]) == 0, "run python tools/hostile_rows.py"
+    assert hostile_rows.main(["--check"]) == 0, "run python -m tools.hostile_rows"

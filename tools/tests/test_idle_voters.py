@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import idle_voters
 import pytest
+
+from tools import idle_voters
 
 pytestmark = pytest.mark.soak
 

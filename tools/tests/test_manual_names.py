@@ -7,9 +7,10 @@ from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 
-import api_pages
 import pytest
+
 from meshfold.core import Graph
+from tools import api_pages
 
 PAGES = sorted(api_pages.ROOT.glob("docs/coming-from/*.md"))
 
@@ -20,7 +21,7 @@ def test_the_reference_has_every_public_name() -> None:
     for name, text in api_pages.pages().items():
         written = (api_pages.FOLDER / name).read_text("utf-8")
         missing = set(headings.findall(text)) - set(headings.findall(written))
-        assert not missing, "outdated: run python tools/api_pages.py"
+        assert not missing, "outdated: run python -m tools.api_pages"
 
 
 def test_every_public_name_has_an_example() -> None:

@@ -16,7 +16,7 @@ MAPS = [
 ]
 SOURCES = [
     path.relative_to(ROOT).as_posix()
-    for folder in (*PACKAGES, "native", "benchmarks", "integration", "tools")
+    for folder in (*PACKAGES, "src", "native", "benchmarks", "integration", "tools")
     for pattern in ("*.py", "*.rs")
     for path in (ROOT / folder).rglob(pattern)
 ]

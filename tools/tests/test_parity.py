@@ -6,8 +6,9 @@ import re
 import tomllib
 from pathlib import Path
 
-import parity
 import pytest
+
+from tools import parity
 
 SOURCE = {
     "sections": {"M1": "Names"},
@@ -85,4 +86,4 @@ def test_the_table_accounts_for_every_template_of_reflow() -> None:
 
 
 def test_the_table_is_the_one_of_these_tests() -> None:
-    assert parity.main(["--check"]) == 0, "run python tools/parity.py"
+    assert parity.main(["--check"]) == 0, "run python -m tools.parity"

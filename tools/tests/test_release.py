@@ -8,6 +8,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[2]
 CHECK_WORKFLOWS = ROOT / "tools/check_workflows.sh"
@@ -28,8 +29,26 @@ def test_the_oldest_and_the_newest_python_of_the_wheels_are_tested_and_named_in_
     workflow = (ROOT / ".github/workflows/tests.yml").read_text("utf-8")
     assert re.findall(r'python-version: "(.*)"', workflow) == [oldest, newest]
     assert f"abi3-py{oldest.replace('.', '')}" in (ROOT / "native/Cargo.toml").read_text("utf-8")
-    assert re.findall(r"python(3\.\d+)", (ROOT / "tools/bootstrap.sh").read_text("utf-8")) == versions
     assert f"Python {oldest} to {newest}" in (ROOT / "docs/reference/platforms.md").read_text("utf-8")
+
+
+def test_both_wheels_have_one_version() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    workspace = tomllib.loads((ROOT / "Cargo.toml").read_text("utf-8"))["workspace"]
+    assert project["version"] == workspace["package"]["version"]
+    assert f"meshfold-native=={project['version']}" in project["dependencies"]
+
+
+def test_the_image_has_every_dependency_that_is_declared_for_it() -> None:
+    document = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
+    project = document["project"]
+    extras = Requirement(document["dependency-groups"]["image"][0]).extras
+    optional = [line for extra in extras for line in project["optional-dependencies"][extra]]
+    locked = (ROOT / "tools/requirements/run.txt").read_text("utf-8")
+    assert "://" not in locked
+    versions = {"meshfold-native": project["version"]} | dict(re.findall(r"(?m)^(\S+)==(\S+)", locked))
+    for requirement in map(Requirement, [*project["dependencies"], *optional]):
+        assert versions.get(requirement.name, "0") in requirement.specifier, f"{requirement}: run `make lock`"
 
 
 @pytest.mark.deploy

@@ -8,12 +8,13 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-import api_pages
 import pytest
+
 from meshfold.core import Graph, MailboxDescriptor, ManualClock, PayloadPolicy, Retry
 from meshfold.core.actors import Network, Restart, template
-from meshfold.core.actors.network import ActorOptions
 from meshfold.core.errors import WiringError
+from meshfold_core.actors.network import ActorOptions
+from tools import api_pages
 
 TIMES = re.compile(
     r"(\w+_)?(timeout|seconds|period|lease|grace|deadline|delay|within|ttl|age|wait|idle|linger|keep|lasts|duration|"

@@ -5,9 +5,10 @@ from __future__ import annotations
 import json
 
 import pytest
-import stress
-from meshfold._native import EdgeCounters
+
 from meshfold.core import Graph
+from meshfold_native import EdgeCounters
+from tools import stress
 
 
 def test_four_threads_lose_nothing_while_observers_are_slow_raise_and_operators_go() -> None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import template_page
+from tools import template_page
 
 
 def test_the_page_is_what_the_catalog_says() -> None:
     assert template_page.PAGE.read_text() == template_page.page(), (
-        "outdated: run python tools/template_page.py"
+        "outdated: run python -m tools.template_page"
     )

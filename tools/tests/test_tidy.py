@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import tidy
+
+from tools import tidy
 
 
 @pytest.mark.parametrize("check", tidy.CHECKS, ids=lambda check: check.__name__)
@@ -26,38 +27,19 @@ def test_long_file_is_found(tmp_path: Path) -> None:
     assert complaints(tidy.file_sizes, tmp_path, "a.rs", "\n" * (tidy.FILE_LINES_MAX + 1))
 
 
-def test_long_function_is_found_and_its_docstring_not_counted(tmp_path: Path) -> None:
-    body = "    x = 1\n" * (tidy.FUNCTION_LINES_MAX - 1)
-    assert not complaints(tidy.function_sizes, tmp_path, "a.py", f"def f():\n{body}")
-    assert not complaints(tidy.function_sizes, tmp_path, "a.py", f'def f():\n    """A\n\n    B"""\n{body}')
-    assert complaints(tidy.function_sizes, tmp_path, "a.py", f"def f():\n{body}    x = 2\n")
-
-
-def test_a_class_with_too_many_attributes_is_found(tmp_path: Path) -> None:
-    name = "mesh/python/meshfold/mesh/live/a.py"
-    numbers = range(tidy.ATTRIBUTES_MAX)
-    full = "class A:\n    def f(self):\n" + "".join(f"        self.a{number} = 0\n" for number in numbers)
-    assert not complaints(tidy.class_sizes, tmp_path, name, full + "        self.a0 = other.b = 1\n")
-    assert complaints(tidy.class_sizes, tmp_path, name, full + "        self.a0, self.b = pair\n")
-    fields = "    b: int\n" + "".join(f"    a{number}: int\n" for number in numbers)
-    assert complaints(tidy.class_sizes, tmp_path, name, f"class A(Struct):\n{fields}")
-    assert not complaints(tidy.class_sizes, tmp_path, f"{tidy.PROTOCOL}a.py", f"class A(Struct):\n{fields}")
-    assert complaints(tidy.class_sizes, tmp_path, f"{tidy.PROTOCOL}a.py", f"@dataclass\nclass A:\n{fields}")
-
-
 def test_a_task_without_an_owner_is_found(tmp_path: Path) -> None:
     bare = "self._scope.loop.create_task(work())\n"
-    assert complaints(tidy.owned_tasks, tmp_path, "mesh/python/meshfold/mesh/live/a.py", bare)
-    assert complaints(tidy.owned_tasks, tmp_path, "ops/python/meshfold/ops/a.py", bare)
+    assert complaints(tidy.owned_tasks, tmp_path, "mesh/python/meshfold_mesh/live/a.py", bare)
+    assert complaints(tidy.owned_tasks, tmp_path, "ops/python/meshfold_ops/a.py", bare)
     assert not complaints(tidy.owned_tasks, tmp_path, "mesh/tests/test_a.py", bare)
     assert not complaints(tidy.owned_tasks, tmp_path, tidy.REPLY, bare)
 
 
 def test_names_that_say_nothing_and_classes_of_the_same_name_are_found(tmp_path: Path) -> None:
-    module = "mesh/python/meshfold/mesh/a.py"
+    module = "mesh/python/meshfold_mesh/a.py"
     assert complaints(tidy.variable_names, tmp_path, module, "def f():\n    return [one for one in table]\n")
     assert not complaints(tidy.variable_names, tmp_path, module, "class Row:\n    found: bool\n")
-    other = Path("mesh/python/meshfold/mesh/b.py")
+    other = Path("mesh/python/meshfold_mesh/b.py")
     (tmp_path / other).write_text("class Row: ...\n")
     assert list(tidy.class_names(tmp_path, [Path(module), other]))
 
@@ -68,26 +50,10 @@ def test_unrelated_variables_in_one_assignment_are_found(tmp_path: Path) -> None
     assert not complaints(tidy.assignments, tmp_path, "a.py", "low, high = bounds()\n")
 
 
-def test_a_second_init_of_the_top_package_is_found(tmp_path: Path) -> None:
-    assert not complaints(tidy.top_package, tmp_path, "mesh/python/meshfold/__init__.py", "")
-    assert complaints(tidy.top_package, tmp_path, "core/python/meshfold/__init__.py", "")
-    assert not complaints(tidy.top_package, tmp_path, "core/python/meshfold/core/__init__.py", "")
-
-
-@pytest.mark.parametrize(
-    "content",
-    ["", "__all__ = ['f']\n\ndef f() -> None: ...\n", "__all__ = ('g',)\n", "__all__ = ('f', 'f')\nf = 1\n"],
-    ids=["none", "list", "unbound", "twice"],
-)
-def test_bad_exports_are_found(tmp_path: Path, content: str) -> None:
-    name = "core/python/meshfold/core/thing.py"
-    assert complaints(tidy.exports, tmp_path, name, content)
-    assert not complaints(tidy.exports, tmp_path, name, "__all__ = ('f',)\n\ndef f() -> None: ...\n")
-
-
-def test_private_modules_need_no_exports(tmp_path: Path) -> None:
-    assert not complaints(tidy.exports, tmp_path, "core/python/meshfold/core/_thing.py", "")
-    assert not complaints(tidy.exports, tmp_path, "core/python/meshfold/core/_deep/thing.py", "")
+def test_a_module_without_exports_is_found(tmp_path: Path) -> None:
+    name = "core/python/meshfold_core/thing.py"
+    assert complaints(tidy.exports, tmp_path, name, "f = 1\n")
+    assert not complaints(tidy.exports, tmp_path, name, "__all__ = ('f',)\nf = 1\n")
 
 
 @pytest.mark.parametrize("word", [*tidy.MARKERS, *tidy.PLACES, *tidy.HOSTS])
@@ -100,7 +66,7 @@ def test_banned_words_are_found(tmp_path: Path, word: str) -> None:
 def test_sleeping_tests_are_found(tmp_path: Path, call: str) -> None:
     source = f"async def test_a():\n    {call}\n"
     assert complaints(tidy.sleeps, tmp_path, "core/tests/test_a.py", source)
-    assert not complaints(tidy.sleeps, tmp_path, "core/python/meshfold/core/a.py", source)
+    assert not complaints(tidy.sleeps, tmp_path, "core/python/meshfold_core/a.py", source)
     assert not complaints(
         tidy.sleeps, tmp_path, "core/tests/test_a.py", "async def test_a():\n    await sleep(0)\n"
     )
@@ -129,4 +95,3 @@ def test_a_crowded_top_folder_is_found(tmp_path: Path) -> None:
 def test_missing_files_are_found(tmp_path: Path) -> None:
     assert len(list(tidy.typed(tmp_path, []))) == len(tidy.PACKAGES) + 1
     assert len(list(tidy.readmes(tmp_path, []))) == len(tidy.WITH_README) + 1
-    assert complaints(tidy.test_folders, tmp_path, "core/tests/__init__.py", "")

@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-import unique_coverage
 from coverage import CoverageData
+
+from tools import unique_coverage
 
 
 def test_it_lists_the_lines_and_branches_that_no_other_test_covers(

@@ -13,11 +13,10 @@ from collections.abc import Sequence
 from statistics import geometric_mean
 from typing import Final
 
-from meshfold.core import Graph
-
 from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, events_read, until
 from benchmarks.workloads.nexmark.model import Record, generate
 from benchmarks.workloads.nexmark.queries import INPUTS, QUERIES, Query
+from meshfold.core import Graph
 
 __all__ = ("measure", "measure_failover")
 

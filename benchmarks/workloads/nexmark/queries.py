@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
+from benchmarks.workloads.nexmark.model import LOCAL_STATES, WINDOW_MS, Auction, Bid, EuroBid, Person, Record
 from meshfold.core import (
     Graph,
     Pipeline,
@@ -19,8 +20,6 @@ from meshfold.core import (
     top,
     value,
 )
-
-from benchmarks.workloads.nexmark.model import LOCAL_STATES, WINDOW_MS, Auction, Bid, EuroBid, Person, Record
 
 __all__ = ("INPUTS", "QUERIES", "Query")
 

@@ -8,8 +8,8 @@ from collections.abc import AsyncGenerator, Callable
 from typing import Any
 
 from meshfold.connectors import Reading, Setup, Sink, Source
-from meshfold.connectors.conformance.bench import NUMBERS, WAIT_S
 from meshfold.core import Event, Graph, Route
+from meshfold_connectors.conformance.bench import NUMBERS, WAIT_S
 
 
 @contextlib.asynccontextmanager

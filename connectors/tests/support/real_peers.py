@@ -19,10 +19,11 @@ from typing import Any, Self
 
 import asyncpg
 import pytest
-from meshfold.connectors import Tls
-from meshfold.connectors.conformance import ServerProcess
 from paho.mqtt import publish
 from paho.mqtt.client import MQTTv5
+
+from meshfold.connectors import Tls
+from meshfold.connectors.conformance import ServerProcess
 
 #: PostgreSQL refuses to run as root.
 _NOT_ROOT: dict[str, Any] = {"user": 65_534, "group": 65_534} if os.geteuid() == 0 else {}

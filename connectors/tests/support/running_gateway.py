@@ -7,11 +7,11 @@ import contextlib
 from collections.abc import AsyncGenerator
 from pathlib import Path
 
-from meshfold.connectors.conformance.bench import Bench, until
-from meshfold.connectors.gateway.plan import Surroundings
-from meshfold.connectors.gateway.running import Gateway
 from meshfold.core.actors import Effects
 from meshfold.mesh import Node
+from meshfold_connectors.conformance.bench import Bench, until
+from meshfold_connectors.gateway.plan import Surroundings
+from meshfold_connectors.gateway.running import Gateway
 
 
 @contextlib.asynccontextmanager

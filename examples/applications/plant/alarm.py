@@ -2,8 +2,9 @@
 
 import sys
 
-import meshfold as mf
 from routes import State, alarms, readings, states
+
+import meshfold as mf
 
 ON_KN = 900
 OFF_KN = 880

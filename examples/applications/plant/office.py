@@ -2,8 +2,9 @@
 
 from datetime import UTC, datetime
 
-import meshfold as mf
 from routes import alarms
+
+import meshfold as mf
 
 node = mf.Node.open("office")
 

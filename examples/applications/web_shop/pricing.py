@@ -1,8 +1,9 @@
 """The service that quotes prices, and writes a receipt for each order."""
 
-import meshfold as mf
 from models import Order, Quote, Receipt
 from routes import orders, quote, receipts
+
+import meshfold as mf
 
 node = mf.Node.open("pricing")
 

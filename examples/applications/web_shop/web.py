@@ -1,10 +1,11 @@
 """The web server. Each worker is a replica of the node `shop`."""
 
-import meshfold as mf
 from fastapi import FastAPI
 from fastapi.responses import StreamingResponse
 from models import Order, Quote
 from routes import orders, quote, receipts
+
+import meshfold as mf
 
 node = mf.Node.open("shop", replicas=True)
 app = FastAPI(lifespan=node.lifespan)

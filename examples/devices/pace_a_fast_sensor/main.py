@@ -1,7 +1,7 @@
 """Let a slow reader set the pace of a fast sensor, and count the readings that it misses. Needs: nothing."""
 
 import meshfold as mf
-from meshfold.core.operators.elements import RateMatchedSensor
+from meshfold_core.operators.elements import RateMatchedSensor
 
 raw = mf.route("imu-1/motion/raw", int)
 paced = mf.route("imu-1/motion/paced", int)

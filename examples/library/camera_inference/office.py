@@ -2,11 +2,12 @@
 
 from pathlib import Path
 
-import meshfold as mf
 from gate import models
+from resnet import class_names, write_model
+
+import meshfold as mf
 from meshfold.core.actors import Effects
 from meshfold.library import Image
-from resnet import class_names, write_model
 
 
 def classifier(node: mf.Node, clips: Path) -> mf.Network:

@@ -3,10 +3,11 @@ argument may be a CSV file with a header, and seconds, gyroscope in deg/s and ac
 
 import sys
 
-import meshfold as mf
 import numpy
-from meshfold.library import Points, Poses, Signal
 from scipy.spatial.transform import Rotation
+
+import meshfold as mf
+from meshfold.library import Points, Poses, Signal
 
 MOUNT = numpy.array([[0.2, 0.0, 0.5]])
 POST = numpy.array([3.0, 1.0, 0.5])

@@ -7,8 +7,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-import meshfold as mf
 from gateway import loud, powers, serve, sound, watch
+
+import meshfold as mf
 from meshfold.library import Signal
 
 RULES = Path(__file__).with_name("rules.toml")

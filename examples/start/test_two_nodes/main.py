@@ -4,8 +4,9 @@ import asyncio
 import subprocess
 import sys
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
 from meshfold.core.errors import TransportTimeout
 from meshfold.testing import SimulatedMesh
 

@@ -4,8 +4,9 @@ import asyncio
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
-import meshfold as mf
 import polars
+
+import meshfold as mf
 
 
 @dataclass

@@ -185,7 +185,7 @@
 {{- define "meshfold.joinContainer" -}}
 - name: join
   {{- include "meshfold.image" (list $ dict) | nindent 2 }}
-  command: [env, --block-signal=TERM, python, -I, -m, meshfold.ops.deploy.kubernetes, join]
+  command: [env, --block-signal=TERM, python, -I, -m, meshfold_ops.deploy.kubernetes, join]
   workingDir: /
   env: {{- include "meshfold.env" (list $ dict) | nindent 4 }}
   {{- with $.Values.extraEnvFrom }}

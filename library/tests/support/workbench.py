@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Self
 
 import numpy
+
 from meshfold.core import Event, Graph, Stream
 from meshfold.core.actors import Effects, Network, template
 from meshfold.library import Signal

@@ -8,9 +8,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.base import folders
-from meshfold.mesh.base.folders import state_folder
+from meshfold_mesh.base import folders
+from meshfold_mesh.base.folders import state_folder
 
 #: No user of this machine.
 STRANGER = 54_321

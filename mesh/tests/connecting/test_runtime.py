@@ -8,16 +8,17 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.waiting import until
 from meshfold.connectors import Reading, Readings, Setup
 from meshfold.core import Event, Retry, Route, Schema, WriteBinding, count, route
 from meshfold.core.errors import Rejected, StoreUnavailable, TransportTimeout, WiringError
 from meshfold.mesh import LocalMesh, Node
-from meshfold.mesh.connecting.recent_ids import RecentIds
-from meshfold.mesh.connecting.side_routes import quality_route, refused_route
-from meshfold.mesh.store.local_store import LocalStore
-from meshfold.mesh.telemetry.metrics import render
 from meshfold.testing import SimulatedMesh
-from waiting import until
+from meshfold_mesh.connecting.recent_ids import RecentIds
+from meshfold_mesh.connecting.side_routes import quality_route, refused_route
+from meshfold_mesh.store.local_store import LocalStore
+from meshfold_mesh.telemetry.metrics import render
 
 pytestmark = pytest.mark.simulated
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
-import meshfold as mf
 import pytest
-from consumer_kinds import EFFECTS, IDLE, Job, each_of
+
+import meshfold as mf
+from mesh.tests.support.consumer_kinds import EFFECTS, IDLE, Job, each_of
+from mesh.tests.support.simulated_work import NUMBERS, RESULTS
 from meshfold.core.errors import GrantDenied
-from meshfold.mesh.protocol.consumers import (
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.protocol.consumers import (
     CONSUMER_COMMAND,
     CONSUMER_LETTERS,
     CONSUMER_SHOW,
@@ -17,8 +20,6 @@ from meshfold.mesh.protocol.consumers import (
     ShowTasks,
     SubmitCommand,
 )
-from meshfold.testing import SimulatedMesh
-from simulated_work import NUMBERS, RESULTS
 
 PIPELINES = ("map", "map+failover")
 KINDS = (*EFFECTS, *PIPELINES, "handler+partitions", "map+partitions", "queue+failover")

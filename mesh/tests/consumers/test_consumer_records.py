@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.simulated_work import NUMBERS, Plant, doubling, singleton
 from meshfold.core.errors import MeshfoldError, TooLarge
-from meshfold.mesh.protocol.consumers import CONSUMER_FORGET, CONSUMER_TASKS, ConsumerName, SetTasks
-from meshfold.mesh.voter.store import record_quotas
 from meshfold.testing import SimulatedMesh
-from node_parts import parts_of
-from simulated_work import NUMBERS, Plant, doubling, singleton
+from meshfold_mesh.protocol.consumers import CONSUMER_FORGET, CONSUMER_TASKS, ConsumerName, SetTasks
+from meshfold_mesh.voter.store import record_quotas
 
 
 @pytest.mark.parametrize("node", ["", "w1"], ids=["failover", "disk"])

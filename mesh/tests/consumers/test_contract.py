@@ -16,17 +16,18 @@ import random
 from collections.abc import Callable
 from typing import Any
 
-import meshfold as mf
 import msgspec
 import pytest
-from consumer_kinds import AT_BROKER, IDLE, KINDS, ON_DISK, SILENT, Job, each_of
+
+import meshfold as mf
+from mesh.tests.support.consumer_kinds import AT_BROKER, IDLE, KINDS, ON_DISK, SILENT, Job, each_of
+from mesh.tests.support.simulated_work import NUMBERS
 from meshfold.core.errors import WiringError
-from meshfold.mesh.consumers import dead_letters
-from meshfold.mesh.consumers.checkpoints.records import JournalRecord, JournalState
-from meshfold.mesh.member.config.find_mesh import find_mesh
-from meshfold.mesh.telemetry.metrics import render
 from meshfold.testing import SimulatedMesh
-from simulated_work import NUMBERS
+from meshfold_mesh.consumers import dead_letters
+from meshfold_mesh.consumers.checkpoints.records import JournalRecord, JournalState
+from meshfold_mesh.member.config.find_mesh import find_mesh
+from meshfold_mesh.telemetry.metrics import render
 
 TOTALS = mf.route("plant/line/totals", int, keep="7d")
 #: The event stays in a window whose function fails, and only the result is a dead letter. That cannot be redriven.
@@ -294,7 +295,7 @@ def temporary_folders(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     def find_temporary(context: None, config: None, options: dict[str, Any]) -> object:
         return find_mesh(context, config, options | {"temporary_state": True})
 
-    monkeypatch.setattr("meshfold.testing.programs.find_mesh", find_temporary)
+    monkeypatch.setattr("meshfold_testing.programs.find_mesh", find_temporary)
 
 
 @pytest.mark.usefixtures("temporary_folders")

@@ -7,10 +7,11 @@ from typing import Any
 
 import msgspec
 import pytest
+
+from mesh.tests.support.simulated_work import NUMBERS
 from meshfold.core import Event, Graph
-from meshfold.mesh.consumers.checkpoints.records import JournalState
-from meshfold.mesh.consumers.dead_letters import DeadLetters
-from simulated_work import NUMBERS
+from meshfold_mesh.consumers.checkpoints.records import JournalState
+from meshfold_mesh.consumers.dead_letters import DeadLetters
 
 SCHEMA = NUMBERS.schema.description
 

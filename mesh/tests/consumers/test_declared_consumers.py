@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Any, cast
 from unittest.mock import AsyncMock
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
+from mesh.tests.support.simulated_work import NUMBERS, RESULTS, doubling
 from meshfold.core.errors import WiringError
-from meshfold.mesh.node.local import LocalMesh
-from simulated_work import NUMBERS, RESULTS, doubling
+from meshfold_mesh.node.local import LocalMesh
 
 
 async def test_they_are_consumers_and_have_their_names(mesh: LocalMesh) -> None:

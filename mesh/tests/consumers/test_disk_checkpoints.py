@@ -9,12 +9,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import meshfold as mf
 import pytest
-from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold.mesh.store.local_store import LocalStore
-from meshfold.mesh.store.row_log import Row
+
+import meshfold as mf
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.store.local_store import LocalStore
+from meshfold_mesh.store.row_log import Row
 
 NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
 SUMS = mf.route("worker/line/sums", int, keep="1d")

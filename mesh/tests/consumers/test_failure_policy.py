@@ -12,16 +12,17 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
 from meshfold.core.actors import ByteStream
-from meshfold.core.model.failure_policy import Skip
-from meshfold.core.operators.key_state import KeyState
-from meshfold.mesh.consumers.dead_letters import DeadLetters
-from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
-from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring
-from meshfold.mesh.consumers.task_consumer import TaskConsumer
 from meshfold.testing import SimulatedMesh
+from meshfold_core.model.failure_policy import Skip
+from meshfold_core.operators.key_state import KeyState
+from meshfold_mesh.consumers.dead_letters import DeadLetters
+from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
+from meshfold_mesh.consumers.task_consumer import TaskConsumer
 
 NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
 RESULTS = mf.route("worker/line/results", int, keep="1d")

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-import meshfold as mf
 import pytest
-from meshfold.mesh.consumers import dead_letters
+
+import meshfold as mf
+from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant, doubling
 from meshfold.testing import SimulatedMesh
-from simulated_work import NUMBERS, RESULTS, Plant, doubling
+from meshfold_mesh.consumers import dead_letters
 
 COUNT = 600
 

@@ -10,17 +10,18 @@ from typing import Any
 
 import msgspec
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.owning import let_all_own
+from mesh.tests.support.storing import COUNTS, LIVE_COUNTS
 from meshfold.core import Event, Rejected, Retry, Route, Schema, route
 from meshfold.core.errors import TransportTimeout, WiringError
 from meshfold.mesh import Bridge, Handler, Node
-from meshfold.mesh.consumers.checkpoints.disk import DiskCheckpoints
-from meshfold.mesh.consumers.checkpoints.records import JournalState
-from meshfold.mesh.consumers.handlers.saved_offset import SavedOffset
-from meshfold.mesh.store.position import Position, Seen
 from meshfold.testing import SimulatedMesh
-from node_parts import parts_of
-from owning import let_all_own
-from storing import COUNTS, LIVE_COUNTS
+from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
+from meshfold_mesh.consumers.checkpoints.records import JournalState
+from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
+from meshfold_mesh.store.position import Position, Seen
 
 NEWER = Route(COUNTS.addr, Schema.of(str, version=2)).with_options(keep="7d")
 

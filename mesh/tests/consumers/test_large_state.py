@@ -7,12 +7,13 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant, singleton
 from meshfold.core import Graph, sum_, value
-from meshfold.core.operators.state_changes import StateChanges
-from meshfold.mesh.consumers.failover import candidacy, journal
-from meshfold.mesh.consumers.failover.journal_reader import JournalReader
 from meshfold.testing import SimulatedMesh
-from simulated_work import NUMBERS, RESULTS, Plant, singleton
+from meshfold_core.operators.state_changes import StateChanges
+from meshfold_mesh.consumers.failover import candidacy, journal
+from meshfold_mesh.consumers.failover.journal_reader import JournalReader
 
 KEYS = 4000
 

@@ -6,10 +6,11 @@ import asyncio
 import time
 from typing import Any
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
+from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant
 from meshfold.testing import SimulatedMesh
-from simulated_work import NUMBERS, RESULTS, Plant
 
 TICKS = mf.route("plant/line/ticks", int)
 TOCKS = mf.route("plant/line/tocks", int)

@@ -7,17 +7,18 @@ import itertools
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
+from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Declare, Plant
 from meshfold.core.errors import WiringError
-from meshfold.mesh.consumers.checkpoints.disk import DiskCheckpoints
-from meshfold.mesh.consumers.failover import migration
-from meshfold.mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
-from meshfold.mesh.consumers.failover.handover import ClaimedTask
-from meshfold.mesh.member.work_names import TaskName
-from meshfold.mesh.protocol.store import DURABLE_STATE, AskState
 from meshfold.testing import SimulatedMesh
-from simulated_work import NUMBERS, RESULTS, Declare, Plant
+from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
+from meshfold_mesh.consumers.failover import migration
+from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
+from meshfold_mesh.consumers.failover.handover import ClaimedTask
+from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.protocol.store import DURABLE_STATE, AskState
 
 
 def summing(**options: Any) -> Declare:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant, singleton
 from meshfold.core import Graph
 from meshfold.core.actors import Actor, In, Network, Out, Tick, template
-from meshfold.mesh.consumers.pipelines.operators_task import OperatorWiring
 from meshfold.testing import SimulatedMesh
-from simulated_work import NUMBERS, RESULTS, Plant, singleton
+from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
 
 
 class Total(Actor):

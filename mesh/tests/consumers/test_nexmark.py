@@ -8,10 +8,8 @@ from functools import cache, partial
 from typing import Any
 
 import pytest
-from meshfold.core import Event, Graph, Route, route
-from meshfold.mesh import Node
-from meshfold.testing import SimulatedMesh
-from nexmark import (
+
+from mesh.tests.support.nexmark import (
     INPUTS,
     MS,
     QUERIES,
@@ -26,7 +24,10 @@ from nexmark import (
     next_day,
     publish,
 )
-from simulated_work import Plant
+from mesh.tests.support.simulated_work import Plant
+from meshfold.core import Event, Graph, Route, route
+from meshfold.mesh import Node
+from meshfold.testing import SimulatedMesh
 
 
 @cache

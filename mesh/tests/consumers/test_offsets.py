@@ -6,19 +6,20 @@ import asyncio
 from datetime import UTC, datetime
 from typing import Any
 
-import meshfold as mf
 import msgspec
 import pytest
+
+import meshfold as mf
 from meshfold.core.errors import WiringError
-from meshfold.mesh.consumers.pipelines import live_inputs
-from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
-from meshfold.mesh.protocol.consumers import (
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.consumers.pipelines import live_inputs
+from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.protocol.consumers import (
     CONSUMER_REGISTER,
     RegisterTask,
     TaskProgress,
 )
-from meshfold.ops.lookup import consumer_warnings
-from meshfold.testing import SimulatedMesh
+from meshfold_ops.lookup import consumer_warnings
 
 NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
 OWN = mf.route("worker/line/numbers", int, keep="1d")

@@ -6,8 +6,9 @@ import asyncio
 import threading
 from collections.abc import Sequence
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
 from meshfold.connectors import Setup
 from meshfold.testing import SimulatedMesh
 

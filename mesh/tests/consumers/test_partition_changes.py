@@ -6,12 +6,13 @@ import asyncio
 import time
 from typing import Any
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
+from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Declare, Plant
 from meshfold.core import value
-from meshfold.mesh.consumers.failover.handover import ClaimedTask
 from meshfold.testing import SimulatedMesh
-from simulated_work import NUMBERS, RESULTS, Declare, Plant
+from meshfold_mesh.consumers.failover.handover import ClaimedTask
 
 COUNT = 60
 

@@ -8,15 +8,16 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
+from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Declare, Plant, doubling
 from meshfold.core import Graph, Route, Schema, route, sum_, value
 from meshfold.core.errors import TransportTimeout
-from meshfold.mesh.consumers import dead_letters
-from meshfold.mesh.consumers.failover.journal import TaskJournal
-from meshfold.mesh.consumers.partitions import partition_reader, shared_reader
 from meshfold.testing import SimulatedMesh
-from simulated_work import NUMBERS, RESULTS, Declare, Plant, doubling
+from meshfold_mesh.consumers import dead_letters
+from meshfold_mesh.consumers.failover.journal import TaskJournal
+from meshfold_mesh.consumers.partitions import partition_reader, shared_reader
 
 PRICES = route("plant", "shop", "prices", schema=Schema.int(), keep="7d")
 KINDS = pytest.mark.parametrize("kind", ["pipeline", pytest.param("handler", marks=pytest.mark.soak)])

@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.owning import let_all_own
 from meshfold.core import Event, MailboxDescriptor, Retry, Route, Schema, route
 from meshfold.core.errors import EncodeError, LeaseExpired, WiringError
 from meshfold.mesh import Job, Node, QueueConsumer, not_before
-from meshfold.mesh.consumers.queues.settings import QueueSettings
 from meshfold.testing import SimulatedMesh
-from owning import let_all_own
+from meshfold_mesh.consumers.queues.settings import QueueSettings
 
 JOBS = route("shop", "mail", "jobs", schema=Schema.int(), keep="7d")
 SENT = route("shop", "mail", "sent", schema=Schema.int(), keep="7d")

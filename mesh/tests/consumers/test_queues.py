@@ -7,18 +7,19 @@ import time
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import WAIT_S, until
+from mesh.tests.support.working import LEASE_S, collect, worker
 from meshfold.core import Retry, Schema, route
 from meshfold.core.errors import GrantDenied, LeaseExpired, SchemaMismatch, WiringError
-from meshfold.core.model.registry import Action
-from meshfold.core.payloads.lazy import LazyPayloadSource
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.consumers import CONSUMER_SHOW, ShowTasks
-from meshfold.mesh.protocol.queues import QUEUE_LEASE, LeaseQuery
-from meshfold.mesh.telemetry.metrics import render
 from meshfold.security import Capability, Caveat, CaveatKind
-from node_parts import parts_of
-from waiting import WAIT_S, until
-from working import LEASE_S, collect, worker
+from meshfold_core.model.registry import Action
+from meshfold_core.payloads.lazy import LazyPayloadSource
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.consumers import CONSUMER_SHOW, ShowTasks
+from meshfold_mesh.protocol.queues import QUEUE_LEASE, LeaseQuery
+from meshfold_mesh.telemetry.metrics import render
 
 JOBS = route("hub", "in", "jobs", schema=Schema.int(), keep="7d")
 DONE = route("line", "out", "done", schema=Schema.int(), keep="7d")
@@ -28,7 +29,7 @@ POISON = route("line", "out", "poison", schema=Schema.int(), keep="7d")
 @pytest.fixture(autouse=True)
 def patient_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     """No consumer counts as silent, however busy the machine is."""
-    monkeypatch.setattr("meshfold.mesh.consumers.queues.members.SILENT_NS", 600 * 10**9)
+    monkeypatch.setattr("meshfold_mesh.consumers.queues.members.SILENT_NS", 600 * 10**9)
 
 
 @pytest.mark.simulated

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-import meshfold as mf
 import pytest
-from meshfold.connectors.mqtt import MqttSource
+
+import meshfold as mf
 from meshfold.core.errors import TransportTimeout, WiringError
-from meshfold.mesh.member.config.find_mesh import find_mesh
 from meshfold.testing import SimulatedMesh
+from meshfold_connectors.mqtt import MqttSource
+from meshfold_mesh.member.config.find_mesh import find_mesh
 
 NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
 
@@ -21,7 +22,7 @@ def temporary_state(monkeypatch: pytest.MonkeyPatch) -> None:
     def find_temporary(context: None, config: None, options: dict[str, Any]) -> object:
         return find_mesh(context, config, options | {"temporary_state": True})
 
-    monkeypatch.setattr("meshfold.testing.programs.find_mesh", find_temporary)
+    monkeypatch.setattr("meshfold_testing.programs.find_mesh", find_temporary)
 
 
 async def test_a_source_is_refused(simulated_mesh: SimulatedMesh) -> None:

@@ -10,32 +10,33 @@ from functools import partial
 from typing import Any
 
 import pytest
-from lying import command
+
+from mesh.tests.support.lying import command
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import consume_all, eventually, grant, restart_server, values
+from mesh.tests.support.voting import NAMES
+from mesh.tests.support.waiting import WAIT_S, until
+from mesh.tests.support.working import LEASE_S, checkpoints_of, collect, runner_of, worker
 from meshfold.consensus import Lease
 from meshfold.core import Action, Graph, JoinInput, Schema, field, route, value
 from meshfold.core.errors import GrantDenied, QueueFull, StoreUnavailable, TooLarge, WiringError
 from meshfold.mesh import Node
-from meshfold.mesh.consumers.checkpoints.records import TERM_COMMITS, commits_between, next_number
-from meshfold.mesh.consumers.consumer import Consumer
-from meshfold.mesh.consumers.failover import candidacy
-from meshfold.mesh.consumers.failover.journal import CHANGES_MAX
-from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.elections import GROUP_LEADER, WORK_ROSTER, CandidateReport, GroupName
-from meshfold.mesh.protocol.flow_totals import ACCOUNTING
-from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
-from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
-from meshfold.mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.protocol.route_rows import ROWS, AskRows
-from meshfold.mesh.telemetry import TelemetrySettings
-from meshfold.ops.cli.why import cause_lines, silent_in
 from meshfold.security import Capability
-from node_parts import parts_of
-from storing import consume_all, eventually, grant, restart_server, values
-from voting import NAMES
-from waiting import WAIT_S, until
-from working import LEASE_S, checkpoints_of, collect, runner_of, worker
+from meshfold_mesh.consumers.checkpoints.records import TERM_COMMITS, commits_between, next_number
+from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.consumers.failover import candidacy
+from meshfold_mesh.consumers.failover.journal import CHANGES_MAX
+from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.elections import GROUP_LEADER, WORK_ROSTER, CandidateReport, GroupName
+from meshfold_mesh.protocol.flow_totals import ACCOUNTING
+from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
+from meshfold_mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.telemetry import TelemetrySettings
+from meshfold_ops.cli.why import cause_lines, silent_in
 
 NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), keep="7d")
 TOTALS = route("line", "out", "totals", schema=Schema.int(), keep="7d")
@@ -357,7 +358,7 @@ async def test_one_node_cannot_take_all_places_in_the_roster(
     async def report(node: Node, work: str, ttl_ms: int = 60_000) -> None:
         await node.query(WORK_ROSTER, CandidateReport(work, ttl_ms, b""), timeout=WAIT_S)
 
-    monkeypatch.setattr("meshfold.mesh.voter.roster_handlers.WORKS_PER_NODE_MAX", 2)
+    monkeypatch.setattr("meshfold_mesh.voter.roster_handlers.WORKS_PER_NODE_MAX", 2)
     async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
         for work in ("one", "two", "one"):
             await report(a, work)

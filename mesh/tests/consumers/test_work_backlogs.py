@@ -8,9 +8,10 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant, doubling, singleton
 from meshfold.core import Graph, Schema, field, route, sum_
 from meshfold.testing import SimulatedMesh
-from simulated_work import NUMBERS, RESULTS, Plant, doubling, singleton
 
 LABELS = route("plant", "line", "labels", schema=Schema.bytes(), keep="7d")
 

@@ -7,7 +7,8 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from meshfold._native import batch_events, unpack_events
+from msgspec.structs import replace
+
 from meshfold.core import (
     Event,
     Graph,
@@ -21,19 +22,19 @@ from meshfold.core import (
     value,
 )
 from meshfold.core.errors import WiringError
-from meshfold.mesh.base.partition_key import Key
-from meshfold.mesh.consumers.checkpoints.checkpoints import Checkpoints
-from meshfold.mesh.consumers.checkpoints.records import JournalRecord, JournalState
-from meshfold.mesh.consumers.failover.placement import place
-from meshfold.mesh.consumers.options import ConsumerOptions
-from meshfold.mesh.consumers.partitions.keys import Partitioner
-from meshfold.mesh.consumers.pipelines.operators_task import Build, OperatorWiring, pipeline_spec
-from meshfold.mesh.consumers.pipelines.task import TaskSpec
-from meshfold.mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
-from meshfold.mesh.consumers.queues.queue_task import QueueTask, queue_spec
-from meshfold.mesh.consumers.queues.settings import QueueSettings
-from meshfold.mesh.protocol.queues import LeaseQuery, Outcome, Settled, SettleQuery
-from msgspec.structs import replace
+from meshfold_mesh.base.partition_key import Key
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.checkpoints.records import JournalRecord, JournalState
+from meshfold_mesh.consumers.failover.placement import place
+from meshfold_mesh.consumers.options import ConsumerOptions
+from meshfold_mesh.consumers.partitions.keys import Partitioner
+from meshfold_mesh.consumers.pipelines.operators_task import Build, OperatorWiring, pipeline_spec
+from meshfold_mesh.consumers.pipelines.task import TaskSpec
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
+from meshfold_mesh.consumers.queues.queue_task import QueueTask, queue_spec
+from meshfold_mesh.consumers.queues.settings import QueueSettings
+from meshfold_mesh.protocol.queues import LeaseQuery, Outcome, Settled, SettleQuery
+from meshfold_native import batch_events, unpack_events
 
 SHARED = MailboxDescriptor(1024, "mpmc_unique")
 NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), keep="7d")

@@ -8,15 +8,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.separate_folders import LOCK, founded
+from mesh.tests.support.storing import eventually, values
+from mesh.tests.support.voting import WAIT_S
+from mesh.tests.support.working import LEASE_S, collect, worker
 from meshfold.core import Action, Graph, Schema, route
-from meshfold.mesh.member.enrolment import RootLock
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.voter.rebuild import rebuild
 from meshfold.security import Capability
-from separate_folders import LOCK, founded
-from storing import eventually, values
-from voting import WAIT_S
-from working import LEASE_S, collect, worker
+from meshfold_mesh.member.enrolment import RootLock
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.voter.rebuild import rebuild
 
 pytestmark = pytest.mark.slow
 

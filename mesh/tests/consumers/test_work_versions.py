@@ -6,10 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant, doubling, singleton
 from meshfold.core import Graph, Schema, route, sum_, value
-from meshfold.core.operators.pipeline import Pipeline
 from meshfold.testing import SimulatedMesh
-from simulated_work import NUMBERS, RESULTS, Plant, doubling, singleton
+from meshfold_core.operators.pipeline import Pipeline
 
 PRICES = route("plant", "shop", "prices", schema=Schema.int(), keep="7d")
 ALARMS = route("plant", "line", "alarms", schema=Schema.int(), keep="7d")

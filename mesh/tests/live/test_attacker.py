@@ -14,26 +14,19 @@ from collections import Counter
 from collections.abc import Callable
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.open_broker import wide_open
 from meshfold.core import Schema, route
 from meshfold.core.errors import FrameRejected, KeyMissing
-from meshfold.core.model.registry import Action, FrameKind
 from meshfold.core.ports import Message
-from meshfold.mesh.member.enrolment import AuthorityFolder
-from meshfold.mesh.member.enrolment.local_enrolment import local_identity
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.security import (
-    Capability,
-    Grant,
-    Keyring,
-    NodeKeys,
-    Opener,
-    PolicyRecord,
-    Sealer,
-    voters_hash,
-)
-from node_parts import parts_of
-from open_broker import wide_open
+from meshfold.security import Capability, Grant
+from meshfold_core.model.registry import Action, FrameKind
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.member.enrolment.local_enrolment import local_identity
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_security import Keyring, NodeKeys, Opener, PolicyRecord, Sealer, voters_hash
 
 WAIT_S = 60.0
 ATTEMPTS = 10_000
@@ -89,7 +82,7 @@ class Attacker:
         self.expected = 0
 
     def _own_root(self) -> None:
-        from meshfold.security import Authority, KeyTree
+        from meshfold_security import Authority, KeyTree
 
         authority = Authority.generate(self.cluster)
         tree = KeyTree.generate(self.cluster)
@@ -221,7 +214,7 @@ class Attacker:
 
     def keys_for_all(self) -> tuple[str, bytes]:
         """A key packet of its own for the reader: it would read with keys the attacker knows."""
-        from meshfold.security import KeyTree
+        from meshfold_security import KeyTree
 
         hub = parts_of(self.hub).me.identity
         packet = KeyTree.generate(self.cluster).packet(

@@ -7,12 +7,13 @@ import os
 import signal
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import POLL_S, WAIT_S, until
 from meshfold.core import Schema, route
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.live import FRAMES, FramesQuery
-from meshfold.mesh.transport.client import HardenedClient
-from node_parts import parts_of
-from waiting import POLL_S, WAIT_S, until
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.live import FRAMES, FramesQuery
+from meshfold_mesh.transport.client import HardenedClient
 
 LEVEL = route("edge", "line", "level", schema=Schema.int())
 RATE_HZ = 2000
@@ -23,9 +24,9 @@ RATE_HZ = 2000
 async def test_neither_the_backlog_nor_the_frames_under_way_are_lost(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, outage_s: float
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.live.resumption.HOLD_S", WAIT_S)
+    monkeypatch.setattr("meshfold_mesh.live.resumption.HOLD_S", WAIT_S)
     # Otherwise the readers may fetch the frames before the sender repeats them.
-    monkeypatch.setattr("meshfold.mesh.live.missed_frames.PAGE_BYTES_MAX", 0)
+    monkeypatch.setattr("meshfold_mesh.live.missed_frames.PAGE_BYTES_MAX", 0)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
         shared = await edge.share(LEVEL).ready(WAIT_S)
         seen: dict[str, list[int]] = {"hub": [], "panel": []}
@@ -75,7 +76,7 @@ async def test_neither_the_backlog_nor_the_frames_under_way_are_lost(
 async def test_a_reader_that_does_not_come_back_holds_up_the_others_only_for_a_time(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.live.resumption.HOLD_S", 0.2)
+    monkeypatch.setattr("meshfold_mesh.live.resumption.HOLD_S", 0.2)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.share(LEVEL).ready(WAIT_S)
         for node in (hub, panel):
@@ -90,8 +91,8 @@ async def test_a_reader_that_does_not_come_back_holds_up_the_others_only_for_a_t
 async def test_a_reader_that_was_cut_off_alone_fetches_what_it_missed(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.live.missed_frames.HOLD_S", WAIT_S)
-    monkeypatch.setattr("meshfold.mesh.live.missed_frames.PAGE_BYTES_MAX", 4096)
+    monkeypatch.setattr("meshfold_mesh.live.missed_frames.HOLD_S", WAIT_S)
+    monkeypatch.setattr("meshfold_mesh.live.missed_frames.PAGE_BYTES_MAX", 4096)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
         await edge.share(LEVEL, express=True).ready(WAIT_S)
         seen: list[int] = []
@@ -116,7 +117,7 @@ async def test_a_reader_that_was_cut_off_alone_fetches_what_it_missed(
 async def test_a_node_that_stops_while_it_connects_again_sends_its_last_events_and_counters(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.live.resumption.CLOSE_S", WAIT_S)
+    monkeypatch.setattr("meshfold_mesh.live.resumption.CLOSE_S", WAIT_S)
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
             await edge.share(LEVEL).ready(WAIT_S)

@@ -8,12 +8,13 @@ from typing import Any
 
 import msgspec
 import pytest
+
 from meshfold.core import Graph, Schema, route
-from meshfold.core.concurrency.scope import Scope
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.live.credit_receiver import HEARTBEATS_MISSED_MAX, READERS_MAX, RemoteCredit
-from meshfold.mesh.live.credit_sender import CreditSender
-from meshfold.mesh.protocol.records import Credit, decode, encode
+from meshfold_core.concurrency.scope import Scope
+from meshfold_mesh.live.credit_receiver import HEARTBEATS_MISSED_MAX, READERS_MAX, RemoteCredit
+from meshfold_mesh.live.credit_sender import CreditSender
+from meshfold_mesh.protocol.records import Credit, decode, encode
 
 NUMBERS = route("edge", "pump", "count", schema=Schema.int())
 ME = b"producer"

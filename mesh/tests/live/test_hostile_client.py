@@ -10,14 +10,15 @@ from typing import Any
 
 import nats
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.open_broker import wide_open
+from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.transport import Login
-from node_parts import parts_of
-from open_broker import wide_open
-from waiting import until
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.transport import Login
 
 WAIT_S = 20.0
 CANARY = "canary-5f1c9e77d2"

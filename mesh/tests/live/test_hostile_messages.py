@@ -9,14 +9,15 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.open_broker import wide_open
 from meshfold.core import Schema, route
 from meshfold.core.errors import TooLarge, WiringError
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.transport import NatsTransport
-from meshfold.mesh.transport.validation import HEADERS_BYTES_MAX, check_headers
-from node_parts import parts_of
-from open_broker import wide_open
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.transport import NatsTransport
+from meshfold_mesh.transport.validation import HEADERS_BYTES_MAX, check_headers
 
 WAIT_S = 30.0
 VARIANTS = 100

@@ -5,12 +5,13 @@ from __future__ import annotations
 import random
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.sealed_routes import WAIT_S, delivered, lost
+from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
-from meshfold.mesh.node.local import LocalMesh
-from node_parts import parts_of
-from sealed_routes import WAIT_S, delivered, lost
-from waiting import until
+from meshfold_mesh.node.local import LocalMesh
 
 IMAGE = route("edge", "camera", "image", schema=Schema.bytes("image"))
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from meshfold.mesh.live.lateness import Lateness
+
+from meshfold_mesh.live.lateness import Lateness
 
 FRAME_BYTES = 6 << 20
 FRAME_MS = 33

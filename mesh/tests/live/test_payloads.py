@@ -9,6 +9,11 @@ import random
 from pathlib import Path
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.store_faults import state_of
+from mesh.tests.support.storing import restart_server
+from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Event, Route, Schema, route
 from meshfold.core.errors import (
     FrameRejected,
@@ -20,22 +25,19 @@ from meshfold.core.errors import (
     TransportTimeout,
     WiringError,
 )
-from meshfold.core.model.registry import Action
-from meshfold.core.payloads.chunks import CHUNK_BYTES, INDEX
-from meshfold.core.payloads.lazy import LazyPayloadSource, PayloadPolicy
-from meshfold.core.payloads.sources import chunk_of
 from meshfold.core.stores import Keyspace
 from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.keys import KEY_SHRED, ShredKey
-from meshfold.mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
-from meshfold.mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, Purge, chunk_id
-from meshfold.security import Capability, Caveat, CaveatKind, Identity
-from node_parts import parts_of
-from store_faults import state_of
-from storing import restart_server
-from waiting import WAIT_S, until
+from meshfold.security import Capability, Caveat, CaveatKind
+from meshfold_core.model.registry import Action
+from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX
+from meshfold_core.payloads.lazy import LazyPayloadSource, PayloadPolicy
+from meshfold_core.payloads.sources import chunk_of
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.keys import KEY_SHRED, ShredKey
+from meshfold_mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
+from meshfold_mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, Purge, chunk_id
+from meshfold_security import Identity
 
 SCANS = route("edge", "lidar", "scans", schema=Schema.bytes())
 STORED_SCANS = SCANS.with_options(keep="7d")
@@ -241,7 +243,7 @@ async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
     mesh: LocalMesh, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(vars(PAYLOAD), "timeout_s", 0.2)
-    monkeypatch.setattr("meshfold.mesh.voter.store.keeper.SETTLE_S", WAIT_S)
+    monkeypatch.setattr("meshfold_mesh.voter.store.keeper.SETTLE_S", WAIT_S)
     async with mesh.node("hub"):
         async with mesh.node("edge") as edge:
             shared = edge.share(STORED_SCANS)

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
+
 from meshfold.core import Graph, Schema, route
-from meshfold.mesh.live.rate import FRAMES_MAX, RateMeter
-from meshfold.mesh.node.short_values import CHARS_MAX, short_event, short_value
+from meshfold_mesh.live.rate import FRAMES_MAX, RateMeter
+from meshfold_mesh.node.short_values import CHARS_MAX, short_event, short_value
 
 SECOND_NS = 1_000_000_000
 

@@ -7,20 +7,21 @@ import time
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import until
 from meshfold.core import Action, Event, Route, Schema, Taint, route
 from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import Node
-from meshfold.mesh.live.catch_up import INCARNATIONS_MAX, Producer
-from meshfold.mesh.live.retained_client import Retained, RetainedClient
-from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.contacts import CONTACTS
-from meshfold.mesh.protocol.flow_totals import refetched_text, totals_of
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
-from meshfold.mesh.protocol.live import RETAINED, Beginning, RetainedAnswer, RetainedQuery
 from meshfold.security import Capability, Caveat, CaveatKind
-from node_parts import parts_of
-from waiting import until
+from meshfold_mesh.live.catch_up import INCARNATIONS_MAX, Producer
+from meshfold_mesh.live.retained_client import Retained, RetainedClient
+from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.contacts import CONTACTS
+from meshfold_mesh.protocol.flow_totals import refetched_text, totals_of
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
+from meshfold_mesh.protocol.live import RETAINED, Beginning, RetainedAnswer, RetainedQuery
 
 WAIT_S = 20.0
 STATE = route("edge", "machine", "state", schema=Schema.int())

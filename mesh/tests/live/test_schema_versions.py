@@ -8,12 +8,13 @@ from typing import Any
 
 import numpy
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import until
 from meshfold.core import Event, Route, Schema, route
 from meshfold.core.errors import PayloadGone, SchemaMismatch
 from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from node_parts import parts_of
-from waiting import until
+from meshfold_mesh.node.local import LocalMesh
 
 WAIT_S = 20.0
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 import time
 
+from mesh.tests.support.waiting import POLL_S, until
 from meshfold.core import Action, Schema, route
 from meshfold.mesh import Node
-from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.flow_totals import ACCOUNTING
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
-from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.security import Capability
-from waiting import POLL_S, until
+from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.flow_totals import ACCOUNTING
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
+from meshfold_mesh.protocol.route_rows import ROWS, AskRows
 
 WAIT_S = 30.0
 OUTPUT = route("line-7", "hydraulics", "overload", schema=Schema.int())

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
-from meshfold.mesh.node.local import LocalMesh
-from waiting import WAIT_S, until
+from meshfold_mesh.node.local import LocalMesh
 
 FLOW = route("edge", "line", "flow", schema=Schema.int())
 

@@ -10,19 +10,20 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import until
 from meshfold.core import EventStream, Schema, route
 from meshfold.core.errors import WouldBlock
-from meshfold.core.flow.mailbox import MailboxDescriptor
-from meshfold.core.model.policy import FlowPolicy
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
-from meshfold.mesh.live.send_queue import TAP_EVENTS_MAX
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.flow_totals import ACCOUNTING
-from meshfold.mesh.protocol.records import Credit
-from meshfold.mesh.protocol.route_rows import ROWS, AskRows, FlowRow
-from node_parts import parts_of
-from waiting import until
+from meshfold_core.flow.mailbox import MailboxDescriptor
+from meshfold_core.model.policy import FlowPolicy
+from meshfold_mesh.live.send_queue import TAP_EVENTS_MAX
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.flow_totals import ACCOUNTING
+from meshfold_mesh.protocol.records import Credit
+from meshfold_mesh.protocol.route_rows import ROWS, AskRows, FlowRow
 
 WAIT_S = 30.0
 NUMBERS = route("edge", "pump", "count", schema=Schema.int())

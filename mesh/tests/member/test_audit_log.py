@@ -8,25 +8,27 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from killing import killed
-from lying import command
+
+from mesh.tests.support.killing import killed
+from mesh.tests.support.lying import command
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.raw_calls import raw_call
+from mesh.tests.support.sealed_routes import signed
+from mesh.tests.support.waiting import until
 from meshfold.core import Address, Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, NoQuorum
-from meshfold.core.model.registry import Action
-from meshfold.mesh.member.enrolment import attenuate_from
-from meshfold.mesh.member.route_claims import RouteUse
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.granted_sight import GrantedSight
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold.mesh.protocol.node_queries import AUDIT, EXPLAIN, AskAudit, AskExplain
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.ops.cli import app as cli
-from meshfold.security import Grant, StartRecord, read_audit
-from node_parts import parts_of
-from raw_calls import raw_call
-from sealed_routes import signed
-from waiting import until
+from meshfold.security import Grant
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.enrolment import attenuate_from
+from meshfold_mesh.member.route_claims import RouteUse
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.granted_sight import GrantedSight
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.protocol.node_queries import AUDIT, EXPLAIN, AskAudit, AskExplain
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_ops.cli import app as cli
+from meshfold_security import StartRecord, read_audit
 
 WAIT_S = 30.0
 FLOW = route("edge", "line", "flow", schema=Schema.int())
@@ -174,7 +176,7 @@ async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) ->
         holder = mesh.state_dir / "nodes" / "third"
         (holder / "parent.grant").write_bytes(parent.raw)
         outsider = mesh.state_dir / "nodes" / "outsider"
-        from meshfold.security import Identity
+        from meshfold_security import Identity
 
         pub = Identity.parse((outsider / "identity").read_bytes()).node_pub.hex()
         made = attenuate_from(holder, parent.hash.hex(), pub, FLOW.address, reading, (), 600)

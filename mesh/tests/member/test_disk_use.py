@@ -11,22 +11,23 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from arriving import LEVEL, arrives
-from logins import joined
+
+from mesh.tests.support.arriving import LEVEL, arrives
+from mesh.tests.support.logins import joined
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.sealed_routes import VAULT, signed
+from mesh.tests.support.voting import NAMES, WAIT_S, Voters
+from mesh.tests.support.waiting import until
 from meshfold.consensus import Fence
 from meshfold.core.errors import ConfigError
-from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.base.files import FileWriter
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold.mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
-from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
-from meshfold.security import NodeKeys
-from node_parts import parts_of
-from sealed_routes import VAULT, signed
-from voting import NAMES, WAIT_S, Voters
-from waiting import until
+from meshfold_core.model.registry import Action
+from meshfold_mesh.base.files import FileWriter
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
+from meshfold_security import NodeKeys
 
 
 @pytest.fixture
@@ -168,7 +169,7 @@ def test_of_one_file_the_newest_content_is_written_and_a_failure_is_told(tmp_pat
 async def test_a_file_that_could_not_be_written_is_written_when_the_disk_is_well_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.base.files.RETRY_S", 0.01)
+    monkeypatch.setattr("meshfold_mesh.base.files.RETRY_S", 0.01)
     told = list[bool]()
     writer = FileWriter(lambda path, error: told.append(error is None))
     folder = tmp_path / "away"

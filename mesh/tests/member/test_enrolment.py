@@ -11,15 +11,17 @@ from typing import Any
 
 import msgspec
 import pytest
-from enrolling import HOUR_MS, LOCK, Mesh
+
+from mesh.tests.support.enrolling import HOUR_MS, LOCK, Mesh
+from mesh.tests.support.waiting import until
 from meshfold.core.errors import ClockSkew, ConfigError, FrameRejected, TransportTimeout
-from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock
-from meshfold.mesh.member.enrolment.join_client import join
-from meshfold.mesh.member.enrolment.join_server import REQUESTS_EACH_MAX, REQUESTS_MAX
-from meshfold.mesh.voter.credential_renewal import renew_grants
-from meshfold.security import Grant, NodeKeys, seal_secret, unseal_secret
-from meshfold.security.join import JoinToken
-from waiting import until
+from meshfold.security import Grant
+from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock
+from meshfold_mesh.member.enrolment.join_client import join
+from meshfold_mesh.member.enrolment.join_server import REQUESTS_EACH_MAX, REQUESTS_MAX
+from meshfold_mesh.voter.credential_renewal import renew_grants
+from meshfold_security import NodeKeys, seal_secret, unseal_secret
+from meshfold_security.join import JoinToken
 
 
 @pytest.fixture
@@ -203,7 +205,7 @@ async def test_a_machine_whose_clock_is_off_is_told_so_and_joins_once_it_is_set(
     token = mesh.token()
     real = time.time
     with monkeypatch.context() as patch:
-        patch.setattr("meshfold.mesh.member.enrolment.join_client.time.time", lambda: real() + off_s)
+        patch.setattr("meshfold_mesh.member.enrolment.join_client.time.time", lambda: real() + off_s)
         with pytest.raises(ClockSkew, match=told) as refused:
             await mesh.join(token)
     assert refused.value.code == "security.clock_skew"

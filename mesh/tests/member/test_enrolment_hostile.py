@@ -15,13 +15,14 @@ from typing import Any
 
 import msgspec
 import pytest
-from enrolling import LOCK, Mesh
+
+from mesh.tests.support.enrolling import LOCK, Mesh
 from meshfold.core.errors import ConfigError, FrameRejected, TransportTimeout
 from meshfold.core.ports import Message
-from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder
-from meshfold.mesh.member.enrolment.join_client import join_over
-from meshfold.security import NodeKeys
-from meshfold.security.join import (
+from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder
+from meshfold_mesh.member.enrolment.join_client import join_over
+from meshfold_security import NodeKeys
+from meshfold_security.join import (
     REQUEST_DOMAIN,
     UNKNOWN_ANSWER,
     JoinRequest,
@@ -32,7 +33,7 @@ from meshfold.security.join import (
     seal_answer,
     seal_refusal,
 )
-from meshfold.security.key_tree import wrap
+from meshfold_security.key_tree import wrap
 
 #: How often the node asks, and what the broker does at each ask.
 ASKS = 10

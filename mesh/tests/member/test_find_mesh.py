@@ -6,8 +6,9 @@ import os
 from pathlib import Path
 
 import pytest
+
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.member.context import Context
+from meshfold_mesh.member.context import Context
 
 
 def running(

@@ -8,18 +8,19 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.separate_folders import founded
+from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied
 from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.presence import credentials
-from meshfold.mesh.protocol.credentials import KEYS_OF, KeysOf
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.protocol.voters import VOTER_GRACE, SetGrace
-from meshfold.mesh.transport.login import jwt_expiry_s
-from node_parts import parts_of
-from separate_folders import founded
-from waiting import WAIT_S, until
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.presence import credentials
+from meshfold_mesh.protocol.credentials import KEYS_OF, KeysOf
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.voters import VOTER_GRACE, SetGrace
+from meshfold_mesh.transport.login import jwt_expiry_s
 
 COUNT = route("edge", "line", "count", schema=Schema.int())
 SECRET = route("edge", "line", "secret", schema=Schema.int())
@@ -28,7 +29,7 @@ SECRET = route("edge", "line", "secret", schema=Schema.int())
 async def test_a_route_works_after_both_nodes_restarted_without_a_voter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.presence.voter_watch.POLICY_LATE_MS", 0)
+    monkeypatch.setattr("meshfold_mesh.presence.voter_watch.POLICY_LATE_MS", 0)
     monkeypatch.setattr(credentials, "RESUME_S", 0.1)
     async with founded(tmp_path, "hub") as machines:
 
@@ -71,7 +72,7 @@ async def test_restarts_and_a_clock_that_is_set_back_do_not_extend_the_period(
     async with mesh.node("edge") as edge:
         await until(parts_of(edge).policy_sync.may_send)
     assert abs(int.from_bytes(path.read_bytes()[:8], "big") - at_ms) < 10_000
-    monkeypatch.setattr("meshfold.mesh.node.arrival.ALONE_S", 0.3)
+    monkeypatch.setattr("meshfold_mesh.node.arrival.ALONE_S", 0.3)
     for minutes_ago in (61, -5):
         last_heard(minutes_ago)
         async with mesh.node("edge") as edge:

@@ -10,19 +10,20 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.sealed_routes import signed
+from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.errors import GrantDenied, KeyMissing, TransportClosed
-from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold.mesh.transport import Login, NatsTransport
-from meshfold.mesh.transport.broker import Permissions
-from meshfold.mesh.transport.broker.jwt import mint_user
-from node_parts import parts_of
-from sealed_routes import signed
-from waiting import until
+from meshfold_core.model.registry import Action
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.transport import Login, NatsTransport
+from meshfold_mesh.transport.broker import Permissions
+from meshfold_mesh.transport.broker.jwt import mint_user
 
 WAIT_S = 30.0
 SECRET = route("edge", "vault", "secret", schema=Schema.str())

@@ -6,8 +6,8 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from meshfold.mesh.member.enrolment import enrol_locally
-from meshfold.mesh.node.local import LocalMesh
+from meshfold_mesh.member.enrolment import enrol_locally
+from meshfold_mesh.node.local import LocalMesh
 
 COMMANDS = 8
 

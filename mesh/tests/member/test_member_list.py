@@ -6,14 +6,15 @@ import asyncio
 import random
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import until
 from meshfold.core.errors import FrameRejected, GrantDenied, GrantRevoked
-from meshfold.mesh.member.member_list import Changes, ListedMember, MemberList
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.presence.member_subscriber import MemberSubscriber
-from meshfold.mesh.protocol.discovery import ALIVE, ListPosition, MemberChanges
-from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
-from node_parts import parts_of
-from waiting import until
+from meshfold_mesh.member.member_list import Changes, ListedMember, MemberList
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.presence.member_subscriber import MemberSubscriber
+from meshfold_mesh.protocol.discovery import ALIVE, ListPosition, MemberChanges
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
 
 WAIT_S = 30.0
 
@@ -21,7 +22,7 @@ WAIT_S = 30.0
 def test_a_copy_catches_up_after_late_and_repeated_changes_of_several_voters(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.member.member_list.PAGE_MAX", 3)
+    monkeypatch.setattr("meshfold_mesh.member.member_list.PAGE_MAX", 3)
     chance = random.Random(1)
     voters = (MemberList(), MemberList())
     copy = MemberList()
@@ -84,7 +85,7 @@ async def test_a_subscriber_that_is_retired_while_it_waits_gets_no_changes(
         waits.set()
         await changes.wait()
 
-    monkeypatch.setattr("meshfold.mesh.voter.member_publisher.MemberPublisher.changed", changed)
+    monkeypatch.setattr("meshfold_mesh.voter.member_publisher.MemberPublisher.changed", changed)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         async with mesh.node("panel") as panel:
             identity = parts_of(panel).me.identity

@@ -6,9 +6,10 @@ import json
 from pathlib import Path
 
 import pytest
+
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.member.config import configured_login, json_schema, load_settings, nats_context
-from meshfold.mesh.member.config.settings import load_allow_settings
+from meshfold_mesh.member.config import configured_login, json_schema, load_settings, nats_context
+from meshfold_mesh.member.config.settings import load_allow_settings
 
 
 @pytest.fixture(autouse=True)

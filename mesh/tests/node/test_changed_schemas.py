@@ -6,10 +6,11 @@ from dataclasses import field, make_dataclass
 from typing import Any, NamedTuple
 
 import pytest
+
+from mesh.tests.support.owning import let_all_own
 from meshfold.core import Graph, Route, Schema, SchemaMismatch, WriteBinding, route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
-from owning import let_all_own
 
 Order: Any = make_dataclass("Order", [("amount", int)])
 Purchase: Any = make_dataclass("Purchase", [("amount", int)], namespace={"__doc__": "What was bought."})

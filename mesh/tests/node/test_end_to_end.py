@@ -9,18 +9,19 @@ from functools import partial
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import until
 from meshfold.core import Action, Event, Schema, count, route
 from meshfold.core.errors import ConfigError, GrantDenied, SchemaMismatch, WiringError
 from meshfold.mesh import Node
-from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.flow_totals import ACCOUNTING
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.protocol.route_rows import ROWS, AskRows
 from meshfold.security import Capability, Grant
-from node_parts import parts_of
-from waiting import until
+from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.flow_totals import ACCOUNTING
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.route_rows import ROWS, AskRows
 
 WAIT_S = 20.0
 TEMPERATURE = route("edge", "thermal", "temperature", schema=Schema.float("Celsius"))

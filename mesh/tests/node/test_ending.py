@@ -9,11 +9,12 @@ import signal
 import threading
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from node_parts import parts_of
-from waiting import WAIT_S, until
+from meshfold_mesh.node.local import LocalMesh
 
 
 async def heard(hub: Node, node: Node) -> None:
@@ -100,11 +101,11 @@ def test_ctrl_c_hurries_a_close_that_waits_for_the_broker(
                 parts_of(hub)._stages.work.defer(lambda: until(lambda: transport.closed))
             os.kill(mesh.server.pid, signal.SIGSTOP)
             hub.graph.publish(level, 1)
-            patched.setattr("meshfold.mesh.transport.connection.DRAIN_S", 10 * WAIT_S)
-            patched.setattr("meshfold.mesh.node.loop_thread.STOP_S", WAIT_S)
+            patched.setattr("meshfold_mesh.transport.connection.DRAIN_S", 10 * WAIT_S)
+            patched.setattr("meshfold_mesh.node.loop_thread.STOP_S", WAIT_S)
             patched.setattr("concurrent.futures.wait", interrupted_wait)
             if durable:
-                patched.setattr("meshfold.mesh.store.outgoing.CLOSE_S", 10 * WAIT_S)
+                patched.setattr("meshfold_mesh.store.outgoing.CLOSE_S", 10 * WAIT_S)
     finally:
         os.kill(mesh.server.pid, signal.SIGCONT)
     assert scope.closed

@@ -8,13 +8,14 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, assert_type
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import until
 from meshfold.core.errors import EncodeError, GrantDenied, WiringError
 from meshfold.security import Capability
 from meshfold.testing import SimulatedMesh
-from node_parts import parts_of
-from waiting import until
 
 
 @dataclass

@@ -11,15 +11,16 @@ from contextvars import ContextVar
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import POLL_S, WAIT_S, until
+from mesh.tests.support.working import LEASE_S, worker
 from meshfold.core import Graph, Route, Schema, route
 from meshfold.core.errors import WiringError
 from meshfold.mesh import Bridge, Consumer, Node
-from meshfold.mesh.node.cancel_scope import CancelScope
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from node_parts import parts_of
-from waiting import POLL_S, WAIT_S, until
-from working import LEASE_S, worker
+from meshfold_mesh.node.cancel_scope import CancelScope
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.report import REPORT, AskReport
 
 #: The name of the node in whose context a task was started.
 OWNER = ContextVar("OWNER", default="")
@@ -127,7 +128,7 @@ async def break_each_task(
     monkeypatch: pytest.MonkeyPatch,
 ) -> str:
     """Start a node again and again, until each kind of its tasks has had an error. Return their names."""
-    monkeypatch.setattr("meshfold.mesh.node.session.LEAVE_S", 10 * WAIT_S)
+    monkeypatch.setattr("meshfold_mesh.node.session.LEAVE_S", 10 * WAIT_S)
     broken: list[str] = []
     before = -1
     while len(broken) > before:
@@ -268,7 +269,7 @@ async def test_a_failed_node_closes_by_itself_if_its_program_does_not_leave_the_
     def fail() -> None:
         raise Bug
 
-    monkeypatch.setattr("meshfold.mesh.node.session.LEAVE_S", 0.0)
+    monkeypatch.setattr("meshfold_mesh.node.session.LEAVE_S", 0.0)
     with pytest.raises(Bug):
         async with mesh.node("hub") as hub:
             parts_of(hub).scope.call_soon(fail)
@@ -287,7 +288,7 @@ async def test_a_bridge_fails_alone_and_is_a_problem_until_it_is_closed(
     level = route("hub", "tank", "level", schema=Schema.float())
     async with mesh.node("hub") as hub:
         bridge = await hub.share(level).ready(WAIT_S)
-        monkeypatch.setattr("meshfold.mesh.live.frame_writer.FrameWriter._sealed", fail)
+        monkeypatch.setattr("meshfold_mesh.live.frame_writer.FrameWriter._sealed", fail)
         hub.graph.publish(level, 1.0)
         await until_status_has(hub, f"the bridge of {level.text} has failed: Bug: cannot seal")
         with pytest.raises(Bug):
@@ -323,7 +324,7 @@ async def test_a_start_that_fails_closes_what_it_has_opened(
         raise Bug
 
     with monkeypatch.context() as patched, pytest.raises(Bug), owned_by("hub"):
-        patched.setattr("meshfold.mesh.member.enrolment.join_server.JoinServer.start", fail)
+        patched.setattr("meshfold_mesh.member.enrolment.join_server.JoinServer.start", fail)
         async with mesh.node("hub"):
             pass
     assert not tasks_of("hub")

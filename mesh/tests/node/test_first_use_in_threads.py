@@ -8,11 +8,12 @@ from operator import attrgetter
 from typing import Any
 
 import pytest
-from meshfold.mesh.consumers.queues.queues import Queues
-from meshfold.mesh.consumers.registry import ConsumerRegistry
-from meshfold.mesh.store.routes import DurableRoutes
+
+from mesh.tests.support.node_parts import parts_of
 from meshfold.testing import SimulatedMesh
-from node_parts import parts_of
+from meshfold_mesh.consumers.queues.queues import Queues
+from meshfold_mesh.consumers.registry import ConsumerRegistry
+from meshfold_mesh.store.routes import DurableRoutes
 
 
 @pytest.mark.parametrize(

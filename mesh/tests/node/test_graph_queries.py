@@ -6,17 +6,18 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.raw_calls import raw_call
+from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError, WiringError
 from meshfold.core.query import COMMANDS, Answer, EventRow
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.node_queries import GRAPH, AskGraph
-from meshfold.mesh.protocol.report import REPORT, AskReport, Report
-from meshfold.security import Identity
-from msgspec.structs import replace
-from node_parts import parts_of
-from raw_calls import raw_call
-from waiting import until
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.node_queries import GRAPH, AskGraph
+from meshfold_mesh.protocol.report import REPORT, AskReport, Report
+from meshfold_security import Identity
 
 WAIT_S = 20.0
 TEMPERATURE = route("edge", "thermal", "temperature", schema=Schema.float("Celsius"))

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 

@@ -17,17 +17,18 @@ from itertools import takewhile
 from typing import Any, cast
 
 import pytest
+
+from core.tests.random_networks import EVENTS, build, certain, reference, shapes_of
+from core.tests.sample_actors import unexplained
+from mesh.tests.support.node_parts import parts_of
 from meshfold.core import Event, Graph, Route, route
 from meshfold.core.actors import Actor, ByteStream, In, Network, Out, Tick, actor, template
-from meshfold.core.actors.spec import Crossing
 from meshfold.core.errors import GrantDenied, WiringError
-from meshfold.core.model.policy import FlowPolicy
 from meshfold.mesh import Consumer, Node, NodePlacement
-from meshfold.mesh.consumers.pipelines import reader_window
-from meshfold.mesh.node.local import LocalMesh
-from node_parts import parts_of
-from random_networks import EVENTS, build, certain, reference, shapes_of
-from sample_actors import unexplained
+from meshfold_core.actors.spec import Crossing
+from meshfold_core.model.policy import FlowPolicy
+from meshfold_mesh.consumers.pipelines import reader_window
+from meshfold_mesh.node.local import LocalMesh
 
 pytestmark = pytest.mark.slow
 

@@ -14,20 +14,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, TransportClosed, WiringError
 from meshfold.mesh import Node
-from meshfold.mesh.member.config.nats_login import nats_context_exists
-from meshfold.mesh.member.context import Context, contexts_dir
-from meshfold.mesh.member.enrolment import AuthorityFolder
-from meshfold.mesh.member.enrolment.invites import Invites
-from meshfold.mesh.member.enrolment.join_client import join
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.presence import credentials
-from meshfold.mesh.protocol.credentials import KEYS, FetchKeys
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.security import Identity
-from node_parts import parts_of
+from meshfold_mesh.member.config.nats_login import nats_context_exists
+from meshfold_mesh.member.context import Context, contexts_dir
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.member.enrolment.invites import Invites
+from meshfold_mesh.member.enrolment.join_client import join
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.presence import credentials
+from meshfold_mesh.protocol.credentials import KEYS, FetchKeys
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_security import Identity
 
 WAIT_S = 30.0
 NUMBER = route("worker", "test", "n", schema=Schema.int())

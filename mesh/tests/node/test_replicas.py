@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
+from mesh.tests.support.node_parts import parts_of
 from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied, TransportTimeout, WiringError
-from meshfold.mesh.protocol.replicas import REPLICA_ADMIT, AdmitReplica
-from meshfold.mesh.store.outbox import Outbox
-from meshfold.security import NodeKeys
-from meshfold.security.replica import ReplicaKeys
 from meshfold.testing import SimulatedMesh
-from node_parts import parts_of
+from meshfold_mesh.protocol.replicas import REPLICA_ADMIT, AdmitReplica
+from meshfold_mesh.store.outbox import Outbox
+from meshfold_security import NodeKeys
+from meshfold_security.replica import ReplicaKeys
 
 ORDERS = mf.route("shop/sales/orders", int, keep="7d")
 PRICES = mf.route("office/sales/prices", int, keep="7d")

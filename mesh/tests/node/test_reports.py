@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+
+from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold.core.errors import TooLarge, WiringError
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
-from meshfold.mesh.protocol.problem import ProblemKind
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.protocol.route_rows import ROWS, SECTIONS, AskRows
-from waiting import WAIT_S, until
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
+from meshfold_mesh.protocol.problem import ProblemKind
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.route_rows import ROWS, SECTIONS, AskRows
 
 ROUTES = [route("hub", "plant", f"tag-{number:03}", schema=Schema.int()) for number in range(300)]
 FRAMES = route("hub", "door", "frames", schema=Schema.bytes())
@@ -21,7 +22,7 @@ FRAMES = route("hub", "door", "frames", schema=Schema.bytes())
 async def test_a_report_has_exact_totals_and_the_rows_come_in_pages(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.node.route_tables.PAGE_BYTES", 16 * 1024)
+    monkeypatch.setattr("meshfold_mesh.node.route_tables.PAGE_BYTES", 16 * 1024)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         streams = [hub.graph.stream(r) for r in ROUTES]
         for r in ROUTES:
@@ -70,7 +71,7 @@ async def test_a_large_value_is_shown_by_its_size(mesh: LocalMesh) -> None:
 async def test_the_sums_of_many_routes_are_used_again_but_reported_problems_are_not(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.node.reporter.MANY_ROWS", 1)
+    monkeypatch.setattr("meshfold_mesh.node.reporter.MANY_ROWS", 1)
     async with mesh.node("hub") as hub:
         streams = [hub.graph.stream(r) for r in ROUTES]
         assert (await hub.report()).totals.pending == 0

@@ -6,15 +6,16 @@ import asyncio
 from datetime import UTC, datetime
 
 import pytest
-from absences import check_flow, switch_off_for
+
+from mesh.tests.support.absences import check_flow, switch_off_for
+from mesh.tests.support.node_parts import control_of, parts_of
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, GrantExpired, GrantRevoked
 from meshfold.mesh import Node
-from meshfold.mesh.member.enrolment import MemberFolder
-from meshfold.mesh.protocol.members import MEMBER_APPROVE, WhichMember
 from meshfold.testing import SimulatedMesh
-from meshfold.testing.broker.accounts import Account
-from node_parts import control_of, parts_of
+from meshfold_mesh.member.enrolment import MemberFolder
+from meshfold_mesh.protocol.members import MEMBER_APPROVE, WhichMember
+from meshfold_testing.broker.accounts import Account
 
 SECRET = route("edge", "vault", "secret", schema=Schema.str(), shreddable=True)
 

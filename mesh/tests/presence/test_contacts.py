@@ -6,17 +6,18 @@ import asyncio
 from unittest.mock import Mock
 
 import pytest
-from lying import WAIT_S, command
+
+from mesh.tests.support.lying import WAIT_S, command
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import POLL_S, until
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied
-from meshfold.mesh.live.catch_up import Producer
-from meshfold.mesh.live.incoming import QUIET_BEATS
-from meshfold.mesh.member.route_claims import RouteUse
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.presence.contacts import RECIPIENTS_MAX
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from node_parts import parts_of
-from waiting import POLL_S, until
+from meshfold_mesh.live.catch_up import Producer
+from meshfold_mesh.live.incoming import QUIET_BEATS
+from meshfold_mesh.member.route_claims import RouteUse
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.presence.contacts import RECIPIENTS_MAX
+from meshfold_mesh.protocol.report import REPORT, AskReport
 
 PRESSURE = route("edge", "line", "pressure", schema=Schema.int())
 LEVEL = route("edge", "line", "level", schema=Schema.int())

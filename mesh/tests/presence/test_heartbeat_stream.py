@@ -8,26 +8,27 @@ from unittest import mock
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from lying import tally
+from msgspec import structs
+
+from mesh.tests.support.lying import tally
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold.core.errors import FrameRejected
 from meshfold.core.ports import Message
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.presence.heartbeat_stream import (
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.presence.heartbeat_stream import (
     NAMES_MAX,
     PULSE,
     SIGN_MS,
     HeartbeatReader,
     HeartbeatWriter,
 )
-from meshfold.mesh.protocol import paging
-from meshfold.mesh.protocol.records import Heartbeat
-from meshfold.security import CLOCK_MS_MAX
-from meshfold.testing import SimulatedMesh
-from msgspec import structs
-from node_parts import parts_of
-from scale import simulated
-from waiting import WAIT_S, until
+from meshfold_mesh.protocol import paging
+from meshfold_mesh.protocol.records import Heartbeat
+from meshfold_security import CLOCK_MS_MAX
+from tools.scale import simulated
 
 ROUTES = [route("edge", "line", f"r{number}", schema=Schema.int()) for number in range(3)]
 

@@ -7,29 +7,31 @@ import time
 from pathlib import Path
 
 import pytest
-from logins import READING, SECRET, WAIT_S, authority_of, joined
+
+from mesh.tests.support.logins import READING, SECRET, WAIT_S, authority_of, joined
+from mesh.tests.support.node_parts import control_of, parts_of
+from mesh.tests.support.open_broker import wide_open
+from mesh.tests.support.sealed_routes import signed
+from mesh.tests.support.waiting import until
+from mesh.tests.support.writing_lamp import LAMP, allow
 from meshfold.core import Schema, route
 from meshfold.core.errors import GrantDenied, TransportTimeout
-from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message
-from meshfold.mesh.base.files import write_private
-from meshfold.mesh.member.enrolment import MemberFolder
-from meshfold.mesh.member.enrolment.grant_files import read_identity
-from meshfold.mesh.member.enrolment.local_enrolment import IDENTITY_MS
-from meshfold.mesh.member.introduced import Introduced
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
-from meshfold.mesh.transport.login import jwt_expiry_s
-from meshfold.mesh.voter.credential_renewal import Renewed
-from meshfold.mesh.voter.renewal_terms import FOR_EVER
-from meshfold.security import AT_ONCE, Grant, Identity
-from node_parts import control_of, parts_of
-from open_broker import wide_open
-from sealed_routes import signed
-from waiting import until
-from writing_lamp import LAMP, allow
+from meshfold.security import Grant
+from meshfold_core.model.registry import Action
+from meshfold_mesh.base.files import write_private
+from meshfold_mesh.member.enrolment import MemberFolder
+from meshfold_mesh.member.enrolment.grant_files import read_identity
+from meshfold_mesh.member.enrolment.local_enrolment import IDENTITY_MS
+from meshfold_mesh.member.introduced import Introduced
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
+from meshfold_mesh.transport.login import jwt_expiry_s
+from meshfold_mesh.voter.credential_renewal import Renewed
+from meshfold_mesh.voter.renewal_terms import FOR_EVER
+from meshfold_security import AT_ONCE, Identity
 
 HOUR_MS = 3_600_000
 
@@ -73,7 +75,7 @@ async def test_a_grant_for_a_stated_time_ends_at_that_time_at_a_voter_too(mesh: 
 async def test_a_voters_own_grant_is_given_again_before_it_ends(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.member.enrolment.local_enrolment.GRANT_MS", HOUR_MS)
+    monkeypatch.setattr("meshfold_mesh.member.enrolment.local_enrolment.GRANT_MS", HOUR_MS)
     async with mesh.node("hub") as hub:
         (known,) = hub._enrolment.grants
         answer = await parts_of(hub).presence.credentials._ask_keys(WAIT_S)

@@ -10,20 +10,21 @@ from typing import Any
 from unittest import mock
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Route, Schema, route
 from meshfold.core.errors import WiringError
-from meshfold.core.model.registry import DROP_REASONS
 from meshfold.mesh import Node
-from meshfold.mesh.live.outgoing import OutgoingBridge
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.presence.heartbeats import Heartbeats
-from meshfold.mesh.protocol import paging
-from meshfold.mesh.protocol.call import Call
-from meshfold.mesh.protocol.records import CONTROL_BYTES_MAX, Heartbeat, Tally, decode, encode
-from meshfold.security.grant import CHAIN_BYTES_MAX
-from meshfold.security.grant_book import GRANTS_EACH_MAX
-from node_parts import parts_of
-from waiting import WAIT_S, until
+from meshfold_core.model.registry import DROP_REASONS
+from meshfold_mesh.live.outgoing import OutgoingBridge
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.presence.heartbeats import Heartbeats
+from meshfold_mesh.protocol import paging
+from meshfold_mesh.protocol.call import Call
+from meshfold_mesh.protocol.records import CONTROL_BYTES_MAX, Heartbeat, Tally, decode, encode
+from meshfold_security.grant import CHAIN_BYTES_MAX
+from meshfold_security.grant_book import GRANTS_EACH_MAX
 
 Reading = dataclasses.make_dataclass("Reading", [(f"channel_{number}", float) for number in range(40)])
 ROUTES: list[Route[Any]] = [
@@ -65,7 +66,7 @@ async def test_no_message_grows_with_the_number_of_routes(
     mesh: LocalMesh, sizes: Counter[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("resumption", "missed_frames"):
-        monkeypatch.setattr(f"meshfold.mesh.live.{module}.HOLD_S", WAIT_S)
+        monkeypatch.setattr(f"meshfold_mesh.live.{module}.HOLD_S", WAIT_S)
     assert sum(len(r.address) for r in ROUTES) > MESSAGE_BYTES_MAX
     async with mesh.node("hub"), mesh.node("panel") as panel:
         async with mesh.node("edge") as edge:
@@ -106,7 +107,7 @@ async def test_a_heartbeat_looks_only_at_routes_that_have_changed(mesh: LocalMes
 async def test_contacts_that_do_not_fit_one_answer_come_in_the_next(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.voter.contact_handlers.CONTACTS_BYTES", 1)
+    monkeypatch.setattr("meshfold_mesh.voter.contact_handlers.CONTACTS_BYTES", 1)
     async with mesh.node("hub") as hub, mesh.node("panel") as panel, mesh.node("edge") as edge:
         hub.read(ROUTES[0])
         panel.read(ROUTES[0])
@@ -123,7 +124,7 @@ async def test_contacts_that_do_not_fit_one_answer_come_in_the_next(
 async def test_a_node_refuses_more_routes_than_others_accept_of_it(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.live.bridges.ROUTES_MAX", 2)
+    monkeypatch.setattr("meshfold_mesh.live.bridges.ROUTES_MAX", 2)
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as panel:
         for add in (edge.share, panel.read):
             bridges = [add(r) for r in ROUTES[:2]]

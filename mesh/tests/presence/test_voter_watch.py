@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import pytest
-from meshfold.mesh.node.local import LocalMesh
-from node_parts import parts_of
-from waiting import until
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import until
+from meshfold_mesh.node.local import LocalMesh
 
 
 async def test_a_member_says_once_that_the_only_voter_is_away_and_once_that_it_is_back(
     mesh: LocalMesh, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.presence.voter_watch.CHECK_S", 0.01)
-    monkeypatch.setattr("meshfold.mesh.presence.voter_watch.AWAY_S", 1.0)
+    monkeypatch.setattr("meshfold_mesh.presence.voter_watch.CHECK_S", 0.01)
+    monkeypatch.setattr("meshfold_mesh.presence.voter_watch.AWAY_S", 1.0)
 
     def said() -> list[str]:
         return [

@@ -9,13 +9,14 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from meshfold.core.errors import ConfigError, FrameRejected
-from meshfold.mesh import protocol
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.call import NOTHING, Call, ChangeRequest, Nothing, Record
-from meshfold.mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE
 from msgspec import inspect, structs
-from node_parts import parts_of
+
+from mesh.tests.support.node_parts import parts_of
+from meshfold.core.errors import ConfigError, FrameRejected
+from meshfold_mesh import protocol
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.call import NOTHING, Call, ChangeRequest, Nothing, Record
+from meshfold_mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE
 
 
 def declared() -> list[Call[Any, Any]]:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from healthy_node import CONTROL, FLOW, QUEUE, well
+from msgspec.structs import replace
+
+from mesh.tests.support.healthy_node import CONTROL, FLOW, QUEUE, well
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.protocol.elections import GroupRow
-from meshfold.mesh.protocol.findings import backlog_problems, findings
-from meshfold.mesh.protocol.flow_totals import FlowTotals, readings_of, totals_of
-from meshfold.mesh.protocol.leaders import groups_of
-from meshfold.mesh.protocol.problem import (
+from meshfold_mesh.protocol.elections import GroupRow
+from meshfold_mesh.protocol.findings import backlog_problems, findings
+from meshfold_mesh.protocol.flow_totals import FlowTotals, readings_of, totals_of
+from meshfold_mesh.protocol.leaders import groups_of
+from meshfold_mesh.protocol.problem import (
     FAILED,
     LISTED_MAX,
     ROUTES_LISTED_MAX,
@@ -19,9 +21,8 @@ from meshfold.mesh.protocol.problem import (
     shortlist,
     without_free_text,
 )
-from meshfold.mesh.protocol.report import REPORT, DiskSpace, Report, SavedTask, TaskRow, VoterReport
-from meshfold.mesh.protocol.route_rows import Rows
-from msgspec.structs import replace
+from meshfold_mesh.protocol.report import REPORT, DiskSpace, Report, SavedTask, TaskRow, VoterReport
+from meshfold_mesh.protocol.route_rows import Rows
 
 
 def lines(*reports: Report, voters: tuple[str, ...] = ("hub",)) -> list[str]:

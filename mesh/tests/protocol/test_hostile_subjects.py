@@ -5,9 +5,10 @@ from __future__ import annotations
 import random
 
 import pytest
+
 from meshfold.core import Address
 from meshfold.core.errors import FrameRejected
-from meshfold.mesh.protocol.subjects import Subjects
+from meshfold_mesh.protocol.subjects import Subjects
 
 VARIANTS = 100
 SUBJECTS = Subjects(b"c" * 16)

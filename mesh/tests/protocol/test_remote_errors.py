@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+
 from meshfold.core import errors
 from meshfold.core.errors import FrameRejected, MeshfoldError, SecurityError, TransportTimeout
-from meshfold.mesh.protocol.records import AnswerMessage, decode, encode
-from meshfold.mesh.protocol.remote_errors import ITEMS_MAX, MESSAGE_CHARS_MAX, VALUE_CHARS_MAX
+from meshfold_mesh.protocol.records import AnswerMessage, decode, encode
+from meshfold_mesh.protocol.remote_errors import ITEMS_MAX, MESSAGE_CHARS_MAX, VALUE_CHARS_MAX
 
 FIELDS = {"because": "full", "limit": 2**40, "share": 0.5, "sure": True, "leader": None, "taints": ("a", "b")}
 

@@ -6,18 +6,19 @@ import asyncio
 import threading
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import WAIT_S, until
+from mesh.tests.support.writing_lamp import LAMP, writing
 from meshfold.core import Route
 from meshfold.core.errors import TransportTimeout
-from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message, MessageHandler, Subscribed
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.rpc.write_server import QUICK_MIN
 from meshfold.security import Capability
-from meshfold.security.channel import REQUEST
-from meshfold.security.channel_table import ChannelTable
-from node_parts import parts_of
-from waiting import WAIT_S, until
-from writing_lamp import LAMP, writing
+from meshfold_core.model.registry import Action
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.rpc.write_server import QUICK_MIN
+from meshfold_security.channel import REQUEST
+from meshfold_security.channel_table import ChannelTable
 
 
 async def test_a_request_runs_once_whatever_becomes_of_its_channel(
@@ -47,7 +48,7 @@ async def test_a_request_runs_once_whatever_becomes_of_its_channel(
         # The question for the owner's clock has set up the channel.
         assert [await write(), await write()] == [["channel"], ["channel"]]
         with monkeypatch.context() as old:
-            old.setattr("meshfold.security.channel_table.ROTATE_MS", 0)
+            old.setattr("meshfold_security.channel_table.ROTATE_MS", 0)
             assert await write() == ["box"]
         # The owner lost its channels long before the request, so it is sent again.
         owner.sealing.channels = ChannelTable(owner.me.clock.mono_ms() - int(WAIT_S * 1000))
@@ -63,7 +64,7 @@ async def test_a_device_runs_in_the_event_loop_only_while_it_is_quick(
 ) -> None:
     passed_s = [0.0]
     in_loop = list[bool]()
-    monkeypatch.setattr("meshfold.mesh.rpc.write_server.perf_counter", lambda: sum(passed_s))
+    monkeypatch.setattr("meshfold_mesh.rpc.write_server.perf_counter", lambda: sum(passed_s))
 
     def device(takes_s: float) -> float:
         passed_s.append(takes_s)
@@ -90,7 +91,7 @@ async def test_a_broker_cannot_deliver_a_write_request_to_another_route(
         for _ in range(earlier):
             await panel.request(LAMP.request, 0.5, timeout=WAIT_S)
         if not earlier:
-            monkeypatch.setattr("meshfold.security.channel_table.ROTATE_MS", 0)
+            monkeypatch.setattr("meshfold_security.channel_table.ROTATE_MS", 0)
         subscribe = parts_of(edge).connection.transport.subscribe
         request = parts_of(panel).connection.transport.request
         handlers: list[MessageHandler] = []

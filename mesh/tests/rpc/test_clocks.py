@@ -6,24 +6,25 @@ import dataclasses
 import logging
 
 import pytest
-from arriving import LEVEL, arrives
-from mesh_states import NOBODY_ANSWERS
+
+from mesh.tests.support.arriving import LEVEL, arrives
+from mesh.tests.support.mesh_states import NOBODY_ANSWERS
+from mesh.tests.support.node_parts import control_of, parts_of
+from mesh.tests.support.reporting import told_by
+from mesh.tests.support.sealed_routes import FLOW, READING, signed
+from mesh.tests.support.voting import NAMES, WAIT_S, Voters
+from mesh.tests.support.waiting import until
+from mesh.tests.support.wrong_clocks import DAY_S, set_clock, start_with
 from meshfold.core import ManualClock
 from meshfold.mesh import Node
-from meshfold.mesh.base.clock_offset import ahead_ms, offset_text
-from meshfold.mesh.base.clocks import LEAD_MS_MAX, HybridClock
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.voter.policy_rules import ENDED_MS
-from meshfold.ops.cli.mesh_checks import clock_check
-from meshfold.security import CLOCK_MS_MAX
-from node_parts import control_of, parts_of
-from reporting import told_by
-from sealed_routes import FLOW, READING, signed
-from voting import NAMES, WAIT_S, Voters
-from waiting import until
-from wrong_clocks import DAY_S, set_clock, start_with
+from meshfold_mesh.base.clock_offset import ahead_ms, offset_text
+from meshfold_mesh.base.clocks import LEAD_MS_MAX, HybridClock
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.voter.policy_rules import ENDED_MS
+from meshfold_ops.cli.mesh_checks import clock_check
+from meshfold_security import CLOCK_MS_MAX
 
 
 def test_stamps_rise_follow_others_a_little_and_go_back_with_the_clock() -> None:
@@ -106,8 +107,8 @@ async def test_a_life_with_a_wrong_clock_leaves_nothing_to_the_next(
 async def test_members_go_on_while_the_clock_of_their_voter_is_wrong(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.member.policy_sync.POLICY_LATE_MS", 0)
-    monkeypatch.setattr("meshfold.mesh.member.policy_sync.TICK_S", 0.01)
+    monkeypatch.setattr("meshfold_mesh.member.policy_sync.POLICY_LATE_MS", 0)
+    monkeypatch.setattr("meshfold_mesh.member.policy_sync.TICK_S", 0.01)
     start_with(monkeypatch, (3600,))
     async with mesh.node("hub"), mesh.node("edge") as edge:
         # What it tells everyone is refused; asked, it says that the policy is still the same.
@@ -168,7 +169,7 @@ async def test_members_are_found_while_the_leading_voter_has_a_wrong_clock(
 async def test_a_node_whose_clock_is_off_is_told_so_with_the_offset_and_that_it_is_right_again(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.rpc.clock_check.COMPARE_WRONG_S", 0.01)
+    monkeypatch.setattr("meshfold_mesh.rpc.clock_check.COMPARE_WRONG_S", 0.01)
     start_with(monkeypatch, (0, 600))
     with caplog.at_level(logging.WARNING, "meshfold.mesh"):
         async with mesh.node("hub"), mesh.node("edge") as edge:
@@ -260,7 +261,7 @@ def test_an_offset_is_the_smallest_that_the_time_of_asking_allows() -> None:
 async def test_a_voter_whose_clock_nobody_shares_forgets_no_revocation(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.rpc.clock_check.COMPARE_WRONG_S", 0.01)
+    monkeypatch.setattr("meshfold_mesh.rpc.clock_check.COMPARE_WRONG_S", 0.01)
     start_with(monkeypatch, ())
     async with mesh.node("hub") as hub, mesh.node("edge"), mesh.node("operator") as operator:
         async with mesh.node("outsider"):

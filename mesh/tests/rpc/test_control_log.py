@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+
+from mesh.tests.support.node_parts import control_of, parts_of
 from meshfold.core.errors import GrantDenied, TooLarge, TransportTimeout, WiringError
 from meshfold.core.ports import Change
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
-from meshfold.mesh.protocol.control_log import LOG_USAGE, OwnerUsage, WatchLog
-from meshfold.mesh.protocol.records import VALUE_BYTES_MAX
-from meshfold.mesh.rpc import control_log
-from meshfold.mesh.voter import log_handlers
-from meshfold.ops.cli import app as cli
-from node_parts import control_of, parts_of
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
+from meshfold_mesh.protocol.control_log import LOG_USAGE, OwnerUsage, WatchLog
+from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
+from meshfold_mesh.rpc import control_log
+from meshfold_mesh.voter import log_handlers
+from meshfold_ops.cli import app as cli
 
 WAIT_S = 60.0
 
@@ -174,7 +175,7 @@ def test_the_synchronous_form_reads_and_writes(mesh: LocalMesh) -> None:
 async def test_one_node_cannot_take_the_room_of_others_and_an_administrator_makes_room(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.consensus.usage.OWNER_BYTES_MAX", 1000)
+    monkeypatch.setattr("meshfold_consensus.usage.OWNER_BYTES_MAX", 1000)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.control_log.put("app/edge/a", bytes(900))
         with pytest.raises(TooLarge, match="edge"):

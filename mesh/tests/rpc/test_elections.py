@@ -13,15 +13,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from meshfold.consensus import Fence, Lease, Token, election_address
 from meshfold.core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, WiringError
-from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.elections import ELECTION_KEEP, GROUP_STEP_DOWN, HeldLease, StepDown
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.security import Capability
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.elections import ELECTION_KEEP, GROUP_STEP_DOWN, HeldLease, StepDown
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 
 WAIT_S = 60.0
 

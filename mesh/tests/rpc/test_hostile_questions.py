@@ -6,21 +6,22 @@ import asyncio
 import logging
 
 import pytest
-from lying import WAIT_S, Liar, command
+
+from mesh.tests.support.lying import WAIT_S, Liar, command
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.open_broker import wide_open
+from mesh.tests.support.raw_calls import raw_call
+from mesh.tests.support.waiting import until
 from meshfold.core.errors import GrantRevoked, WiringError
-from meshfold.core.model.registry import FrameKind
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.discovery import CLOCK
-from meshfold.mesh.protocol.records import Query, encode
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.protocol.subjects import GROUP
-from meshfold.security.allowance import Allowance
-from node_parts import parts_of
-from open_broker import wide_open
-from raw_calls import raw_call
-from waiting import until
+from meshfold_core.model.registry import FrameKind
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.discovery import CLOCK
+from meshfold_mesh.protocol.records import Query, encode
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.subjects import GROUP
+from meshfold_security.allowance import Allowance
 
 #: Deeper than any decoder of Python follows.
 DEEP = b'{"command":"status","args":{"a":' + b"[" * 300_000 + b"]" * 300_000 + b"}}"

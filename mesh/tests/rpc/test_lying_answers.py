@@ -7,17 +7,22 @@ import itertools
 from typing import Any
 
 import pytest
-from healthy_node import FLOW
-from lying import WAIT_S, Liar, command
+from msgspec.structs import replace
+
+from mesh.tests.support.healthy_node import FLOW
+from mesh.tests.support.lying import WAIT_S, Liar, command
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import until
 from meshfold.core import Route, Schema, event_document, route
 from meshfold.core.errors import FrameRejected, TransportTimeout
-from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.node.apps.runner import reader
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.call import NOTHING, Call
-from meshfold.mesh.protocol.lineage import NESTING_MAX, WHY, AskWhy, unknown_event
-from meshfold.mesh.protocol.node_queries import (
+from meshfold.security import Capability
+from meshfold_core.model.registry import Action
+from meshfold_mesh.node.apps.runner import reader
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.call import NOTHING, Call
+from meshfold_mesh.protocol.lineage import NESTING_MAX, WHY, AskWhy, unknown_event
+from meshfold_mesh.protocol.node_queries import (
     AUDIT,
     DURABLE_POSITION,
     EXCEPTIONS,
@@ -31,15 +36,11 @@ from meshfold.mesh.protocol.node_queries import (
     AskLatest,
     AskPosition,
 )
-from meshfold.mesh.protocol.paging import ListingDeadline
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.protocol.route_rows import ROWS, SECTIONS, AskRows, RouteRow, Rows
-from meshfold.mesh.protocol.traces import TRACE, AskTrace
-from meshfold.ops.cli.support import emit
-from meshfold.security import Capability
-from msgspec.structs import replace
-from node_parts import parts_of
-from waiting import until
+from meshfold_mesh.protocol.paging import ListingDeadline
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.route_rows import ROWS, SECTIONS, AskRows, RouteRow, Rows
+from meshfold_mesh.protocol.traces import TRACE, AskTrace
+from meshfold_ops.cli.support import emit
 
 PRESSURE = route("edge", "line", "pressure", schema=Schema.float("bar"))
 FALSE = route("edge", "line", "pressure", schema=Schema.float("evil"))
@@ -126,7 +127,7 @@ async def test_pages_without_end_are_refused(mesh: LocalMesh, monkeypatch: pytes
     async def endless(sender: object, asked: AskRows) -> Rows:
         return Rows(next=asked.after + "a")
 
-    monkeypatch.setattr("meshfold.mesh.node.inspector.PAGES_MAX", 3)
+    monkeypatch.setattr("meshfold_mesh.node.inspector.PAGES_MAX", 3)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         parts_of(hub).responder.serve(ROWS, endless)
         assert "more than 3 pages" in (await operator.audit_flow()).silent[0]
@@ -143,7 +144,7 @@ async def test_slow_pages_without_rows_run_out_of_time(
     def a_second_a_page(now_s: object, page_s: float) -> ListingDeadline:
         return ListingDeadline(itertools.count().__next__, page_s)
 
-    monkeypatch.setattr("meshfold.mesh.node.inspector.ListingDeadline", a_second_a_page)
+    monkeypatch.setattr("meshfold_mesh.node.inspector.ListingDeadline", a_second_a_page)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         parts_of(hub).responder.serve(ROWS, endless)
         assert "0 rows in 10 s" in (await operator.audit_flow()).silent[0]

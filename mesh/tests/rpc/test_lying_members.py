@@ -7,24 +7,25 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from guests import join_as
-from lying import WAIT_S, Liar, command, tally
+from msgspec import structs
+
+from mesh.tests.support.guests import join_as
+from mesh.tests.support.lying import WAIT_S, Liar, command, tally
+from mesh.tests.support.node_parts import control_of, parts_of
+from mesh.tests.support.raw_calls import raw_call
+from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError
 from meshfold.mesh import Node
-from meshfold.mesh.member.enrolment.member_folder import MemberFolder
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.elections import GroupRow
-from meshfold.mesh.protocol.grants import GRANT_LIST, GrantRevocation
-from meshfold.mesh.protocol.node_queries import EXPLAIN, AskExplain
-from meshfold.mesh.protocol.records import Heartbeat
-from meshfold.mesh.protocol.report import REPORT, AskReport, VoterReport
-from meshfold.security import Identity
-from msgspec import structs
-from node_parts import control_of, parts_of
-from raw_calls import raw_call
-from waiting import until
+from meshfold_mesh.member.enrolment.member_folder import MemberFolder
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.elections import GroupRow
+from meshfold_mesh.protocol.grants import GRANT_LIST, GrantRevocation
+from meshfold_mesh.protocol.node_queries import EXPLAIN, AskExplain
+from meshfold_mesh.protocol.records import Heartbeat
+from meshfold_mesh.protocol.report import REPORT, AskReport, VoterReport
+from meshfold_security import Identity
 
 SECRET = route("hub", "plan", "secret", schema=Schema.int())
 PRESSURE = route("edge", "line", "pressure", schema=Schema.float("bar"))

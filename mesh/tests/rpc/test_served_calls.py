@@ -9,14 +9,15 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Any, assert_type
 
-import meshfold as mf
 import pytest
-from meshfold.core.errors import CallFailed, EncodeError, GrantDenied, Rejected, TransportTimeout
-from meshfold.mesh.protocol.invocations import INVOKE, InvocationRequest
-from meshfold.mesh.protocol.raised_errors import RaisedError
-from meshfold.mesh.rpc.call_values import typed_value
-from meshfold.testing import SimulatedMesh
 from msgspec import json as msgspec_json
+
+import meshfold as mf
+from meshfold.core.errors import CallFailed, EncodeError, GrantDenied, Rejected, TransportTimeout
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.protocol.invocations import INVOKE, InvocationRequest
+from meshfold_mesh.protocol.raised_errors import RaisedError
+from meshfold_mesh.rpc.call_values import typed_value
 
 
 @dataclass

@@ -8,13 +8,14 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+
 from meshfold.core.errors import GrantDenied, MeshfoldError, NoQuorum, NotLeader, TransportTimeout
-from meshfold.mesh.protocol.control_log import LOG_SUBMIT, Committed, LogCommand
-from meshfold.mesh.protocol.elections import GROUP_STEP_DOWN, GroupRow, StepDown
-from meshfold.mesh.rpc import voter_client as asking
-from meshfold.mesh.rpc.requester import Requester
-from meshfold.mesh.rpc.responder import Responder
-from meshfold.mesh.rpc.voter_client import VoterClient
+from meshfold_mesh.protocol.control_log import LOG_SUBMIT, Committed, LogCommand
+from meshfold_mesh.protocol.elections import GROUP_STEP_DOWN, GroupRow, StepDown
+from meshfold_mesh.rpc import voter_client as asking
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.rpc.voter_client import VoterClient
 
 WAIT_S = 60.0
 PUT = LogCommand("PUT", "app/edge/key", bytes(8))

@@ -10,6 +10,11 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.open_broker import wide_open
+from mesh.tests.support.waiting import until
+from mesh.tests.support.writing_lamp import LAMP, WAIT_S, allow, writing
 from meshfold.consensus import Fence, Token
 from meshfold.core import Address, Event, Schema, route
 from meshfold.core.errors import (
@@ -23,22 +28,19 @@ from meshfold.core.errors import (
     TransportTimeout,
     WiringError,
 )
-from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
-from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
-from meshfold.mesh.protocol.records import Write
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.rpc.write_client import OWNER_SHARE
-from meshfold.mesh.rpc.write_server import WriteServer
-from meshfold.ops.cli import app as cli
-from meshfold.security import Capability, Caveat, CaveatKind, Identity
-from node_parts import parts_of
-from open_broker import wide_open
-from waiting import until
-from writing_lamp import LAMP, WAIT_S, allow, writing
+from meshfold.security import Capability, Caveat, CaveatKind
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
+from meshfold_mesh.protocol.records import Write
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.rpc.write_client import OWNER_SHARE
+from meshfold_mesh.rpc.write_server import WriteServer
+from meshfold_ops.cli import app as cli
+from meshfold_security import Identity
 
 OPEN = route("edge", "valve", "open", schema=Schema.bool(), plane="write", variant="request")
 
@@ -203,8 +205,8 @@ async def test_a_time_beyond_64_bits_is_refused_on_both_sides_and_nothing_is_tak
         with pytest.raises(WiringError, match="64 bits"):
             await panel.request(LAMP.request, 0.5, time=time_ns)
         # One that skips its own check, as only an attacker does.
-        monkeypatch.setattr("meshfold.mesh.rpc.write_client.TIME_NS_MAX", 2**70)
-        monkeypatch.setattr("meshfold.mesh.rpc.write_client.TIME_NS_MIN", -(2**70))
+        monkeypatch.setattr("meshfold_mesh.rpc.write_client.TIME_NS_MAX", 2**70)
+        monkeypatch.setattr("meshfold_mesh.rpc.write_client.TIME_NS_MIN", -(2**70))
         before = parts_of(edge).records.refusals.rejected["decode"]
         with pytest.raises(TransportTimeout):
             await panel.request(LAMP.request, 0.5, time=time_ns, timeout=1.0)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import pytest
+
 from meshfold.consensus import election_address
 from meshfold.core import Action, Address
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.member.work_names import TaskName
-from meshfold.mesh.rules import MeshRules, parse_rules
-from meshfold.mesh.rules.verbs import advice
-from meshfold.security import Authority, Issuer
-from meshfold.security.capability import matches
+from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.rules import MeshRules, parse_rules
+from meshfold_mesh.rules.verbs import advice
+from meshfold_security import Authority, Issuer
+from meshfold_security.capability import matches
 
 PLANT = """
 [roles.gateway]

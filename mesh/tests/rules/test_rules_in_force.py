@@ -8,16 +8,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.node_parts import control_of, parts_of
 from meshfold.core import Graph, Route, Schema, route
 from meshfold.core.errors import GrantDenied, KeyMissing, MeshfoldError
 from meshfold.core.writes import WriteBinding
 from meshfold.mesh import Node
-from meshfold.mesh.protocol.rules import EARLIER_MAX, RULES_APPLY, RULES_EXPORT, AskRules, Revision, RulesText
-from meshfold.mesh.voter.credential_renewal import CredentialRenewal
-from meshfold.mesh.voter.grant_handlers import GrantHandlers
-from meshfold.security import Identity
 from meshfold.testing import SimulatedMesh
-from node_parts import control_of, parts_of
+from meshfold_mesh.protocol.rules import EARLIER_MAX, RULES_APPLY, RULES_EXPORT, AskRules, Revision, RulesText
+from meshfold_mesh.voter.credential_renewal import CredentialRenewal
+from meshfold_mesh.voter.grant_handlers import GrantHandlers
+from meshfold_security import Identity
 
 RULES = """
 [roles.gateway]

@@ -5,21 +5,22 @@ from __future__ import annotations
 import asyncio
 import time
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
+from mesh.tests.support.node_parts import control_of, parts_of
 from meshfold.core import Event, WriteBinding
 from meshfold.core.errors import GrantDenied, TransportTimeout
-from meshfold.mesh.protocol.links import LINK_REVOKED, TellRevocations
-from meshfold.mesh.protocol.site_names import mirror_of
-from meshfold.mesh.protocol.traces import AskTrace
-from meshfold.mesh.sites.folder import LinkFolder
-from meshfold.mesh.sites.journal import open_journal
-from meshfold.mesh.sites.mirror import wrap
-from meshfold.mesh.store import Retention
-from meshfold.ops.lookup.traces import find_spans
-from meshfold.security.revocations import FormerProducer, Revocations
 from meshfold.testing import SimulatedMesh
-from node_parts import control_of, parts_of
+from meshfold_mesh.protocol.links import LINK_REVOKED, TellRevocations
+from meshfold_mesh.protocol.site_names import mirror_of
+from meshfold_mesh.protocol.traces import AskTrace
+from meshfold_mesh.sites.folder import LinkFolder
+from meshfold_mesh.sites.journal import open_journal
+from meshfold_mesh.sites.mirror import wrap
+from meshfold_mesh.store import Retention
+from meshfold_ops.lookup.traces import find_spans
+from meshfold_security.revocations import FormerProducer, Revocations
 
 STOP = mf.call("press/control/stop", int, str)
 RESET = mf.call("press/private/reset", int, str)

@@ -7,21 +7,22 @@ import contextlib
 from pathlib import Path
 from typing import Any
 
-import meshfold as mf
 import pytest
+from msgspec.structs import replace
+
+import meshfold as mf
 from meshfold.core import Address, Event, Graph
 from meshfold.core.errors import ConfigError, GrantDenied, TransportTimeout, WiringError
-from meshfold.mesh.rules import parse_rules
-from meshfold.mesh.sites.folder import LinkFolder
-from meshfold.mesh.sites.journal import open_journal
-from meshfold.mesh.telemetry.metrics import render
-from meshfold.mesh.voter import link_handlers
-from meshfold.mesh.voter.link_token import SiteToken
-from meshfold.mesh.voter.rule_grants import RuleGrants
-from meshfold.security import Issuer
-from meshfold.security.tunnel import Card, LinkKey
 from meshfold.testing import CommandFailed, SimulatedMesh
-from msgspec.structs import replace
+from meshfold_mesh.rules import parse_rules
+from meshfold_mesh.sites.folder import LinkFolder
+from meshfold_mesh.sites.journal import open_journal
+from meshfold_mesh.telemetry.metrics import render
+from meshfold_mesh.voter import link_handlers
+from meshfold_mesh.voter.link_token import SiteToken
+from meshfold_mesh.voter.rule_grants import RuleGrants
+from meshfold_security import Issuer
+from meshfold_security.tunnel import Card, LinkKey
 
 FUEL = mf.route("engine/fuel/used", int, keep="30d")
 TOTALS = mf.route("office/fuel/total", int, keep="30d")
@@ -420,7 +421,7 @@ async def test_a_site_at_its_quota_is_told_and_holds_up_nobody_else(simulated_me
 async def test_a_site_at_its_quota_does_not_fill_the_journal(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.sites.link.JOURNAL_QUOTA_BYTES_MIN", 0)
+    monkeypatch.setattr("meshfold_mesh.sites.link.JOURNAL_QUOTA_BYTES_MIN", 0)
     centre = simulated_mesh
     pictures = mf.route("engine/camera/picture", bytes, keep="30d")
     (north,) = await fleet(centre, "north", options='store = "1MB"')

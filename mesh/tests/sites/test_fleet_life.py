@@ -14,8 +14,9 @@ import time
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
 from meshfold.core import Event
 from meshfold.testing import SimulatedMesh
 

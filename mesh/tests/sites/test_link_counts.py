@@ -7,9 +7,10 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.storing import COUNTS, collect, store, values
 from meshfold.core import Route, Schema, route
 from meshfold.testing import SimulatedMesh
-from storing import COUNTS, collect, store, values
 
 PICTURES = route("edge", "gate", "picture", schema=Schema.bytes(), keep="7d")
 SMALL = 'keep_bytes = "1MiB"'

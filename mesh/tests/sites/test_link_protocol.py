@@ -7,12 +7,13 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from linking import MARKER, End, Simulation, forge
+
+from mesh.tests.support.linking import MARKER, End, Simulation, forge
 from meshfold.core.errors import StoreUnavailable
-from meshfold.mesh.protocol.site_names import METADATA
-from meshfold.mesh.sites import Budget, Rules
-from meshfold.mesh.sites.journal import open_journal
-from meshfold.mesh.sites.messages import (
+from meshfold_mesh.protocol.site_names import METADATA
+from meshfold_mesh.sites import Budget, Rules
+from meshfold_mesh.sites.journal import open_journal
+from meshfold_mesh.sites.messages import (
     RANGES_MAX,
     Closing,
     LaneReceipt,
@@ -25,8 +26,8 @@ from meshfold.mesh.sites.messages import (
     decode_statement,
     encode,
 )
-from meshfold.mesh.store.position import Seen
-from meshfold.security.tunnel import check_statement, link_id
+from meshfold_mesh.store.position import Seen
+from meshfold_security.tunnel import check_statement, link_id
 
 SEEDS = [
     pytest.param(seed, marks=[pytest.mark.slow] if seed else [])

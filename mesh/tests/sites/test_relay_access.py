@@ -12,15 +12,16 @@ from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from meshfold.core.concurrency.scope import Scope
+
+from mesh.tests.support.plain_server import PlainServer, write_pair
+from mesh.tests.support.storing import eventually
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.sites import relay_connection
-from meshfold.mesh.sites.relay_access import RelayAccess, check_relay
-from meshfold.mesh.sites.relay_connection import RelayConnection
-from meshfold.mesh.transport.broker.jwt import key_text
-from meshfold.security.tunnel import Card
-from plain_server import PlainServer, write_pair
-from storing import eventually
+from meshfold_core.concurrency.scope import Scope
+from meshfold_mesh.sites import relay_connection
+from meshfold_mesh.sites.relay_access import RelayAccess, check_relay
+from meshfold_mesh.sites.relay_connection import RelayConnection
+from meshfold_mesh.transport.broker.jwt import key_text
+from meshfold_security.tunnel import Card
 
 CENTRE = Card(bytes(32), bytes(16), bytes(32), bytes(32), b"c" * 32)
 EDGE = CENTRE._replace(tunnel_pub=b"e" * 32)

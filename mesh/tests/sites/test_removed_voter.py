@@ -7,24 +7,25 @@ import hashlib
 import shutil
 from pathlib import Path
 
-import meshfold as mf
-import node_parts
 import pytest
+
+import meshfold as mf
+from mesh.tests.support import node_parts
 from meshfold.core.errors import ConfigError, GrantDenied
-from meshfold.mesh.member.enrolment import AuthorityFolder
-from meshfold.mesh.member.enrolment.invites import Invites
-from meshfold.mesh.protocol.links import LINK_PLAN, AskLinkPlan
-from meshfold.mesh.protocol.members import INVITE_PUT
-from meshfold.mesh.sites.door import DoorPlan, with_servers
-from meshfold.mesh.sites.relay_connection import subject_prefix
-from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.invite_log import INVITES
-from meshfold.mesh.voter.link_token import SiteToken
-from meshfold.security import unseal_secret
-from meshfold.security.join import JoinToken
-from meshfold.security.link_keys import check_endorsement, link_seed, token_secret
-from meshfold.security.tunnel import Card, LinkKey
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.member.enrolment.invites import Invites
+from meshfold_mesh.protocol.links import LINK_PLAN, AskLinkPlan
+from meshfold_mesh.protocol.members import INVITE_PUT
+from meshfold_mesh.sites.door import DoorPlan, with_servers
+from meshfold_mesh.sites.relay_connection import subject_prefix
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.invite_log import INVITES
+from meshfold_mesh.voter.link_token import SiteToken
+from meshfold_security import unseal_secret
+from meshfold_security.join import JoinToken
+from meshfold_security.link_keys import check_endorsement, link_seed, token_secret
+from meshfold_security.tunnel import Card, LinkKey
 
 ORDERS = mf.route("office/fleet/orders", str, keep="7d")
 FUEL = mf.route("engine/fuel/used", int, keep="7d")

@@ -10,28 +10,30 @@ from typing import Any
 
 import msgspec
 import pytest
-from linking import RULES, arrivals, end, folder_of, pair, table_of
-from meshfold.core.errors import GrantDenied, KeyMissing, MeshfoldError, WiringError
-from meshfold.core.model.registry import Action
-from meshfold.mesh import Node, sites
-from meshfold.mesh.protocol.call import Call
-from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
-from meshfold.mesh.protocol.lineage import SITE_WHY, WHY, AskWhy, unknown_event
-from meshfold.mesh.protocol.live import RETAINED, RetainedQuery, WantedRoute
-from meshfold.mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
-from meshfold.mesh.protocol.route_rows import ROWS, AskRows
-from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
-from meshfold.mesh.protocol.site_names import mirror_of
-from meshfold.mesh.protocol.store import DURABLE_CHECK, CheckStream
-from meshfold.mesh.sites import door
-from meshfold.mesh.sites.exchange import Question
-from meshfold.mesh.sites.link import SiteLink
-from meshfold.mesh.sites.queries import SiteQueries
-from meshfold.security import Capability
 from msgspec.structs import replace
-from node_parts import parts_of
-from storing import COUNTS, READING, collect, eventually, grant, store, values
-from waiting import WAIT_S
+
+from mesh.tests.support.linking import RULES, arrivals, end, folder_of, pair, table_of
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import COUNTS, READING, collect, eventually, grant, store, values
+from mesh.tests.support.waiting import WAIT_S
+from meshfold.core.errors import GrantDenied, KeyMissing, MeshfoldError, WiringError
+from meshfold.mesh import Node
+from meshfold.security import Capability
+from meshfold_core.model.registry import Action
+from meshfold_mesh import sites
+from meshfold_mesh.protocol.call import Call
+from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold_mesh.protocol.lineage import SITE_WHY, WHY, AskWhy, unknown_event
+from meshfold_mesh.protocol.live import RETAINED, RetainedQuery, WantedRoute
+from meshfold_mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
+from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
+from meshfold_mesh.protocol.site_names import mirror_of
+from meshfold_mesh.protocol.store import DURABLE_CHECK, CheckStream
+from meshfold_mesh.sites import door
+from meshfold_mesh.sites.exchange import Question
+from meshfold_mesh.sites.link import SiteLink
+from meshfold_mesh.sites.queries import SiteQueries
 
 pytestmark = pytest.mark.slow
 

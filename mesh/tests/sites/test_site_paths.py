@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from brokers import NatsBroker
-from linking import (
+
+from mesh.tests.support.brokers import NatsBroker
+from mesh.tests.support.linking import (
     MARKER,
     RULES,
     arrivals,
@@ -29,22 +30,23 @@ from linking import (
     site,
     table_of,
 )
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.separate_folders import founded
+from mesh.tests.support.storing import BLOBS, COUNTS, collect, eventually, restart_server, store, values
+from mesh.tests.support.waiting import WAIT_S
 from meshfold.core.ports import Message
-from meshfold.mesh import Node, sites
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
-from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
-from meshfold.mesh.protocol.store import Checked
-from meshfold.mesh.sites.importer import LaneImporter
-from meshfold.mesh.sites.journal import open_journal
-from meshfold.mesh.sites.relay_connection import SUBJECTS_DENIED
-from meshfold.mesh.transport import Login, NatsTransport
-from meshfold.mesh.transport.broker import Permissions
-from meshfold.mesh.voter.store.ledger import Ledger
-from node_parts import parts_of
-from separate_folders import founded
-from storing import BLOBS, COUNTS, collect, eventually, restart_server, store, values
-from waiting import WAIT_S
+from meshfold.mesh import Node
+from meshfold_mesh import sites
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
+from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
+from meshfold_mesh.protocol.store import Checked
+from meshfold_mesh.sites.importer import LaneImporter
+from meshfold_mesh.sites.journal import open_journal
+from meshfold_mesh.sites.relay_connection import SUBJECTS_DENIED
+from meshfold_mesh.transport import Login, NatsTransport
+from meshfold_mesh.transport.broker import Permissions
+from meshfold_mesh.voter.store.ledger import Ledger
 
 pytestmark = pytest.mark.slow
 FROM_OSLO = COUNTS.at_site("oslo")

@@ -12,7 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from linking import (
+from msgspec.structs import replace
+
+from mesh.tests.support.linking import (
     RULES,
     arrivals,
     command,
@@ -25,40 +27,8 @@ from linking import (
     site,
     table_of,
 )
-from meshfold.core import Address, Graph, Schema, event_id, route
-from meshfold.core.errors import (
-    FrameRejected,
-    GrantDenied,
-    KeyMissing,
-    SchemaMismatch,
-    TransportTimeout,
-    WiringError,
-)
-from meshfold.core.model.registry import Action, Taint
-from meshfold.mesh import Node, sites
-from meshfold.mesh.member.context import Context
-from meshfold.mesh.member.enrolment.link_grants import carries
-from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
-from meshfold.mesh.protocol.links import LINK_SHOW, AskSite
-from meshfold.mesh.protocol.node_queries import AUDIT, GRAPH, AskAudit, AskGraph
-from meshfold.mesh.protocol.site_names import mirror_of
-from meshfold.mesh.protocol.traces import AskTrace, Span
-from meshfold.mesh.protocol.vouchers import OpenVoucher, Vouch
-from meshfold.mesh.sites import Rules
-from meshfold.mesh.sites.collector import Collector
-from meshfold.mesh.sites.journal import open_journal
-from meshfold.mesh.sites.merge_rules import Written, merge
-from meshfold.mesh.sites.messages import Parcel, encode
-from meshfold.mesh.sites.mirror import wrap
-from meshfold.mesh.store import Retention
-from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
-from meshfold.mesh.store.vouchers import Vouchers
-from meshfold.mesh.store.writer import CONFIRM_S
-from meshfold.mesh.telemetry import TelemetrySettings
-from meshfold.ops.lookup.traces import find_spans
-from msgspec.structs import replace
-from node_parts import parts_of
-from storing import (
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import (
     BLOBS,
     COUNTS,
     LATEST_COUNTS,
@@ -71,7 +41,39 @@ from storing import (
     store,
     values,
 )
-from waiting import WAIT_S
+from mesh.tests.support.waiting import WAIT_S
+from meshfold.core import Address, Graph, Schema, event_id, route
+from meshfold.core.errors import (
+    FrameRejected,
+    GrantDenied,
+    KeyMissing,
+    SchemaMismatch,
+    TransportTimeout,
+    WiringError,
+)
+from meshfold.mesh import Node
+from meshfold_core.model.registry import Action, Taint
+from meshfold_mesh import sites
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.enrolment.link_grants import carries
+from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
+from meshfold_mesh.protocol.links import LINK_SHOW, AskSite
+from meshfold_mesh.protocol.node_queries import AUDIT, GRAPH, AskAudit, AskGraph
+from meshfold_mesh.protocol.site_names import mirror_of
+from meshfold_mesh.protocol.traces import AskTrace, Span
+from meshfold_mesh.protocol.vouchers import OpenVoucher, Vouch
+from meshfold_mesh.sites import Rules
+from meshfold_mesh.sites.collector import Collector
+from meshfold_mesh.sites.journal import open_journal
+from meshfold_mesh.sites.merge_rules import Written, merge
+from meshfold_mesh.sites.messages import Parcel, encode
+from meshfold_mesh.sites.mirror import wrap
+from meshfold_mesh.store import Retention
+from meshfold_mesh.store.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.store.vouchers import Vouchers
+from meshfold_mesh.store.writer import CONFIRM_S
+from meshfold_mesh.telemetry import TelemetrySettings
+from meshfold_ops.lookup.traces import find_spans
 
 FROM_OSLO = COUNTS.at_site("oslo")
 PRIVATE = route("edge", "private", "counts", schema=Schema.int(), keep="7d")

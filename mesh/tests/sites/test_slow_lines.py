@@ -5,12 +5,13 @@ from __future__ import annotations
 from contextlib import closing
 
 import pytest
-from meshfold.mesh.sites import Budget, Rules
-from meshfold.mesh.sites.endpoint import BUDGET
-from meshfold.mesh.sites.messages import Parcel
-from meshfold.mesh.sites.notes import NOTE_BYTES_MAX
-from meshfold.security.tunnel import SESSION_MS, is_handshake
-from timed_line import TimedLine
+
+from mesh.tests.support.timed_line import TimedLine
+from meshfold_mesh.sites import Budget, Rules
+from meshfold_mesh.sites.endpoint import BUDGET
+from meshfold_mesh.sites.messages import Parcel
+from meshfold_mesh.sites.notes import NOTE_BYTES_MAX
+from meshfold_security.tunnel import SESSION_MS, is_handshake
 
 PICTURE_BYTES = 500_000
 DAY_S = 86_400

@@ -7,11 +7,12 @@ import pickle
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.storing import COUNTS, collect, eventually, values
 from meshfold.core import Route, route
 from meshfold.core.errors import WiringError
-from meshfold.mesh.store.sealing_queue import FRAME_EVENTS_MAX
 from meshfold.testing import SimulatedMesh
-from storing import COUNTS, collect, eventually, values
+from meshfold_mesh.store.sealing_queue import FRAME_EVENTS_MAX
 
 DELAYED: Route[Any] = COUNTS.with_options(delay="1m")
 

@@ -9,18 +9,9 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
-from meshfold.core import Schema, route
-from meshfold.core.errors import Fenced, SchemaMismatch, TransportTimeout, WiringError
-from meshfold.core.model.registry import Action
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.flow_totals import ACCOUNTING
-from meshfold.mesh.protocol.route_rows import ROWS, AskRows
-from meshfold.mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge
-from meshfold.mesh.rules.links import CARRYING
-from meshfold.mesh.store import Origin, Position, Retention, Sections
-from meshfold.security import Capability
-from node_parts import parts_of
-from storing import (
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import (
     BLOBS,
     COUNTS,
     LATEST_COUNTS,
@@ -33,7 +24,17 @@ from storing import (
     store,
     values,
 )
-from waiting import WAIT_S
+from mesh.tests.support.waiting import WAIT_S
+from meshfold.core import Schema, route
+from meshfold.core.errors import Fenced, SchemaMismatch, TransportTimeout, WiringError
+from meshfold.security import Capability
+from meshfold_core.model.registry import Action
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.flow_totals import ACCOUNTING
+from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge
+from meshfold_mesh.rules.links import CARRYING
+from meshfold_mesh.store import Origin, Position, Retention, Sections
 
 
 async def test_a_named_reader_resumes_while_the_producer_is_away(mesh: LocalMesh) -> None:
@@ -254,9 +255,9 @@ async def test_no_level_is_reached_before_the_disk_and_each_call_has_its_own_tim
     disk = threading.Event()
     async with mesh.node("hub") as hub:
         shared = await hub.share(own).ready(WAIT_S)
-        monkeypatch.setattr("meshfold.mesh.store.row_log.RowLog.append", lambda *_: False)
+        monkeypatch.setattr("meshfold_mesh.store.row_log.RowLog.append", lambda *_: False)
         monkeypatch.setattr(
-            "meshfold.mesh.store.row_log.RowLog.is_fresh", property(lambda _: not disk.wait(WAIT_S))
+            "meshfold_mesh.store.row_log.RowLog.is_fresh", property(lambda _: not disk.wait(WAIT_S))
         )
         hub.graph.publish(own, 1)
         patient = shared.reached("durable", WAIT_S)

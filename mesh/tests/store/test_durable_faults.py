@@ -17,29 +17,14 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from meshfold.core import Event, Schema, route
-from meshfold.core.errors import ConfigError, GrantDenied, QueueFull, StoreUnavailable, TransportTimeout
-from meshfold.core.model.registry import Action
-from meshfold.core.ports import Message, MessageHandler
-from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.flow_totals import ACCOUNTING
-from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
-from meshfold.mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.protocol.route_rows import ROWS, AskRows
-from meshfold.mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, DURABLE_TRIM, Purge, Trim
-from meshfold.mesh.store import Retention, entry_reader, outgoing, sealing_queue, writer
-from meshfold.mesh.store.entry import LABEL_HEADER, EntryHeader, Label, pack
-from meshfold.mesh.transport.broker import server as embedded
-from meshfold.mesh.voter.store import keeper, scrubber
-from meshfold.ops.cli.store_check import inspect_store, judge_store
-from node_parts import parts_of
-from open_broker import wide_open
-from plain_server import PlainServer
-from store_faults import MIB, api, confirmed, state_of, stream_shrinks
-from storing import (
+
+from benchmarks.cluster import clustered
+from benchmarks.takeover import takeover
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.open_broker import wide_open
+from mesh.tests.support.plain_server import PlainServer
+from mesh.tests.support.store_faults import MIB, api, confirmed, state_of, stream_shrinks
+from mesh.tests.support.storing import (
     BLOBS,
     COUNTS,
     LATEST_COUNTS,
@@ -55,11 +40,26 @@ from storing import (
     store,
     values,
 )
-from voting import NAMES, Voters
-from waiting import WAIT_S
-
-from benchmarks.cluster import clustered
-from benchmarks.takeover import takeover
+from mesh.tests.support.voting import NAMES, Voters
+from mesh.tests.support.waiting import WAIT_S
+from meshfold.core import Event, Schema, route
+from meshfold.core.errors import ConfigError, GrantDenied, QueueFull, StoreUnavailable, TransportTimeout
+from meshfold.core.ports import Message, MessageHandler
+from meshfold.mesh import Node
+from meshfold_core.model.registry import Action
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.flow_totals import ACCOUNTING
+from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold_mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, DURABLE_TRIM, Purge, Trim
+from meshfold_mesh.store import Retention, entry_reader, outgoing, sealing_queue, writer
+from meshfold_mesh.store.entry import LABEL_HEADER, EntryHeader, Label, pack
+from meshfold_mesh.transport.broker import server as embedded
+from meshfold_mesh.voter.store import keeper, scrubber
+from meshfold_ops.cli.store_check import inspect_store, judge_store
 
 SUMS = route("adder", "line", "sums", schema=Schema.int(), keep="7d")
 ADDER = """
@@ -233,8 +233,8 @@ async def test_a_pipeline_gives_the_same_results_after_kills_and_a_full_disk(mes
 async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.store.sender.VERIFY_S", 2 * WAIT_S)
-    monkeypatch.setattr("meshfold.mesh.store.writer.IDLE_S", 2 * WAIT_S)
+    monkeypatch.setattr("meshfold_mesh.store.sender.VERIFY_S", 2 * WAIT_S)
+    monkeypatch.setattr("meshfold_mesh.store.writer.IDLE_S", 2 * WAIT_S)
     async with mesh.node("hub") as hub:
         own = route("hub", "line", "own", schema=Schema.int(), keep="7d")
         log = parts_of(hub).store.routes.log
@@ -252,8 +252,8 @@ async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_orde
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     owns = iter([True, False])
-    monkeypatch.setattr("meshfold.mesh.voter.store.owners.Owners.owned", lambda *_: next(owns, True))
-    monkeypatch.setattr("meshfold.mesh.voter.store.held_entries.REGRANTED_NS", int(WAIT_S * 1e9))
+    monkeypatch.setattr("meshfold_mesh.voter.store.owners.Owners.owned", lambda *_: next(owns, True))
+    monkeypatch.setattr("meshfold_mesh.voter.store.held_entries.REGRANTED_NS", int(WAIT_S * 1e9))
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
@@ -274,7 +274,7 @@ async def test_events_that_waited_for_a_full_disk_are_stored_when_it_has_room(
         shared = await hub.share(own).ready(WAIT_S)
         with monkeypatch.context() as full:
             write = Mock(side_effect=StoreUnavailable("the disk is full", because="full"))
-            full.setattr("meshfold.mesh.store.local_store.LocalStore.write", write)
+            full.setattr("meshfold_mesh.store.local_store.LocalStore.write", write)
             hub.graph.publish(own, 1)
             await eventually(lambda: write.called)
             hub.graph.publish(own, 2)
@@ -289,7 +289,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # The reader is to see the entry before the voter removes it.
-    monkeypatch.setattr("meshfold.mesh.voter.store.held_entries.REGRANTED_NS", int(WAIT_S * 1e9))
+    monkeypatch.setattr("meshfold_mesh.voter.store.held_entries.REGRANTED_NS", int(WAIT_S * 1e9))
     async with mesh.node("hub"), mesh.node("operator") as operator:
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
@@ -614,7 +614,7 @@ async def test_a_share_closes_although_its_first_cancellation_is_lost(
         await asyncio.Event().wait()
 
     asking = asyncio.Event()
-    monkeypatch.setattr("meshfold.core.concurrency.tasks.AGAIN_S", 0.05)
+    monkeypatch.setattr("meshfold_core.concurrency.tasks.AGAIN_S", 0.05)
     async with mesh.node("hub"), mesh.node("edge") as edge, asyncio.timeout(WAIT_S):
         monkeypatch.setattr(parts_of(edge).store.routes.log, "declare", declare)
         shared = edge.share(COUNTS)
@@ -742,6 +742,6 @@ async def test_a_stored_payload_whose_index_has_several_parts_opens(
     mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # As that of a file above 8 GiB has.
-    monkeypatch.setattr("meshfold.mesh.store.payloads.CHUNK_BYTES", 20)
+    monkeypatch.setattr("meshfold_mesh.store.payloads.CHUNK_BYTES", 20)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await stores_a_payload(edge, hub, tmp_path)

@@ -13,27 +13,28 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from meshfold.core.model.registry import Action
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.open_broker import wide_open
+from mesh.tests.support.store_faults import MIB, api, confirmed, state_of, stream_shrinks
+from mesh.tests.support.storing import BLOBS, COUNTS, POLL_S, eventually, grant, read_all, store, values
+from mesh.tests.support.voting import NAMES, Voters
+from mesh.tests.support.waiting import WAIT_S
 from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
-from meshfold.mesh.protocol.store import DURABLE_STORE
-from meshfold.mesh.protocol.subjects import Subjects
-from meshfold.mesh.store import Retention, outgoing, writer
-from meshfold.mesh.store.entry import LABEL_HEADER, Label
-from meshfold.mesh.store.entry_reader import WINDOW_MESSAGES
-from meshfold.mesh.transport.nats import NatsTransport
-from meshfold.mesh.voter.store import held_entries, keeper, ledger
-from meshfold.mesh.voter.store.foreign import BURST_MIN, patterns_of
-from meshfold.mesh.voter.store.store_times import StoreTimes
-from meshfold.mesh.voter.store.stream import StoreStream
-from node_parts import parts_of
-from open_broker import wide_open
-from store_faults import MIB, api, confirmed, state_of, stream_shrinks
-from storing import BLOBS, COUNTS, POLL_S, eventually, grant, read_all, store, values
-from voting import NAMES, Voters
-from waiting import WAIT_S
+from meshfold_core.model.registry import Action
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold_mesh.protocol.store import DURABLE_STORE
+from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.store import Retention, outgoing, writer
+from meshfold_mesh.store.entry import LABEL_HEADER, Label
+from meshfold_mesh.store.entry_reader import WINDOW_MESSAGES
+from meshfold_mesh.transport.nats import NatsTransport
+from meshfold_mesh.voter.store import held_entries, keeper, ledger
+from meshfold_mesh.voter.store.foreign import BURST_MIN, patterns_of
+from meshfold_mesh.voter.store.store_times import StoreTimes
+from meshfold_mesh.voter.store.stream import StoreStream
 
 LONG = "x" * 30_000
 #: More bytes of such subjects than a server buffers for one client.

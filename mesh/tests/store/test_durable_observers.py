@@ -7,13 +7,14 @@ import threading
 from collections.abc import AsyncIterator, Callable
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import COUNTS, LATEST_COUNTS, eventually, store, values
+from mesh.tests.support.waiting import WAIT_S
 from meshfold.core import Event, Schema, route, value
 from meshfold.mesh import Bridge, Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.store import graph_reader
-from node_parts import parts_of
-from storing import COUNTS, LATEST_COUNTS, eventually, store, values
-from waiting import WAIT_S
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.store import graph_reader
 
 DERIVED = route("reader", "line", "derived", schema=Schema.int())
 LIVE = route("reader", "line", "live", schema=Schema.int())

@@ -10,22 +10,23 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec import structs
+
+from mesh.tests.support.storing import BLOBS, COUNTS
 from meshfold.core import Graph
 from meshfold.core.errors import FrameRejected, StoreUnavailable, TransportTimeout
-from meshfold.mesh.live.batch import Batch
-from meshfold.mesh.protocol.store import Anchor, StoreSummary
-from meshfold.mesh.store import Position, Retention
-from meshfold.mesh.store.entry import SNAPSHOT_SCHEMA
-from meshfold.mesh.store.local_store import LocalStore, OutboxTotals
-from meshfold.mesh.store.position import Unfinished
-from meshfold.mesh.store.row_log import BLOCK_BYTES, Row
-from meshfold.mesh.store.values import Values
-from meshfold.mesh.voter.store.usage import SPANS_MAX, RouteUsage
-from meshfold.ops.cli.store_check import StoreState, judge_store
-from meshfold.security import NodeKeys
-from meshfold.security.stored import Attestation
-from msgspec import structs
-from storing import BLOBS, COUNTS
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.protocol.store import Anchor, StoreSummary
+from meshfold_mesh.store import Position, Retention
+from meshfold_mesh.store.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.store.local_store import LocalStore, OutboxTotals
+from meshfold_mesh.store.position import Unfinished
+from meshfold_mesh.store.row_log import BLOCK_BYTES, Row
+from meshfold_mesh.store.values import Values
+from meshfold_mesh.voter.store.usage import SPANS_MAX, RouteUsage
+from meshfold_ops.cli.store_check import StoreState, judge_store
+from meshfold_security import NodeKeys
+from meshfold_security.stored import Attestation
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -73,7 +74,7 @@ async def after_a_crash(folder: Path) -> list[Row]:
 async def test_a_local_store_has_the_same_rows_after_a_crash_at_any_time(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.store.row_log.FILE_BYTES", 5 * BLOCK_BYTES)
+    monkeypatch.setattr("meshfold_mesh.store.row_log.FILE_BYTES", 5 * BLOCK_BYTES)
     (folder := tmp_path / "node").mkdir()
     chance = random.Random(seed)
     store = LocalStore(folder / "db")

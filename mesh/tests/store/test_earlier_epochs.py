@@ -5,14 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.node_parts import control_of, parts_of
+from mesh.tests.support.storing import COUNTS, collect, consume, store, values
 from meshfold.core import Event, Schema, route
 from meshfold.core.errors import FrameRejected, GrantDenied
 from meshfold.mesh import Node
-from meshfold.mesh.protocol.keys import EARLIER_KEY, FetchEarlierKey
-from meshfold.security.epochs import ZERO
 from meshfold.testing import SimulatedMesh
-from node_parts import control_of, parts_of
-from storing import COUNTS, collect, consume, store, values
+from meshfold_mesh.protocol.keys import EARLIER_KEY, FetchEarlierKey
+from meshfold_security.epochs import ZERO
 
 SETPOINT = route("edge", "line", "setpoint", schema=Schema.int(), latest=True)
 READER = """

@@ -6,10 +6,10 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
-from meshfold.core.model.problems import Problems
 from meshfold.core.ports import Message
-from meshfold.mesh.protocol.store import Anchor, Following
-from meshfold.mesh.store.entry_reader import EntryReader
+from meshfold_core.model.problems import Problems
+from meshfold_mesh.protocol.store import Anchor, Following
+from meshfold_mesh.store.entry_reader import EntryReader
 
 FIRST_ENTRY = Message("entries", b"first", "$JS.ACK.stream.consumer.1.1.1.1000.0")
 

@@ -8,11 +8,18 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 import pytest
+from msgspec import json
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.owning import let_all_own
+from mesh.tests.support.store_faults import MIB, confirmed
+from mesh.tests.support.storing import BLOBS, COUNTS, collect, store, values
 from meshfold.core import Route, Schema, route
 from meshfold.core.errors import GrantDenied, StoreUnavailable, WiringError, WouldBlock
 from meshfold.mesh import Bridge, Node
-from meshfold.mesh.base.reply import Reply
-from meshfold.mesh.protocol.store import (
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.base.reply import Reply
+from meshfold_mesh.protocol.store import (
     DURABLE_FOLLOW,
     DURABLE_KEEP,
     DURABLE_SET_QUOTA,
@@ -24,17 +31,11 @@ from meshfold.mesh.protocol.store import (
     StoreUsage,
     WantedRetention,
 )
-from meshfold.mesh.store.entry import LABEL_HEADER, Label
-from meshfold.mesh.voter.store import consumer_quotas
-from meshfold.mesh.voter.store.usage import RouteUsage
-from meshfold.testing import SimulatedMesh
-from meshfold.testing.broker import BrokerStore
-from meshfold.testing.programs import BrokerProgram
-from msgspec import json
-from node_parts import parts_of
-from owning import let_all_own
-from store_faults import MIB, confirmed
-from storing import BLOBS, COUNTS, collect, store, values
+from meshfold_mesh.store.entry import LABEL_HEADER, Label
+from meshfold_mesh.voter.store import consumer_quotas
+from meshfold_mesh.voter.store.usage import RouteUsage
+from meshfold_testing.broker import BrokerStore
+from meshfold_testing.programs import BrokerProgram
 
 T = TypeVar("T")
 

@@ -17,14 +17,15 @@ from typing import Any
 
 import nats
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.plain_server import PlainServer
+from mesh.tests.support.waiting import POLL_S, until
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from node_parts import parts_of
-from plain_server import PlainServer
-from waiting import POLL_S, until
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.report import REPORT, AskReport
 
 WAIT_S = 30.0
 VARIANTS = 100

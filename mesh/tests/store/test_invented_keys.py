@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import hashlib
 
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import COUNTS, store
 from meshfold.mesh import Node
-from meshfold.mesh.protocol.store import Retention
-from meshfold.mesh.store.entry import EntryHeader, Sections
-from meshfold.security import Header
-from meshfold.security.frame import HEADER_BYTES, SIGNATURE_BYTES
-from meshfold.security.seal import SIG_DOMAIN, signed_bytes
-from meshfold.security.stored import stored_address
 from meshfold.testing import SimulatedMesh
-from node_parts import parts_of
-from storing import COUNTS, store
+from meshfold_mesh.protocol.store import Retention
+from meshfold_mesh.store.entry import EntryHeader, Sections
+from meshfold_security import Header
+from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES
+from meshfold_security.seal import SIG_DOMAIN, signed_bytes
+from meshfold_security.stored import stored_address
 
 #: Where a header has the epoch of the root key.
 EPOCH = slice(80, 82)

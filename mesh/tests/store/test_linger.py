@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+
+from mesh.tests.support.storing import values
+from mesh.tests.support.waiting import WAIT_S, until
+from mesh.tests.support.working import collect
 from meshfold.core import route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
-from storing import values
-from waiting import WAIT_S, until
-from working import collect
 
 LEVEL = route("tank/water/level", int, keep="1d")
 DELAYED = route("tank/water/flow", int, keep="1d", delay="10s")

@@ -10,16 +10,17 @@ from datetime import UTC, datetime
 from typing import Any, TypeVar
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
 from meshfold.core import Event, Route, route
-from meshfold.core.ports.connectors import Setup
 from meshfold.mesh import Node
-from meshfold.mesh.consumers.handlers.handler_runner import HandlerRunner
-from meshfold.mesh.live.batch import Batch
-from meshfold.mesh.store import Follower, Origin, Position, Sections
-from meshfold.mesh.store.entry import EntryHeader
-from meshfold.mesh.store.options import ShareOptions
 from meshfold.testing import SimulatedMesh
-from node_parts import parts_of
+from meshfold_core.ports.connectors import Setup
+from meshfold_mesh.consumers.handlers.handler_runner import HandlerRunner
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.store import Follower, Origin, Position, Sections
+from meshfold_mesh.store.entry import EntryHeader
+from meshfold_mesh.store.options import ShareOptions
 
 T = TypeVar("T")
 

@@ -6,12 +6,13 @@ from collections.abc import Iterable
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import COUNTS, consume, store, values
 from meshfold.core import Event
 from meshfold.mesh import Bridge
-from meshfold.mesh.store.position import RUNS_MAX
 from meshfold.testing import SimulatedMesh
-from node_parts import parts_of
-from storing import COUNTS, consume, store, values
+from meshfold_mesh.store.position import RUNS_MAX
 
 
 async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], keep: str = "7d") -> Bridge:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
 from meshfold.testing import SimulatedMesh
 
 READINGS = mf.route("meter/line/readings", int, keep="1d")

@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
 from meshfold.core.errors import GrantDenied, SchemaMismatch, TooLarge, WiringError
 from meshfold.testing import SimulatedMesh
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
+from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant
 from meshfold.testing import SimulatedMesh
-from simulated_work import NUMBERS, RESULTS, Plant
 
 READINGS = mf.route("meter/line/readings", int, keep="1d")
 HOST = ("broker", "hub", "meter")

@@ -5,16 +5,17 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
-import meshfold as mf
 import msgspec
 import pytest
+
+import meshfold as mf
 from meshfold.core.errors import FrameRejected, SchemaMismatch, TooLarge
-from meshfold.core.schema.codec import canonical
-from meshfold.mesh.base.converters import DESCRIPTION_BYTES_MAX
-from meshfold.mesh.protocol.consumers import CONSUMER_REGISTER, InputCount, RegisterTask, TaskProgress
-from meshfold.mesh.protocol.store import DURABLE_DECLARE, DURABLE_STATE, AskState, Declare, WantedRetention
-from meshfold.mesh.voter.store import record_quotas
 from meshfold.testing import SimulatedMesh
+from meshfold_core.schema.codec import canonical
+from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
+from meshfold_mesh.protocol.consumers import CONSUMER_REGISTER, InputCount, RegisterTask, TaskProgress
+from meshfold_mesh.protocol.store import DURABLE_DECLARE, DURABLE_STATE, AskState, Declare, WantedRetention
+from meshfold_mesh.voter.store import record_quotas
 
 RULES = """
 [roles.office]

@@ -6,17 +6,18 @@ import asyncio
 from datetime import UTC, datetime
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import BLOBS, COUNTS, collect, store, values
 from meshfold.core import Schema, route
 from meshfold.core.errors import GrantDenied, TransportTimeout
 from meshfold.mesh import Bridge, Node
-from meshfold.mesh.base.reply import Reply
-from meshfold.mesh.store.entry import unpack
-from meshfold.mesh.store.position import RUNS_MAX
-from meshfold.security import Header
-from meshfold.security.epochs import unpack_vector
 from meshfold.testing import SimulatedMesh
-from node_parts import parts_of
-from storing import BLOBS, COUNTS, collect, store, values
+from meshfold_mesh.base.reply import Reply
+from meshfold_mesh.store.entry import unpack
+from meshfold_mesh.store.position import RUNS_MAX
+from meshfold_security import Header
+from meshfold_security.epochs import unpack_vector
 
 LIVE = route("edge", "line", "live", schema=Schema.int())
 ORDERS = route("office", "line", "orders", schema=Schema.int())

@@ -6,9 +6,10 @@ import time
 from typing import Any
 
 import pytest
-from meshfold.security import Opener
+
+from mesh.tests.support.simulated_work import NUMBERS, Plant, doubling, singleton
 from meshfold.testing import SimulatedMesh
-from simulated_work import NUMBERS, Plant, doubling, singleton
+from meshfold_security import Opener
 
 EVENTS = 120
 

@@ -9,18 +9,19 @@ import random
 from collections.abc import Awaitable, Callable, Generator, Sequence
 from typing import Any
 
-import meshfold as mf
 import pytest
+from msgspec import structs
+
+import meshfold as mf
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.owning import let_all_own
 from meshfold.core import Event, Graph
-from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.ports import Message
 from meshfold.mesh import Bridge, Node
-from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.store import DURABLE_PULL, DURABLE_STORE, PullEntries
 from meshfold.testing import SimulatedMesh
-from msgspec import structs
-from node_parts import parts_of
-from owning import let_all_own
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.store import DURABLE_PULL, DURABLE_STORE, PullEntries
 
 KIB = 1024
 EVENT_BYTES = 4 * KIB

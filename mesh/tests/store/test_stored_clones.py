@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import COUNTS, collect, store, values
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
-from node_parts import parts_of
-from storing import COUNTS, collect, store, values
 
 
 def publish(node: Node, number: int) -> None:

@@ -7,17 +7,18 @@ import time
 from typing import Any
 
 import pytest
-from lying import command
+
+from mesh.tests.support.lying import command
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import COUNTS, collect, eventually, read_all, store, values
+from mesh.tests.support.waiting import WAIT_S
+from mesh.tests.support.working import LEASE_S, worker
 from meshfold.core import Graph, Route, Schema, route, value
 from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.store import Origin, Retention
-from meshfold.ops.cli import routes
-from meshfold.ops.lookup.routes import describe_route
-from node_parts import parts_of
-from storing import COUNTS, collect, eventually, read_all, store, values
-from waiting import WAIT_S
-from working import LEASE_S, worker
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.store import Origin, Retention
+from meshfold_ops.cli import routes
+from meshfold_ops.lookup.routes import describe_route
 
 LOAD = route("hub", "press", "load", schema=Schema.int(), keep="7d")
 ALARM = route("line", "press", "alarm", schema=Schema.bool(), keep="7d")
@@ -84,7 +85,7 @@ async def test_route_latest_looks_into_the_store(mesh: LocalMesh, monkeypatch: p
         stopped_ns = time.time_ns()
         async with mesh.node("edge") as edge, mesh.node("operator") as operator:
             await edge.share(COUNTS).ready(WAIT_S)
-            monkeypatch.setattr("meshfold.ops.lookup.routes.SEARCH_BYTES_MAX", -1)
+            monkeypatch.setattr("meshfold_ops.lookup.routes.SEARCH_BYTES_MAX", -1)
             event = await routes._latest_event(operator, (await describe_route(operator, COUNTS.text))[0])
             assert event is not None and event.value == 7 and event.time < stopped_ns
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.mesh import Node
-from waiting import until
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
 

@@ -9,10 +9,11 @@ import time
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
 from meshfold.core.ports import Message
-from meshfold.mesh.transport import Login, NatsTransport
-from meshfold.mesh.transport.broker import BrokerAccounts, EmbeddedServer, Permissions, mint_user
-from meshfold.testing.broker import Broker, BrokerLimits, BrokerStore
+from meshfold_mesh.transport import Login, NatsTransport
+from meshfold_mesh.transport.broker import BrokerAccounts, EmbeddedServer, Permissions, mint_user
+from meshfold_testing.broker import Broker, BrokerLimits, BrokerStore
 
 __all__ = ("OPEN", "WAIT_S", "AnyBroker", "NatsBroker", "SimulatedBroker", "arrived", "public_key", "restart")
 

@@ -12,15 +12,16 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
+from mesh.tests.support.owning import let_all_own
+from mesh.tests.support.simulated_work import NUMBERS, RESULTS
 from meshfold.connectors import Setup
-from meshfold.connectors.gateway.plan import Surroundings
-from meshfold.connectors.gateway.running import Gateway
 from meshfold.core.actors import Effects
 from meshfold.testing import SimulatedMesh
-from owning import let_all_own
-from simulated_work import NUMBERS, RESULTS
+from meshfold_connectors.gateway.plan import Surroundings
+from meshfold_connectors.gateway.running import Gateway
 
 #: `KIND` has its checkpoints on the disk. `KIND+failover` and `KIND+partitions` have them at the broker.
 EFFECTS: Final = ("handler", "handler+failover", "sink", "sink+failover")

@@ -9,18 +9,19 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Self
 
-from brokers import SimulatedBroker
-from meshfold.core.concurrency.scope import Scope
-from meshfold.mesh.base.clocks import HybridClock
-from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock, capabilities_for
-from meshfold.mesh.member.enrolment.invites import Admission, Invite, Invites
-from meshfold.mesh.member.enrolment.join_client import join_over
-from meshfold.mesh.member.enrolment.join_server import JoinServer
-from meshfold.mesh.member.enrolment.voter_state import VoterState
-from meshfold.mesh.protocol.subjects import Subjects
-from meshfold.mesh.transport import NatsTransport
-from meshfold.security import Grant, Identity
-from meshfold.security.join import JoinToken
+from mesh.tests.support.brokers import SimulatedBroker
+from meshfold.security import Grant
+from meshfold_core.concurrency.scope import Scope
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock, capabilities_for
+from meshfold_mesh.member.enrolment.invites import Admission, Invite, Invites
+from meshfold_mesh.member.enrolment.join_client import join_over
+from meshfold_mesh.member.enrolment.join_server import JoinServer
+from meshfold_mesh.member.enrolment.voter_state import VoterState
+from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.transport import NatsTransport
+from meshfold_security import Identity
+from meshfold_security.join import JoinToken
 
 __all__ = ("HOUR_MS", "LOCK", "Mesh", "VirtualClock")
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from mesh.tests.support.node_parts import control_of
+from mesh.tests.support.waiting import until
 from meshfold.mesh import Node
-from meshfold.mesh.member.enrolment import MemberFolder, identity_of
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.voter.grant_expiry import ENDED
 from meshfold.security import Grant
-from node_parts import control_of
-from waiting import until
+from meshfold_mesh.member.enrolment import MemberFolder, identity_of
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.voter.grant_expiry import ENDED
 
 
 def rotations(voter: Node) -> list[tuple[tuple[str, ...], int]]:

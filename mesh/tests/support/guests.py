@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from meshfold.mesh.member.enrolment import AuthorityFolder
-from meshfold.mesh.member.enrolment.invites import Invites
-from meshfold.mesh.member.enrolment.join_client import join
-from meshfold.mesh.member.enrolment.member_folder import MemberFolder
-from meshfold.mesh.node.local import LocalMesh
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.member.enrolment.invites import Invites
+from meshfold_mesh.member.enrolment.join_client import join
+from meshfold_mesh.member.enrolment.member_folder import MemberFolder
+from meshfold_mesh.node.local import LocalMesh
 
 
 async def join_as(mesh: LocalMesh, name: str, folder: Path) -> MemberFolder:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from meshfold.mesh.protocol.elections import GroupRow
-from meshfold.mesh.protocol.link_summary import LinkSummary
-from meshfold.mesh.protocol.report import DiskSpace, MemberRow, Report, TaskRow, VoterReport
-from meshfold.mesh.protocol.route_rows import BridgeRow, FlowRow, Latencies, QueueRow, Rows
 from msgspec.structs import replace
+
+from meshfold_mesh.protocol.elections import GroupRow
+from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.protocol.report import DiskSpace, MemberRow, Report, TaskRow, VoterReport
+from meshfold_mesh.protocol.route_rows import BridgeRow, FlowRow, Latencies, QueueRow, Rows
 
 BRIDGE = BridgeRow(
     route="edge/thermal/raw",

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from meshfold.mesh.node import Node
-from node_parts import parts_of
+from mesh.tests.support.node_parts import parts_of
+from meshfold_mesh.node import Node
 
 
 async def killed(node: Node) -> None:

@@ -15,12 +15,15 @@ from collections.abc import AsyncGenerator, Generator
 from pathlib import Path
 from typing import Any
 
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import COUNTS, POLL_S, collect, eventually
+from mesh.tests.support.waiting import WAIT_S
 from meshfold.core import Route
 from meshfold.mesh import Node
-from meshfold.mesh.member.enrolment import AuthorityFolder
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.flow_totals import ACCOUNTING
-from meshfold.mesh.protocol.links import (
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.flow_totals import ACCOUNTING
+from meshfold_mesh.protocol.links import (
     LINK_ADMIT,
     LINK_INVITE,
     LINK_JOIN,
@@ -32,24 +35,21 @@ from meshfold.mesh.protocol.links import (
     LinkedSite,
     PlannedLink,
 )
-from meshfold.mesh.protocol.route_rows import ROWS, AskRows
-from meshfold.mesh.protocol.rules import RULES_APPLY, RULES_EXPORT, AskRules, RulesText
-from meshfold.mesh.rules.verbs import spell
-from meshfold.mesh.sites import LinkFolder, Rules
-from meshfold.mesh.sites.endpoint import Endpoint, Now
-from meshfold.mesh.sites.folder import LinkSettings
-from meshfold.mesh.sites.journal import LinkJournal
-from meshfold.mesh.sites.messages import Parcel
-from meshfold.mesh.sites.relay_access import RelayAccess
-from meshfold.mesh.sites.server import run_links
-from meshfold.mesh.transport import Login, NatsTransport
-from meshfold.mesh.transport.broker import Permissions
-from meshfold.mesh.transport.broker.server import find_server, guarded
-from meshfold.security import NodeKeys
-from meshfold.security.tunnel import Card, LinkKey, Tunnel
-from node_parts import parts_of
-from storing import COUNTS, POLL_S, collect, eventually
-from waiting import WAIT_S
+from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.rules import RULES_APPLY, RULES_EXPORT, AskRules, RulesText
+from meshfold_mesh.rules.verbs import spell
+from meshfold_mesh.sites import LinkFolder, Rules
+from meshfold_mesh.sites.endpoint import Endpoint, Now
+from meshfold_mesh.sites.folder import LinkSettings
+from meshfold_mesh.sites.journal import LinkJournal
+from meshfold_mesh.sites.messages import Parcel
+from meshfold_mesh.sites.relay_access import RelayAccess
+from meshfold_mesh.sites.server import run_links
+from meshfold_mesh.transport import Login, NatsTransport
+from meshfold_mesh.transport.broker import Permissions
+from meshfold_mesh.transport.broker.server import find_server, guarded
+from meshfold_security import NodeKeys
+from meshfold_security.tunnel import Card, LinkKey, Tunnel
 
 RULES = Rules(routes=("read.logical.edge.line.>",), interval_s=0.2, keep_bytes=2**24)
 Pair = tuple[LocalMesh, LocalMesh]

@@ -8,12 +8,12 @@ from pathlib import Path
 
 from meshfold.core import Schema, route
 from meshfold.core.errors import TransportClosed
-from meshfold.core.model.registry import Action
-from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder
-from meshfold.mesh.member.enrolment.invites import Invites
-from meshfold.mesh.member.enrolment.join_client import join
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.transport import Login, NatsTransport
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder
+from meshfold_mesh.member.enrolment.invites import Invites
+from meshfold_mesh.member.enrolment.join_client import join
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.transport import Login, NatsTransport
 
 WAIT_S = 30.0
 READING = Action.META_READ | Action.PAYLOAD_OPEN

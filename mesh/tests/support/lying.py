@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgspec
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.raw_calls import raw_call
 from meshfold.core import Route
 from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.records import Heartbeat, Tally
-from node_parts import parts_of
-from raw_calls import raw_call
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.records import Heartbeat, Tally
 
 __all__ = ("WAIT_S", "Done", "Liar", "command", "tally")
 

@@ -9,16 +9,17 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
-from meshfold.mesh.node.local import LocalMesh
-from voting import NAMES
-from waiting import WAIT_S
+
+from mesh.tests.support.voting import NAMES
+from mesh.tests.support.waiting import WAIT_S
+from meshfold_mesh.node.local import LocalMesh
 
 
 def _running(request: pytest.FixtureRequest, voters: Sequence[str]) -> Iterator[LocalMesh]:
     folder: Path = request.getfixturevalue("tmp_path")
     request.getfixturevalue("monkeypatch").setenv("MESHFOLD_CONTEXTS", str(folder / "contexts"))
     if request.node.get_closest_marker("simulated"):
-        from simulated_server import simulated_local_mesh
+        from mesh.tests.support.simulated_server import simulated_local_mesh
 
         yield from simulated_local_mesh(request.getfixturevalue("simulated_mesh"), folder / "state", voters)
     else:
@@ -31,7 +32,7 @@ def patient_starts(request: pytest.FixtureRequest) -> Iterator[None]:
     """In real time, a busy machine must not make a node start without its mesh."""
     with pytest.MonkeyPatch.context() as patch:
         if "simulated_mesh" not in request.fixturenames and not request.node.get_closest_marker("simulated"):
-            patch.setattr("meshfold.mesh.node.arrival.ALONE_S", WAIT_S)
+            patch.setattr("meshfold_mesh.node.arrival.ALONE_S", WAIT_S)
         yield
 
 
@@ -54,7 +55,7 @@ def three(
 @pytest.fixture
 def relay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """The URL of a NATS server between sites."""
-    from linking import relay_server
+    from mesh.tests.support.linking import relay_server
 
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
     with relay_server(tmp_path) as url:

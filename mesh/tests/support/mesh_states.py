@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from meshfold.core.errors import TransportTimeout
-from meshfold.ops.cli.mesh_checks import MeshState
-from meshfold.ops.cli.store_check import StoreState
+from meshfold_ops.cli.mesh_checks import MeshState
+from meshfold_ops.cli.store_check import StoreState
 
 NOBODY_ANSWERS = MeshState(
     server={},

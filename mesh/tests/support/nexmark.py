@@ -10,6 +10,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Final
 
 import duckdb
+
 from meshfold.core import (
     Event,
     Expr,

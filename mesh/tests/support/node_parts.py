@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.session import Session
-from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.voter_services import VoterServices
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.session import Session
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.voter_services import VoterServices
 
 __all__ = ("control_of", "parts_of", "services_of")
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from meshfold.mesh.member.enrolment import AuthorityFolder
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.transport import Login, NatsTransport
-from meshfold.mesh.transport.broker import Permissions
+
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.transport import Login, NatsTransport
+from meshfold_mesh.transport.broker import Permissions
 
 
 def wide_open(mesh: LocalMesh) -> NatsTransport:

@@ -12,7 +12,8 @@ from typing import Any
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
-from meshfold.mesh.transport.broker import find_server, guarded
+
+from meshfold_mesh.transport.broker import find_server, guarded
 
 
 class PlainServer:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from meshfold.mesh.protocol.call import Call
+from meshfold_mesh.protocol.call import Call
 
 
 def raw_call(name: str, *, about_routes: bool = False) -> Call[dict[str, Any], dict[str, Any]]:

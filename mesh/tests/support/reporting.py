@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from meshfold.mesh import Node
-from meshfold.mesh.protocol.findings import findings
-from meshfold.mesh.protocol.problem import ProblemKind
+from meshfold_mesh.protocol.findings import findings
+from meshfold_mesh.protocol.problem import ProblemKind
 
 
 async def told_by(node: Node) -> list[str]:

@@ -6,11 +6,11 @@ import time
 from typing import Any
 
 from meshfold.core import Schema, route
-from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability, Grant
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold_mesh.node.local import LocalMesh
 
 WAIT_S = 30.0
 FLOW = route("edge", "line", "flow", schema=Schema.int())

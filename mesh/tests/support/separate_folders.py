@@ -8,19 +8,19 @@ import time
 from collections.abc import AsyncGenerator, Sequence
 from pathlib import Path
 
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.voting import RunningNodes
 from meshfold.mesh import Node
-from meshfold.mesh.member.config.find_mesh import find_mesh
-from meshfold.mesh.member.context import Context
-from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock, capabilities_for
-from meshfold.mesh.member.enrolment.init_mesh import init_mesh
-from meshfold.mesh.member.enrolment.invites import Invites
-from meshfold.mesh.member.enrolment.join_client import join
-from meshfold.mesh.member.enrolment.local_enrolment import operator_of
-from meshfold.mesh.transport.broker import EmbeddedServer
-from meshfold.mesh.voter.voter_admin import VoterAdmin
-from meshfold.security.join import JoinToken
-from node_parts import parts_of
-from voting import RunningNodes
+from meshfold_mesh.member.config.find_mesh import find_mesh
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock, capabilities_for
+from meshfold_mesh.member.enrolment.init_mesh import init_mesh
+from meshfold_mesh.member.enrolment.invites import Invites
+from meshfold_mesh.member.enrolment.join_client import join
+from meshfold_mesh.member.enrolment.local_enrolment import operator_of
+from meshfold_mesh.transport.broker import EmbeddedServer
+from meshfold_mesh.voter.voter_admin import VoterAdmin
+from meshfold_security.join import JoinToken
 
 __all__ = ("LOCK", "Machines", "founded")
 

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, cast
 
-from meshfold.mesh.node.local import LocalMesh
 from meshfold.testing import SimulatedMesh
-from meshfold.testing.programs import PORT, BrokerProgram
-from meshfold.testing.simulation import Simulation
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_testing.programs import PORT, BrokerProgram
+from meshfold_testing.simulation import Simulation
 
 
 class _Server:

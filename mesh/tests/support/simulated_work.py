@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from mesh.tests.support.owning import let_all_own
 from meshfold.core import Graph, Route, Schema, route
 from meshfold.mesh import Node
-from meshfold.mesh.node.apps.runner import App
 from meshfold.testing import SimulatedMesh
-from owning import let_all_own
+from meshfold_mesh.node.apps.runner import App
 
 NUMBERS = route("plant", "line", "numbers", schema=Schema.int(), keep="7d")
 RESULTS = route("plant", "line", "results", schema=Schema.int(), keep="7d")

@@ -6,20 +6,20 @@ import asyncio
 import json
 from typing import Any
 
+from mesh.tests.support.storing import (
+    POLL_S,
+    eventually,
+)
+from mesh.tests.support.waiting import WAIT_S
 from meshfold.core import Route
 from meshfold.mesh import Bridge, Node
-from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.store import (
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.store import (
     DURABLE_STATE,
     DURABLE_STORE,
     AskState,
     RouteState,
 )
-from storing import (
-    POLL_S,
-    eventually,
-)
-from waiting import WAIT_S
 
 MIB = 1024 * 1024
 

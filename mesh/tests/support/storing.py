@@ -9,15 +9,15 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import WAIT_S
 from meshfold.core import Event, Route, Schema, route
-from meshfold.core.model.registry import Action
 from meshfold.mesh import Bridge, Handler, Node
-from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.security import Capability, Grant
-from node_parts import parts_of
-from waiting import WAIT_S
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 
 POLL_S = 0.02
 COUNTS = route("edge", "line", "counts", schema=Schema.int(), keep="7d")

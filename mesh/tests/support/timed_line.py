@@ -6,9 +6,9 @@ import random
 from collections import deque
 from collections.abc import Callable
 
-from linking import End
-from meshfold.mesh.sites import Rules
-from meshfold.mesh.sites.endpoint import Now
+from mesh.tests.support.linking import End
+from meshfold_mesh.sites import Rules
+from meshfold_mesh.sites.endpoint import Now
 
 #: What NATS adds to a message.
 SUBJECT_BYTES = 40

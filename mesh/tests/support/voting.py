@@ -8,14 +8,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import POLL_S
 from meshfold.core.errors import MeshfoldError, NoQuorum, NotLeader
 from meshfold.mesh import Node
-from meshfold.mesh.member.enrolment import identity_of
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.voter.control import Control
-from meshfold.mesh.voter.raft_transport import raft_id
-from node_parts import parts_of
-from waiting import POLL_S
+from meshfold_mesh.member.enrolment import identity_of
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.raft_transport import raft_id
 
 __all__ = ("NAMES", "WAIT_S", "RunningNodes", "Voters")
 

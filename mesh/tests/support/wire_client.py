@@ -12,9 +12,10 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any
 
-from brokers import LIFE_S, OPEN, WAIT_S, AnyBroker, public_key
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from meshfold.mesh.transport.broker import mint_user
+
+from mesh.tests.support.brokers import LIFE_S, OPEN, WAIT_S, AnyBroker, public_key
+from meshfold_mesh.transport.broker import mint_user
 
 __all__ = ("CLOSED", "Delivery", "WireClient", "WireClients", "error")
 

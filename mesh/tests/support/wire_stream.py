@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from wire_client import WireClient
+from mesh.tests.support.wire_client import WireClient
 
 __all__ = ("CONFIG", "WireStream", "code")
 

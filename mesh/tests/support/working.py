@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import TypeVar
 
 from meshfold.core import Event, Route
-from meshfold.core.model.registry import Action
 from meshfold.mesh import Consumer, Node
-from meshfold.mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
-from meshfold.mesh.consumers.pipelines.graph_runner import GraphRunner
-from meshfold.mesh.consumers.task_consumer import TaskConsumer
-from meshfold.mesh.node.local import LocalMesh
 from meshfold.security import Capability
+from meshfold_core.model.registry import Action
+from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
+from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.consumers.task_consumer import TaskConsumer
+from meshfold_mesh.node.local import LocalMesh
 
 T = TypeVar("T")
 #: Leases do not end by themselves, however busy the machine is.

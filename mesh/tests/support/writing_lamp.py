@@ -8,13 +8,13 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from meshfold.core import Schema
-from meshfold.core.model.registry import Action
 from meshfold.core.writes import Shadow, WriteBinding
 from meshfold.mesh import Node
-from meshfold.mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold.security import Capability, Caveat
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 
 WAIT_S = 30.0
 LAMP = WriteBinding.logical("edge", "lamp", "brightness", schema=Schema.float())

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
 from meshfold.core import SystemClock
 from meshfold.mesh import Node
-from node_parts import parts_of
 
 __all__ = ("DAY_S", "set_clock", "start_with")
 
@@ -32,7 +33,7 @@ class _Wrong(SystemClock):
 def start_with(monkeypatch: pytest.MonkeyPatch, ahead_s: Iterable[int]) -> None:
     """Nodes that are entered from now on have clocks that are so far ahead, in this order; later ones are right."""
     offsets = iter(ahead_s)
-    monkeypatch.setattr("meshfold.mesh.member.this_node.SystemClock", lambda: _Wrong(next(offsets, 0)))
+    monkeypatch.setattr("meshfold_mesh.member.this_node.SystemClock", lambda: _Wrong(next(offsets, 0)))
 
 
 def set_clock(node: Node, ahead_s: int) -> None:

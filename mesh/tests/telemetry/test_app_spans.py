@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import meshfold as mf
 import pytest
-from meshfold.mesh.telemetry import TelemetrySettings
-from node_parts import parts_of
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from waiting import until
+
+import meshfold as mf
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import until
+from meshfold_mesh.telemetry import TelemetrySettings
 
 ORDERS = mf.route("shop/sales/orders", int, keep="1d")
 QUOTE = mf.call("office/sales/quote", int, int)

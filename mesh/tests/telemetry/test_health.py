@@ -16,19 +16,20 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from healthy_node import BRIDGE, WELL, well, with_bridges
-from meshfold.core import Schema, route
-from meshfold.core.errors import ConfigError
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.findings import bridge_problem
-from meshfold.mesh.protocol.problem import Problem, ProblemKind
-from meshfold.mesh.protocol.report import Report
-from meshfold.mesh.telemetry.health_pages import serve_health
-from meshfold.mesh.telemetry.health_server import CONNECTIONS_MAX, HealthServer, Page
-from meshfold.mesh.telemetry.metrics import SERIES_MAX, render
-from meshfold.mesh.telemetry.readiness import page_of, readiness_checks
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
+
+from mesh.tests.support.healthy_node import BRIDGE, WELL, well, with_bridges
+from meshfold.core import Schema, route
+from meshfold.core.errors import ConfigError
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.findings import bridge_problem
+from meshfold_mesh.protocol.problem import Problem, ProblemKind
+from meshfold_mesh.protocol.report import Report
+from meshfold_mesh.telemetry.health_pages import serve_health
+from meshfold_mesh.telemetry.health_server import CONNECTIONS_MAX, HealthServer, Page
+from meshfold_mesh.telemetry.metrics import SERIES_MAX, render
+from meshfold_mesh.telemetry.readiness import page_of, readiness_checks
 
 WAIT_S = 60.0
 RAW = route("edge", "thermal", "raw", schema=Schema.float("Celsius"))
@@ -395,10 +396,10 @@ def test_a_stuck_loop_is_not_alive(monkeypatch: pytest.MonkeyPatch) -> None:
         try:
             # The loop runs only inside `run`.
             with monkeypatch.context() as impatient:
-                impatient.setattr("meshfold.mesh.telemetry.health_pages.LOOP_S", 0.05)
+                impatient.setattr("meshfold_mesh.telemetry.health_pages.LOOP_S", 0.05)
                 assert ask(health.address, "/livez")[0] == 503
                 assert ask(health.address, "/metrics")[0] == 503
-            monkeypatch.setattr("meshfold.mesh.telemetry.health_pages.LOOP_S", WAIT_S)
+            monkeypatch.setattr("meshfold_mesh.telemetry.health_pages.LOOP_S", WAIT_S)
             assert runner.run(asyncio.to_thread(ask, health.address, "/livez"))[0] == 200
         finally:
             health.close()

@@ -10,9 +10,10 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from meshfold.mesh.telemetry.metrics import render
+
+from mesh.tests.support.storing import COUNTS, store
 from meshfold.testing import SimulatedMesh, simulate
-from storing import COUNTS, store
+from meshfold_mesh.telemetry.metrics import render
 
 RULES = Path(__file__).parents[3] / "helm/meshfold/monitoring/alerts.yaml"
 #: The value of each series about links.
@@ -43,7 +44,7 @@ async def faults(mesh: SimulatedMesh) -> dict[str, Scrape]:
         await mesh.advance(45)
         scrapes["away"] = await scrape(mesh)
 
-    with mock.patch("meshfold.mesh.sites.fleet.open_journal", side_effect=OSError("the disk is broken")):
+    with mock.patch("meshfold_mesh.sites.fleet.open_journal", side_effect=OSError("the disk is broken")):
         await mesh.restart("link-1")
         await store(edge, bridge, [2, 3])
         await mesh.advance(120)

@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 import yaml
-from healthy_node import WELL
-from meshfold.mesh.telemetry.metrics import render
 from prometheus_client.parser import text_string_to_metric_families
+
+from mesh.tests.support.healthy_node import WELL
+from meshfold_mesh.telemetry.metrics import render
 
 FOLDER = Path(__file__).parents[3] / "helm/meshfold/monitoring"
 ALERTS: list[dict[str, Any]] = [

@@ -8,14 +8,15 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.otlp_sink import OtlpSink, Seen
 from meshfold.core import Event, Graph, Schema, Tracing, event_span, route
 from meshfold.core.errors import ConfigError, GrantDenied
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.traces import NO_TRACE, TRACE, AskTrace
-from meshfold.mesh.telemetry import Recorder, TelemetrySettings
-from node_parts import parts_of
-from otlp_sink import OtlpSink, Seen
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, AskTrace
+from meshfold_mesh.telemetry import Recorder, TelemetrySettings
 
 WAIT_S = 30.0
 RAW = route("edge", "thermal", "raw", schema=Schema.float("Celsius"))
@@ -233,7 +234,7 @@ def test_the_variables_of_the_exporter_hold(monkeypatch: pytest.MonkeyPatch) -> 
 def test_a_producer_that_samples_everything_costs_its_readers_a_bounded_number_of_spans(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.telemetry.recorder.FLUSH_S", 100.0)
+    monkeypatch.setattr("meshfold_mesh.telemetry.recorder.FLUSH_S", 100.0)
     with OtlpSink() as sink:
         flood = Graph(name="edge")
         Tracing(flood).start()
@@ -285,7 +286,7 @@ class Stuck:
 
 
 def test_a_stuck_exporter_costs_spans_and_not_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshfold.mesh.telemetry.recorder.FLUSH_S", 0.05)
+    monkeypatch.setattr("meshfold_mesh.telemetry.recorder.FLUSH_S", 0.05)
     stuck = Stuck()
     graph, running = recorder("http://127.0.0.1:9", exporter=lambda url: stuck)
     running.start()

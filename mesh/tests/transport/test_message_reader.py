@@ -7,8 +7,9 @@ import asyncio
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+
 from meshfold.core.ports import Message
-from meshfold.mesh.transport.reader import LINE_BYTES_MAX, MessageReader
+from meshfold_mesh.transport.reader import LINE_BYTES_MAX, MessageReader
 
 
 class Seen(asyncio.Protocol):

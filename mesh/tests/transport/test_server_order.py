@@ -5,7 +5,8 @@ from __future__ import annotations
 import socket
 
 import pytest
-from meshfold.mesh.transport.server_order import local_first
+
+from meshfold_mesh.transport.server_order import local_first
 
 
 @pytest.mark.parametrize("by_name", [False, True])

@@ -14,15 +14,16 @@ from pathlib import Path
 from typing import Any, Self
 
 import pytest
-from brokers import OPEN, WAIT_S, NatsBroker, arrived
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from mesh.tests.support.brokers import OPEN, WAIT_S, NatsBroker, arrived
+from mesh.tests.support.plain_server import PlainServer, write_pair
+from mesh.tests.support.waiting import until
 from meshfold.core.errors import ConfigError, GrantDenied, TransportClosed
 from meshfold.core.ports import Message
-from meshfold.mesh.transport import Login, NatsTransport, TlsFiles
-from meshfold.mesh.transport.broker import BrokerAccounts, EmbeddedServer, Permissions
-from meshfold.mesh.transport.connection import NatsConnection
-from plain_server import PlainServer, write_pair
-from waiting import until
+from meshfold_mesh.transport import Login, NatsTransport, TlsFiles
+from meshfold_mesh.transport.broker import BrokerAccounts, EmbeddedServer, Permissions
+from meshfold_mesh.transport.connection import NatsConnection
 
 
 @pytest.fixture
@@ -193,7 +194,7 @@ async def test_a_renewed_login_with_wider_rights_is_in_force_at_once(broker: Nat
     rights = {"now": Permissions(pub=("a",), sub=("a", "_MF.w.>"))}
 
     def mint() -> str:
-        from meshfold.mesh.transport.broker import mint_user
+        from meshfold_mesh.transport.broker import mint_user
 
         return mint_user(
             broker.account,
@@ -437,7 +438,7 @@ async def test_user_and_password_token_and_nkey_log_in(tmp_path: Path) -> None:
 
 
 async def test_a_creds_file_logs_in_and_what_is_none_is_refused(broker: NatsBroker, tmp_path: Path) -> None:
-    from meshfold.mesh.transport.broker import mint_user
+    from meshfold_mesh.transport.broker import mint_user
 
     key = Ed25519PrivateKey.generate()
     jwt = mint_user(
@@ -550,7 +551,7 @@ class Way:
 async def test_a_server_that_falls_silent_is_left_for_the_other_also_with_unsent_bytes(
     broker: NatsBroker, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.transport.connection.PING_S", 1)
+    monkeypatch.setattr("meshfold_mesh.transport.connection.PING_S", 1)
     async with Way(broker.server.port) as one, Way(broker.server.port) as two:
         client = NatsTransport(
             f"{one.url},{two.url}", name="n", login=broker.login("n"), inbox_prefix="_MF.n"
@@ -651,7 +652,7 @@ async def test_clients_leave_a_server_that_announces_its_shutdown_and_lose_nothi
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("SUBSCRIPTION_SPREADS_S", "MESSAGE_SPREADS_S"):
-        monkeypatch.setattr(f"meshfold.mesh.transport.nats.{name}", 1.0)
+        monkeypatch.setattr(f"meshfold_mesh.transport.nats.{name}", 1.0)
     config = 'server_name: {}\ncluster {{ name: c, listen: "127.0.0.1:-1", routes: [{}] }}\n'
     async with contextlib.AsyncExitStack() as stack:
         one = PlainServer(tmp_path / "one", config.format("one", ""))
@@ -701,9 +702,9 @@ async def test_a_client_returns_to_the_server_of_its_machine_only_when_that_has_
         return probes[-1]
 
     monkeypatch.setattr(NatsConnection, "reaches", recorded)
-    monkeypatch.setattr("meshfold.mesh.transport.nats.RETURN_S", 0.05)
+    monkeypatch.setattr("meshfold_mesh.transport.nats.RETURN_S", 0.05)
     for module in ("nats", "connection", "server_order"):
-        monkeypatch.setattr(f"meshfold.mesh.transport.{module}.is_local", lambda url: f":{own_port}" in url)
+        monkeypatch.setattr(f"meshfold_mesh.transport.{module}.is_local", lambda url: f":{own_port}" in url)
     async with contextlib.AsyncExitStack() as stack:
         far = PlainServer(tmp_path / "far", config.format("far", ""))
         stack.callback(far.stop)

@@ -10,26 +10,31 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from guests import join_as
-from lying import WAIT_S, command
+
+from mesh.tests.support.guests import join_as
+from mesh.tests.support.lying import WAIT_S, command
+from mesh.tests.support.node_parts import parts_of, services_of
+from mesh.tests.support.raw_calls import raw_call
+from mesh.tests.support.waiting import until
 from meshfold.core import Schema, SystemClock, route
 from meshfold.core.errors import GrantDenied, MeshfoldError, WiringError
-from meshfold.core.model.registry import Action
 from meshfold.core.query import EventRow
 from meshfold.mesh import Node
-from meshfold.mesh.base.clocks import HybridClock
-from meshfold.mesh.member.audit_log import AuditLog
-from meshfold.mesh.member.enrolment import AuthorityFolder
-from meshfold.mesh.member.route_claims import CHECKED_MAX, CHECKED_PER_S, REFUSED_MAX, RouteClaims
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.control_log import LOG_GET, LOG_USAGE, LogKey
-from meshfold.mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
-from meshfold.mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE, GRANT_SHOW, RevokeGrant, ShowGrant
-from meshfold.mesh.protocol.keys import KEY_LIST, KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
-from meshfold.mesh.protocol.live import RETAINED, RetainedQuery, WantedRoute
-from meshfold.mesh.protocol.members import MEMBER_REMOVE, MEMBER_RETIRE, NODE_DECIDE, ChooseCopy, WhichMember
-from meshfold.mesh.protocol.node_queries import (
+from meshfold.security import Capability
+from meshfold_core.model.registry import Action
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.audit_log import AuditLog
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.member.route_claims import CHECKED_MAX, CHECKED_PER_S, REFUSED_MAX, RouteClaims
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.control_log import LOG_GET, LOG_USAGE, LogKey
+from meshfold_mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
+from meshfold_mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE, GRANT_SHOW, RevokeGrant, ShowGrant
+from meshfold_mesh.protocol.keys import KEY_LIST, KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
+from meshfold_mesh.protocol.live import RETAINED, RetainedQuery, WantedRoute
+from meshfold_mesh.protocol.members import MEMBER_REMOVE, MEMBER_RETIRE, NODE_DECIDE, ChooseCopy, WhichMember
+from meshfold_mesh.protocol.node_queries import (
     AUDIT,
     EXPLAIN,
     GRAPH,
@@ -39,12 +44,9 @@ from meshfold.mesh.protocol.node_queries import (
     AskGraph,
     AskLatest,
 )
-from meshfold.mesh.protocol.route_rows import ROWS, AskRows
-from meshfold.mesh.voter.renewal_terms import FOR_EVER
-from meshfold.security import Capability, GrantBook, NodeKeys
-from node_parts import parts_of, services_of
-from raw_calls import raw_call
-from waiting import until
+from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.voter.renewal_terms import FOR_EVER
+from meshfold_security import GrantBook, NodeKeys
 
 SECRET = route("hub", "plan", "secret", schema=Schema.int())
 LINE = route("gate", "line", "speed", schema=Schema.int())

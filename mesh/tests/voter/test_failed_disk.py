@@ -6,12 +6,13 @@ import asyncio
 import sys
 
 import pytest
-from meshfold.mesh.node.local import LocalMesh
+
+from meshfold_mesh.node.local import LocalMesh
 
 WAIT_S = 100.0
 COMMON = """
 import asyncio, errno, os, sys, time
-from meshfold.consensus import disk
+from meshfold_consensus import disk
 from meshfold.mesh import Node
 
 def fail(file):

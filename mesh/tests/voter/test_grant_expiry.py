@@ -11,29 +11,31 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from expiring_grants import ended, guest_of, outsider_of, rotations
-from logins import authority_of, client_of, joined, refused
+
+from mesh.tests.support.expiring_grants import ended, guest_of, outsider_of, rotations
+from mesh.tests.support.logins import authority_of, client_of, joined, refused
+from mesh.tests.support.node_parts import control_of, parts_of, services_of
+from mesh.tests.support.storing import COUNTS, READING, collect, eventually, store, values
+from mesh.tests.support.voting import NAMES, Voters
+from mesh.tests.support.waiting import WAIT_S, until
+from mesh.tests.support.wrong_clocks import DAY_S, set_clock, start_with
 from meshfold.core import Schema, route
 from meshfold.core.errors import KeyMissing, NoQuorum
-from meshfold.core.model.registry import Action
 from meshfold.mesh import Node
-from meshfold.mesh.base.files import write_private
-from meshfold.mesh.member.enrolment import MemberFolder
-from meshfold.mesh.member.enrolment.authority_folder import AuthorityFolder
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.presence import credentials
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold.mesh.protocol.store import DURABLE_FOLLOW, Anchor, FollowRoutes
-from meshfold.mesh.rules.links import CARRYING
-from meshfold.mesh.transport import NatsTransport
-from meshfold.mesh.voter.grant_expiry import ENDED
-from meshfold.mesh.voter.policy_rules import loses_rights, lost_paths
-from meshfold.security import Authority, Capability, Grant, Issuer
-from node_parts import control_of, parts_of, services_of
-from storing import COUNTS, READING, collect, eventually, store, values
-from voting import NAMES, Voters
-from waiting import WAIT_S, until
-from wrong_clocks import DAY_S, set_clock, start_with
+from meshfold.security import Capability, Grant
+from meshfold_core.model.registry import Action
+from meshfold_mesh.base.files import write_private
+from meshfold_mesh.member.enrolment import MemberFolder
+from meshfold_mesh.member.enrolment.authority_folder import AuthorityFolder
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.presence import credentials
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.protocol.store import DURABLE_FOLLOW, Anchor, FollowRoutes
+from meshfold_mesh.rules.links import CARRYING
+from meshfold_mesh.transport import NatsTransport
+from meshfold_mesh.voter.grant_expiry import ENDED
+from meshfold_mesh.voter.policy_rules import loses_rights, lost_paths
+from meshfold_security import Authority, Issuer
 
 #: The grants of these tests last so long, and have expired at the second time. In seconds.
 VALID_S = 600
@@ -47,7 +49,7 @@ BELOW_EDGE = "read.logical.edge.>"
 def clocks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes have clocks that a test can set, and voters look for expired grants often."""
     start_with(monkeypatch, ())
-    monkeypatch.setattr("meshfold.mesh.voter.voter_services.EXPIRY_S", 0.02)
+    monkeypatch.setattr("meshfold_mesh.voter.voter_services.EXPIRY_S", 0.02)
 
 
 def members_epoch(voter: Node) -> int:
@@ -145,7 +147,7 @@ async def test_an_expired_owner_is_cut_off_stays_a_member_and_can_get_a_new_gran
 async def test_keys_end_before_logins_and_are_rotated_once(
     mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.voter.grant_expiry.LOGIN_DELAY_MS", 1000 * LATER_S)
+    monkeypatch.setattr("meshfold_mesh.voter.grant_expiry.LOGIN_DELAY_MS", 1000 * LATER_S)
     async with mesh.node("hub") as hub:
         folder = await joined(mesh, tmp_path / "guest")
         async with mesh.node("operator") as operator:
@@ -163,7 +165,7 @@ async def test_keys_end_before_logins_and_are_rotated_once(
 async def test_a_holder_goes_on_with_its_other_grants_and_forgets_the_expired_one(
     mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.voter.login_revoker.LEAD_S", 0.1)
+    monkeypatch.setattr("meshfold_mesh.voter.login_revoker.LEAD_S", 0.1)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         folder = await joined(mesh, tmp_path / "guest", (int(READING), COUNTS.address))
         lent = await issue(mesh, operator, folder.keys.node_pub, LEVEL.address, Action.WRITE_REQUEST)

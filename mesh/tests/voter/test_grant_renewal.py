@@ -7,19 +7,20 @@ import time
 from pathlib import Path
 
 import pytest
-from expiring_grants import ended, guest_of, rotations
-from logins import authority_of, joined
+
+from mesh.tests.support.expiring_grants import ended, guest_of, rotations
+from mesh.tests.support.logins import authority_of, joined
+from mesh.tests.support.node_parts import control_of, parts_of
+from mesh.tests.support.storing import COUNTS, READING
+from mesh.tests.support.waiting import WAIT_S
+from mesh.tests.support.wrong_clocks import DAY_S, set_clock, start_with
 from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
-from meshfold.mesh.voter.credential_renewal import logged_grants, renew_grants
-from meshfold.mesh.voter.renewal_terms import FOR_EVER
 from meshfold.security import Grant
-from meshfold.security.grant_book import GRANTS_EACH_MAX
-from node_parts import control_of, parts_of
-from storing import COUNTS, READING
-from waiting import WAIT_S
-from wrong_clocks import DAY_S, set_clock, start_with
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
+from meshfold_mesh.voter.credential_renewal import logged_grants, renew_grants
+from meshfold_mesh.voter.renewal_terms import FOR_EVER
+from meshfold_security.grant_book import GRANTS_EACH_MAX
 
 DAY_MS = DAY_S * 1000
 

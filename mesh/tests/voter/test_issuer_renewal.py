@@ -6,19 +6,21 @@ import os
 from collections.abc import Sequence
 
 import pytest
-from absences import check_flow, switch_off_for
+
+from mesh.tests.support.absences import check_flow, switch_off_for
+from mesh.tests.support.node_parts import parts_of
 from meshfold.core import Address, SystemClock
 from meshfold.core.errors import FrameRejected
-from meshfold.core.model.registry import Action
-from meshfold.mesh.base.clocks import HybridClock
-from meshfold.mesh.member.directory import Directory
-from meshfold.mesh.member.enrolment.voter_state import VoterState
-from meshfold.mesh.member.known_voters import KnownVoters
-from meshfold.security import Authority, Capability, GrantBook, Identity, Issuer, NodeKeys
-from meshfold.security.term import TERM_MS, Confirmation
-from meshfold.security.voter_list import Voter, VoterList
+from meshfold.security import Capability
 from meshfold.testing import SimulatedMesh
-from node_parts import parts_of
+from meshfold_core.model.registry import Action
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.enrolment.voter_state import VoterState
+from meshfold_mesh.member.known_voters import KnownVoters
+from meshfold_security import Authority, GrantBook, Identity, Issuer, NodeKeys
+from meshfold_security.term import TERM_MS, Confirmation
+from meshfold_security.voter_list import Voter, VoterList
 
 DAY_MS = 86_400_000
 VOTERS = ("a", "b", "c")

@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+
 from meshfold.core.errors import StoreDamaged
-from meshfold.mesh.voter.last_signed import LastSigned
+from meshfold_mesh.voter.last_signed import LastSigned
 
 DIGEST = bytes(range(32))
 

@@ -13,29 +13,30 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from logins import READING, SECRET, WAIT_S, authority_of, client_of, joined, refused
-from mesh_states import NOBODY_ANSWERS
+
+from mesh.tests.support.logins import READING, SECRET, WAIT_S, authority_of, client_of, joined, refused
+from mesh.tests.support.mesh_states import NOBODY_ANSWERS
+from mesh.tests.support.node_parts import parts_of, services_of
+from mesh.tests.support.waiting import until
 from meshfold.core import Action
 from meshfold.core.errors import FrameRejected, GrantDenied, TransportTimeout
 from meshfold.core.ports import TransportEvent
-from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder
-from meshfold.mesh.member.enrolment.authority_folder import LOGIN_S_MAX, RETIRED_KEPT
-from meshfold.mesh.node import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.presence import credentials
-from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.credentials import MemberKeys
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_LIST, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
-from meshfold.mesh.transport import Login, NatsTransport
-from meshfold.mesh.transport.broker import Permissions
-from meshfold.mesh.transport.broker.jwt import _sign, key_text, mint_user
-from meshfold.mesh.transport.connection import NatsConnection
-from meshfold.mesh.transport.login import check_login, login_faults
-from meshfold.ops.cli.mesh_checks import MeshState, login_check
 from meshfold.security import Grant
-from node_parts import parts_of, services_of
-from waiting import until
+from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder
+from meshfold_mesh.member.enrolment.authority_folder import LOGIN_S_MAX, RETIRED_KEPT
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.presence import credentials
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.credentials import MemberKeys
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_LIST, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
+from meshfold_mesh.transport import Login, NatsTransport
+from meshfold_mesh.transport.broker import Permissions
+from meshfold_mesh.transport.broker.jwt import _sign, key_text, mint_user
+from meshfold_mesh.transport.connection import NatsConnection
+from meshfold_mesh.transport.login import check_login, login_faults
+from meshfold_ops.cli.mesh_checks import MeshState, login_check
 
 OPEN = Permissions(pub=(">",), sub=(">",), allow_responses=True)
 

@@ -5,20 +5,21 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 import pytest
-from meshfold.core.concurrency.scope import Scope
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.open_broker import wide_open
+from mesh.tests.support.voting import NAMES, Voters
+from mesh.tests.support.waiting import until
 from meshfold.core.errors import GrantDenied
-from meshfold.core.model.registry import FrameKind
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.subjects import GROUP
-from meshfold.mesh.transport import NatsTransport
-from meshfold.mesh.voter.raft_transport import RaftTransport, raft_id
-from meshfold.security.channel import REQUEST
-from node_parts import parts_of
-from open_broker import wide_open
-from voting import NAMES, Voters
-from waiting import until
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.model.registry import FrameKind
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.subjects import GROUP
+from meshfold_mesh.transport import NatsTransport
+from meshfold_mesh.voter.raft_transport import RaftTransport, raft_id
+from meshfold_security.channel import REQUEST
 
 
 class Attack:

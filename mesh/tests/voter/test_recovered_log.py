@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from meshfold.consensus.repair import discard_damage
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
-from node_parts import control_of, parts_of
-from waiting import WAIT_S, until
+from mesh.tests.support.node_parts import control_of, parts_of
+from mesh.tests.support.waiting import WAIT_S, until
+from meshfold_consensus.repair import discard_damage
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
 
 
 async def test_the_policy_does_not_go_back_with_the_log(mesh: LocalMesh) -> None:

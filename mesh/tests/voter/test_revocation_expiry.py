@@ -5,15 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+
+from mesh.tests.support.node_parts import control_of, parts_of
+from mesh.tests.support.sealed_routes import FLOW, READING, signed
 from meshfold.core.errors import FrameRejected
-from meshfold.core.model.registry import Action
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold.mesh.voter.policy_rules import ENDED_MS, ended_revocations, follows
 from meshfold.security import Grant
-from meshfold.security.policy_record import REVOKED_MAX
-from node_parts import control_of, parts_of
-from sealed_routes import FLOW, READING, signed
+from meshfold_core.model.registry import Action
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.voter.policy_rules import ENDED_MS, ended_revocations, follows
+from meshfold_security.policy_record import REVOKED_MAX
 
 
 async def test_a_revocation_goes_when_its_grant_has_ended_and_not_before(mesh: LocalMesh) -> None:

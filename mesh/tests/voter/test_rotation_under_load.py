@@ -9,6 +9,11 @@ from typing import Any, Self
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from mesh.tests.support.node_parts import control_of, parts_of
+from mesh.tests.support.open_broker import wide_open
+from mesh.tests.support.sealed_routes import FLOW, VAULT, WAIT_S, delivered, lost, signed
+from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.errors import (
     FrameRejected,
@@ -17,14 +22,14 @@ from meshfold.core.errors import (
     TransportTimeout,
     WiringError,
 )
-from meshfold.core.model.registry import Action
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
-from meshfold.mesh.member.policy_sync import WRAP_OVERLAP_S
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_LIST, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold.mesh.protocol.keys import (
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.policy_sync import WRAP_OVERLAP_S
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_LIST, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.protocol.keys import (
     KEY_DECLARE,
     KEY_LIST,
     KEY_ROTATE,
@@ -33,14 +38,10 @@ from meshfold.mesh.protocol.keys import (
     RotateKey,
     ShredKey,
 )
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.security import Keyring
-from meshfold.security.policy_record import GRACE_MS
-from meshfold.security.wrap_record import WrapRecord
-from node_parts import control_of, parts_of
-from open_broker import wide_open
-from sealed_routes import FLOW, VAULT, WAIT_S, delivered, lost, signed
-from waiting import until
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_security import Keyring
+from meshfold_security.policy_record import GRACE_MS
+from meshfold_security.wrap_record import WrapRecord
 
 #: Events a second of the load, and how long it lasts around the change.
 RATE_HZ = 5_000
@@ -103,7 +104,7 @@ async def test_a_rotation_under_load_loses_nothing(mesh: LocalMesh) -> None:
 async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.live.outgoing.REPORT_S", 0.0)
+    monkeypatch.setattr("meshfold_mesh.live.outgoing.REPORT_S", 0.0)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)
         await hub.read(FLOW).ready(WAIT_S)
@@ -159,7 +160,7 @@ async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap
             await until(lambda: delivered(hub) == load.sent)
             assert lost(hub) == {}, "another reader saw a gap"
             first = next(frame for frame in frames if vector(frame) != before)
-            from meshfold.security.epochs import unpack_vector
+            from meshfold_security.epochs import unpack_vector
 
             for key_class in ("m", "d"):
                 with pytest.raises(KeyMissing):
@@ -196,7 +197,7 @@ async def test_a_lost_key_packet_is_asked_for_and_nothing_is_lost(mesh: LocalMes
 async def test_a_heartbeat_does_not_count_events_as_lost_that_wait_for_their_key(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.member.pending_frames.AGE_MS_MAX", 60_000)
+    monkeypatch.setattr("meshfold_mesh.member.pending_frames.AGE_MS_MAX", 60_000)
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("panel") as reader:
         sender: Any = edge.share(FLOW)
         bridge: Any = reader.read(FLOW)
@@ -238,7 +239,7 @@ async def test_a_route_that_is_shared_before_its_key_arrives_waits_for_it(
 async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.member.pending_frames.AGE_MS_MAX", 50)
+    monkeypatch.setattr("meshfold_mesh.member.pending_frames.AGE_MS_MAX", 50)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.share(FLOW).ready(WAIT_S)
         async with mesh.node("outsider"):
@@ -386,7 +387,7 @@ async def test_a_node_that_opens_nothing_and_tells_no_newer_key_is_asked_once(
         lost = X25519PrivateKey.generate().public_key().public_bytes_raw()
         directory._identities[voter.tag] = replace(voter, wrap_pub=lost)
         # Only a box uses the wrapping key.
-        monkeypatch.setattr("meshfold.security.channel_table.ROTATE_MS", 0)
+        monkeypatch.setattr("meshfold_security.channel_table.ROTATE_MS", 0)
         with pytest.raises(FrameRejected) as caught:
             await parts_of(edge).requester.ask(voter, REPORT, AskReport(), WAIT_S)
         assert caught.value.reason == "unwrap"
@@ -494,7 +495,7 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
 async def test_a_member_that_declares_all_it_can_stops_no_revocation(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.voter.policy_store.DECLARED_EACH_MAX", 8)
+    monkeypatch.setattr("meshfold_mesh.voter.policy_store.DECLARED_EACH_MAX", 8)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         declared = 0
         with pytest.raises(QueueFull, match="edge has 8"):
@@ -507,7 +508,7 @@ async def test_a_member_that_declares_all_it_can_stops_no_revocation(
         own = route("hub", "vault", "one", schema=Schema.int()).address
         await parts_of(hub).voter_client.ask(KEY_DECLARE, DeclareShreddable(own), WAIT_S)
         size = parts_of(hub).sealing.keyring.epochs.size_bytes
-        monkeypatch.setattr("meshfold.security.epochs.RAISES_BYTES_MAX", size)
+        monkeypatch.setattr("meshfold_security.epochs.RAISES_BYTES_MAX", size)
         rows = (await operator.query(GRANT_LIST, NOTHING, node="hub")).grants
         (wide,) = [row.id for row in rows if row.subject == "edge"]
         before = parts_of(hub).trust.policy_epoch

@@ -9,24 +9,27 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from meshfold.consensus import Command, Granted, RaftLog
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.separate_folders import LOCK, Machines, founded
+from mesh.tests.support.voting import NAMES, WAIT_S
+from mesh.tests.support.waiting import until
+from meshfold.consensus import RaftLog
 from meshfold.core import Action, Schema, route
-from meshfold.core.concurrency.tasks import end_jobs
 from meshfold.core.errors import ConfigError, Fenced, FrameRejected, NoQuorum
-from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock, local_identity
-from meshfold.mesh.member.enrolment.voter_state import VoterState
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
-from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
-from meshfold.mesh.voter.former_issuers import SERVED_KEY
-from meshfold.mesh.voter.rebuild import rebuild
-from meshfold.security import AT_ONCE, Authority, Capability
-from meshfold.security.voter_list import VoterList
-from node_parts import parts_of
-from separate_folders import LOCK, Machines, founded
-from voting import NAMES, WAIT_S
-from waiting import until
+from meshfold.security import Capability
+from meshfold_consensus import Command, Granted
+from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock, local_identity
+from meshfold_mesh.member.enrolment.voter_state import VoterState
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
+from meshfold_mesh.voter.former_issuers import SERVED_KEY
+from meshfold_mesh.voter.rebuild import rebuild
+from meshfold_security import AT_ONCE, Authority
+from meshfold_security.voter_list import VoterList
 
 COUNT = route("edge", "line", "count", schema=Schema.int())
 
@@ -154,8 +157,8 @@ async def test_a_decided_change_is_finished_after_every_voter_stopped_in_it(
 async def test_the_time_of_a_removed_voters_issuer_does_not_begin_anew_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.voter.former_issuers.HANDOVER_S", 3600.0)
-    monkeypatch.setattr("meshfold.mesh.voter.voter_services.FOLDER_S", 0.2)
+    monkeypatch.setattr("meshfold_mesh.voter.former_issuers.HANDOVER_S", 3600.0)
+    monkeypatch.setattr("meshfold_mesh.voter.voter_services.FOLDER_S", 0.2)
     async with founded(tmp_path, "hub") as machines:
         await machines.join("hub-2")
         async with machines.admin() as admin:
@@ -168,7 +171,7 @@ async def test_the_time_of_a_removed_voters_issuer_does_not_begin_anew_after_a_r
             await log.put(SERVED_KEY, json.dumps({issuer: 1800}).encode())
             await until(lambda: json.loads(log.state.values[SERVED_KEY].value)[issuer] != 1800)
         await machines.stop("hub")
-        monkeypatch.setattr("meshfold.mesh.voter.former_issuers.HANDOVER_S", 1800.0)
+        monkeypatch.setattr("meshfold_mesh.voter.former_issuers.HANDOVER_S", 1800.0)
         await machines.start("hub")
         await until(lambda: bytes.fromhex(issuer) in machines.control("hub").policy_store.record.revoked)
 
@@ -177,8 +180,8 @@ async def test_the_time_of_a_removed_voters_issuer_does_not_begin_anew_after_a_r
 async def test_a_removed_voters_issuer_is_revoked_and_the_nodes_that_it_admitted_stay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.voter.former_issuers.HANDOVER_S", 0.5)
-    monkeypatch.setattr("meshfold.mesh.voter.voter_services.FOLDER_S", 0.2)
+    monkeypatch.setattr("meshfold_mesh.voter.former_issuers.HANDOVER_S", 0.5)
+    monkeypatch.setattr("meshfold_mesh.voter.voter_services.FOLDER_S", 0.2)
     async with founded(tmp_path, "hub") as machines:
         await machines.join("hub-2", "edge", "away")
         await machines.stop("away")

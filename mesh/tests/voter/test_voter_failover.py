@@ -12,17 +12,18 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.sealed_routes import signed
+from mesh.tests.support.voting import NAMES, WAIT_S
+from mesh.tests.support.waiting import until
 from meshfold.consensus import Fence
 from meshfold.core import Schema, route
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from node_parts import parts_of
-from sealed_routes import signed
-from voting import NAMES, WAIT_S
-from waiting import until
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 
 T = TypeVar("T")
 ASK_S = 2.0

@@ -7,18 +7,19 @@ import shutil
 from pathlib import Path
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.separate_folders import LOCK, founded
+from mesh.tests.support.voting import NAMES, WAIT_S
+from mesh.tests.support.waiting import until
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError
-from meshfold.mesh.member.enrolment import AuthorityFolder, MemberFolder
-from meshfold.mesh.member.enrolment.init_mesh import init_mesh
-from meshfold.mesh.member.enrolment.invites import Invites
-from meshfold.mesh.member.enrolment.join_client import join
-from meshfold.mesh.node.arrival import ALONE_S
-from meshfold.mesh.protocol.members import INVITE_PUT, MEMBER_RETIRE, PutInvite, WhichMember
-from meshfold.mesh.transport.broker import EmbeddedServer
-from node_parts import parts_of
-from separate_folders import LOCK, founded
-from voting import NAMES, WAIT_S
-from waiting import until
+from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder
+from meshfold_mesh.member.enrolment.init_mesh import init_mesh
+from meshfold_mesh.member.enrolment.invites import Invites
+from meshfold_mesh.member.enrolment.join_client import join
+from meshfold_mesh.node.arrival import ALONE_S
+from meshfold_mesh.protocol.members import INVITE_PUT, MEMBER_RETIRE, PutInvite, WhichMember
+from meshfold_mesh.transport.broker import EmbeddedServer
 
 
 async def test_members_have_their_papers_renewed_whoever_leads(tmp_path: Path) -> None:
@@ -76,7 +77,7 @@ async def test_revoked_logins_reach_a_restarted_server_from_another_voter(
         machines.server = EmbeddedServer.start(tmp_path / "server", accounts)
         await machines.start("hub", "hub-3")
         # A guest that is disconnected while it waits for keys gets no answer. It must start alone, as outside tests.
-        monkeypatch.setattr("meshfold.mesh.node.arrival.ALONE_S", ALONE_S)
+        monkeypatch.setattr("meshfold_mesh.node.arrival.ALONE_S", ALONE_S)
         async with asyncio.timeout(WAIT_S):
             while True:
                 try:

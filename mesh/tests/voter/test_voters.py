@@ -11,20 +11,25 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.sealed_routes import signed
+from mesh.tests.support.voting import NAMES, WAIT_S, Voters
+from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied, MeshfoldError, NoQuorum, NotLeader
 from meshfold.mesh import Node
-from meshfold.mesh.member.enrolment.voter_state import VoterState
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.presence import credentials
-from meshfold.mesh.protocol.call import Call, Nothing
-from meshfold.mesh.protocol.credentials import CHALLENGE
-from meshfold.mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
-from meshfold.mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold.mesh.protocol.keys import KEY_ROTATE, RotateKey
-from meshfold.mesh.protocol.members import INVITE_PUT, PutInvite
-from meshfold.mesh.protocol.policy import POLICY_SIGN, VOTER_KEYS, KeyNames, PolicySignature, SignPolicy
-from meshfold.mesh.protocol.voters import (
+from meshfold_mesh.member.enrolment.voter_state import VoterState
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.presence import credentials
+from meshfold_mesh.protocol.call import Call, Nothing
+from meshfold_mesh.protocol.credentials import CHALLENGE
+from meshfold_mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
+from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
+from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
+from meshfold_mesh.protocol.members import INVITE_PUT, PutInvite
+from meshfold_mesh.protocol.policy import POLICY_SIGN, VOTER_KEYS, KeyNames, PolicySignature, SignPolicy
+from meshfold_mesh.protocol.voters import (
     VOTER_APPOINT,
     VOTER_CHANGE,
     VOTER_GRACE,
@@ -32,11 +37,7 @@ from meshfold.mesh.protocol.voters import (
     ChangeVoters,
     SetGrace,
 )
-from meshfold.security import Identity, PolicyRecord, Raise
-from node_parts import parts_of
-from sealed_routes import signed
-from voting import NAMES, WAIT_S, Voters
-from waiting import until
+from meshfold_security import Identity, PolicyRecord, Raise
 
 ASK_S = 5.0
 SECRET = route("edge", "vault", "secret", schema=Schema.str())
@@ -119,7 +120,7 @@ async def revoked(voters: Voters, operator: Node, name: str) -> bytes:
 async def test_one_of_three_may_be_away_and_two_may_not(
     voters: Voters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.rpc.voter_client.ASK_S_MAX", 3.0)
+    monkeypatch.setattr("meshfold_mesh.rpc.voter_client.ASK_S_MAX", 3.0)
     async with voters.mesh.node("operator") as operator:
         first = await voters.leader()
         await voters.stop(first)
@@ -303,7 +304,7 @@ def test_a_folder_is_refused_with_other_founders(tmp_path: Path, monkeypatch: py
 async def test_a_leader_that_the_server_reports_gone_is_given_up_without_a_timeout(
     voters: Voters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.consensus.pace.Pace.election_ticks", property(lambda pace: 100_000))
+    monkeypatch.setattr("meshfold_consensus.pace.Pace.election_ticks", property(lambda pace: 100_000))
     leader = await voters.leader()
     first, second = (voters.control(name).log for name in NAMES if name != leader)
     await until(lambda: first.status().leader == second.status().leader == leader)
@@ -311,5 +312,5 @@ async def test_a_leader_that_the_server_reports_gone_is_given_up_without_a_timeo
     await wire._scope.close()
     await until(lambda: leader not in (first.status().leader, second.status().leader))
     # If the vote was split, the timeout decides.
-    monkeypatch.setattr("meshfold.consensus.pace.Pace.election_ticks", property(lambda pace: 20))
+    monkeypatch.setattr("meshfold_consensus.pace.Pace.election_ticks", property(lambda pace: 20))
     await until(lambda: first.status().leader is not None)

@@ -26,7 +26,7 @@ struct Running {
 
 /// Leases ticks until none is left, one is not for the method `run`, or one needs more than a commit. `take` returns
 /// such a tick. Then it can be iterated again.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct Leases {
     step: Py<StepBase>,
     /// False if every tick needs more than a commit.

@@ -57,8 +57,8 @@ fn find(ports: &[Port], port: &Bound<'_, PyAny>) -> Option<usize> {
         })
 }
 
-/// The base class of `meshfold.core.actors.runtime.step.Step`.
-#[pyclass(subclass, frozen, module = "meshfold._native")]
+/// The base class of `meshfold_core.actors.runtime.step.Step`.
+#[pyclass(subclass, frozen, module = "meshfold_native")]
 pub(crate) struct StepBase {
     /// None in a worker process.
     graph: Option<Py<GraphBase>>,

@@ -18,7 +18,7 @@ use crate::turn::tainted;
 const EMITS_MAX: usize = 1 << 20;
 
 /// The base class of `meshfold.core.actors.Tick`.
-#[pyclass(subclass, module = "meshfold._native")]
+#[pyclass(subclass, module = "meshfold_native")]
 #[derive(Default)]
 pub(crate) struct TickBase {
     #[pyo3(get, name = "_step")]

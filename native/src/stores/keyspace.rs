@@ -13,7 +13,7 @@ use crate::graph::locked;
 use crate::stores::refused;
 
 /// The base class of `meshfold.core.stores.Keyspace`. The inner store is None once it is closed.
-#[pyclass(frozen, module = "meshfold._native")]
+#[pyclass(frozen, module = "meshfold_native")]
 pub(crate) struct KeyspaceBase {
     store: Mutex<Option<std::sync::Arc<Keyspace>>>,
     path: PathBuf,

@@ -15,7 +15,7 @@ use crate::route::RouteBase;
 use crate::stores::refused;
 
 /// The base class of `meshfold.core.stores.EventLog`.
-#[pyclass(subclass, frozen, module = "meshfold._native")]
+#[pyclass(subclass, frozen, module = "meshfold_native")]
 pub(crate) struct EventLogBase {
     log: Mutex<EventLog>,
     path: PathBuf,

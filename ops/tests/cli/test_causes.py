@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import TransportTimeout
-from meshfold.mesh.node.lineage_walk import ASKS_MAX, LineageWalk
-from meshfold.mesh.protocol.lineage import EVENTS_MAX, Cause, filter_causes
-from meshfold.ops.cli.why import cause_lines, silent_in
+from meshfold_mesh.node.lineage_walk import ASKS_MAX, LineageWalk
+from meshfold_mesh.protocol.lineage import EVENTS_MAX, Cause, filter_causes
+from meshfold_ops.cli.why import cause_lines, silent_in
 
 load, means, alarm = (route("line", "press", name, schema=Schema.int()) for name in ("load", "mean", "alarm"))
 

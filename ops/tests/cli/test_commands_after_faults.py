@@ -6,20 +6,21 @@ import asyncio
 from typing import Any
 
 import pytest
-from killing import killed
-from lying import command
+
+from mesh.tests.support.killing import killed
+from mesh.tests.support.lying import command
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.reporting import found_at
+from mesh.tests.support.storing import COUNTS, eventually, store
+from mesh.tests.support.waiting import WAIT_S, until
+from mesh.tests.support.working import LEASE_S, worker
 from meshfold.core import Action, Schema, route
 from meshfold.core.errors import StoreUnavailable
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.problem import ProblemKind
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.store.entry_reader import EntryReader
 from meshfold.security import Capability
-from node_parts import parts_of
-from reporting import found_at
-from storing import COUNTS, eventually, store
-from waiting import WAIT_S, until
-from working import LEASE_S, worker
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.problem import ProblemKind
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.store.entry_reader import EntryReader
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
 RATIO = route("line", "out", "ratio", schema=Schema.float(), keep="7d")

@@ -5,11 +5,12 @@ from __future__ import annotations
 import socket
 
 import pytest
-from healthy_node import well
-from meshfold.mesh.protocol.findings import findings
-from meshfold.ops.cli.check import CheckResult
-from meshfold.ops.cli.checks import exporter_check
-from meshfold.ops.cli.problem_checks import problem_checks
+
+from mesh.tests.support.healthy_node import well
+from meshfold_mesh.protocol.findings import findings
+from meshfold_ops.cli.check import CheckResult
+from meshfold_ops.cli.checks import exporter_check
+from meshfold_ops.cli.problem_checks import problem_checks
 
 
 def spans_check(counters: dict[str, dict[str, int]]) -> CheckResult:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
 from meshfold.core.errors import GrantDenied
-from meshfold.core.ports.connectors import Readings, Setup
-from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.node_queries import EXCEPTIONS
 from meshfold.testing import SimulatedMesh
+from meshfold_core.ports.connectors import Readings, Setup
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.node_queries import EXCEPTIONS
 
 RULES = """
 [roles.shop]

@@ -5,13 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 import msgspec
-from meshfold.mesh.member.context import Context
-from meshfold.mesh.member.own_files import own_files
-from meshfold.mesh.protocol.findings import findings
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.transport import TlsFiles
+
+from mesh.tests.support.plain_server import write_pair
 from meshfold.testing import SimulatedMesh
-from plain_server import write_pair
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.own_files import own_files
+from meshfold_mesh.protocol.findings import findings
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.transport import TlsFiles
 
 DAY_MS = 86_400_000
 

@@ -10,13 +10,14 @@ from pathlib import Path
 
 import httpx
 import pytest
+from typer.testing import CliRunner
+
 from meshfold.connectors.conformance import ServerProcess
-from meshfold.connectors.conformance.bench import until
 from meshfold.core.errors import WiringError
 from meshfold.mesh import LocalMesh
-from meshfold.ops.cli.app import app
-from meshfold.ops.deploy.systemd import node_unit
-from typer.testing import CliRunner
+from meshfold_connectors.conformance.bench import until
+from meshfold_ops.cli.app import app
+from meshfold_ops.deploy.systemd import node_unit
 
 
 def command(*words: object, code: int = 0) -> str:

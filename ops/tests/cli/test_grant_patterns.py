@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pytest
+
 from meshfold.core import Action
 from meshfold.core.errors import WiringError
-from meshfold.ops.cli.grants import pattern_of
-from meshfold.security.capability import check_pattern
+from meshfold_ops.cli.grants import pattern_of
+from meshfold_security.capability import check_pattern
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,10 @@ from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
-from meshfold.core.errors import ConfigError
-from meshfold.ops.cli.app import app
 from typer.testing import CliRunner
+
+from meshfold.core.errors import ConfigError
+from meshfold_ops.cli.app import app
 
 
 class Endpoint(ThreadingHTTPServer):

@@ -6,8 +6,9 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from meshfold.ops.cli.app import command_tree, run_command
-from meshfold.ops.cli.overview import TASKS
+
+from meshfold_ops.cli.app import command_tree, run_command
+from meshfold_ops.cli.overview import TASKS
 
 
 def groups(group: Any, words: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], Any]]:

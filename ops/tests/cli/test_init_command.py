@@ -9,12 +9,13 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from meshfold.core.errors import ConfigError
-from meshfold.mesh.member.context import Context
-from meshfold.ops.cli.app import app
-from meshfold.ops.cli.issuer_context import issuing_context
-from meshfold.security.join import JoinToken
 from typer.testing import CliRunner
+
+from meshfold.core.errors import ConfigError
+from meshfold_mesh.member.context import Context
+from meshfold_ops.cli.app import app
+from meshfold_ops.cli.issuer_context import issuing_context
+from meshfold_security.join import JoinToken
 
 
 def init(folder: Path, *options: str) -> list[str]:

@@ -11,7 +11,7 @@ import pytest
 #: Python swallows what a callback raises, as those of its import locks do.
 SCRIPT = """
 import os, signal, sys, weakref
-from meshfold.ops.cli.interrupts import exit_on_interrupt
+from meshfold_ops.cli.interrupts import exit_on_interrupt
 
 class Held: ...
 held = Held()

@@ -7,12 +7,13 @@ import json
 from pathlib import Path
 
 import pytest
-from meshfold.ops.cli.app import app
-from meshfold.security.join import JoinToken
-from node_parts import parts_of
-from separate_folders import Machines, founded
 from typer.testing import CliRunner
-from waiting import until
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.separate_folders import Machines, founded
+from mesh.tests.support.waiting import until
+from meshfold_ops.cli.app import app
+from meshfold_security.join import JoinToken
 
 
 async def invite(machines: Machines, *options: str) -> str:
@@ -25,7 +26,7 @@ async def invite(machines: Machines, *options: str) -> str:
 async def test_metrics_tell_when_the_issuer_and_the_first_fleet_expire(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.voter.voter_services.FOLDER_S", 0.05)
+    monkeypatch.setattr("meshfold_mesh.voter.voter_services.FOLDER_S", 0.05)
     async with founded(tmp_path, "hub") as machines:
 
         def expires_ms(kind: str) -> object:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import meshfold as mf
 import pytest
+
+import meshfold as mf
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 

@@ -8,8 +8,9 @@ import re
 from pathlib import Path
 
 import pytest
-from meshfold.core.logs import get_logger
-from meshfold.ops.cli.support import configure_logs, say
+
+from meshfold_core.logs import get_logger
+from meshfold_ops.cli.support import configure_logs, say
 
 HOSTILE = "\x1b]52;c;ZWNobyBoaQo=\x07\x9b2J\u202e\r\n2026-01-01 00:00:00,000 INFO forged"
 

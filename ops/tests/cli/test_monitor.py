@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.transport.broker import find_server
-from meshfold.ops.cli.monitor import monitor_check, server_info
+from meshfold_mesh.transport.broker import find_server
+from meshfold_ops.cli.monitor import monitor_check, server_info
 
 WAIT_S = 60.0
 DOORS = """

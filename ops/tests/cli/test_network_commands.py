@@ -12,10 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.ops.cli.app import run
-from packing import network_source
-from reflow_exports import KILN
+
+from core.tests.reflow_exports import KILN
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_ops.cli.app import run
+from ops.tests.support.packing import network_source
 
 DOCS = Path(__file__).parents[3] / "docs"
 HEAD = 'format = "meshfold-network/1"\nname = "desk"\n'

@@ -8,14 +8,15 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+
 from meshfold.consensus import Fence
 from meshfold.core.errors import ConfigError, PackRefused, WiringError
-from meshfold.mesh.base.files import write_private
-from meshfold.mesh.base.folders import FolderLock, state_folder
-from meshfold.ops.cli.new import new_app
-from meshfold.ops.cli.voter_commands import rebuild
 from meshfold.ops.packs import Pack, build_pack
-from packing import network_source
+from meshfold_mesh.base.files import write_private
+from meshfold_mesh.base.folders import FolderLock, state_folder
+from meshfold_ops.cli.new import new_app
+from meshfold_ops.cli.voter_commands import rebuild
+from ops.tests.support.packing import network_source
 
 
 @pytest.fixture

@@ -7,27 +7,28 @@ import errno
 from pathlib import Path
 
 import pytest
-from lying import command
+
+from mesh.tests.support.lying import command
+from mesh.tests.support.node_parts import control_of, parts_of
+from mesh.tests.support.reporting import found_at, told_by
+from mesh.tests.support.separate_folders import founded
+from mesh.tests.support.voting import WAIT_S
+from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.errors import TransportTimeout
-from meshfold.core.model.problems import PROBLEMS_MAX
 from meshfold.mesh import Node
-from meshfold.mesh.node.apps.runner import run_node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.members import MEMBER_RETIRE, WhichMember
-from meshfold.mesh.protocol.problem import LISTED_MAX, ProblemKind
-from meshfold.ops.cli.node_run import _with_traceback
-from node_parts import control_of, parts_of
-from reporting import found_at, told_by
-from separate_folders import founded
-from voting import WAIT_S
-from waiting import until
+from meshfold_core.model.problems import PROBLEMS_MAX
+from meshfold_mesh.node.apps.runner import run_node
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
+from meshfold_mesh.protocol.problem import LISTED_MAX, ProblemKind
+from meshfold_ops.cli.node_run import _with_traceback
 
 
 async def test_a_disk_that_was_full_is_no_problem_once_there_is_room(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.member.audit_log.WRITE_S", 0.01)
+    monkeypatch.setattr("meshfold_mesh.member.audit_log.WRITE_S", 0.01)
     async with mesh.node("hub") as hub:
         audit = parts_of(hub).records.audit
         write = parts_of(hub).records.audit._append
@@ -107,7 +108,7 @@ async def test_a_voter_whose_log_cannot_be_written_is_named(
 async def test_status_ends_with_1_while_there_is_a_problem_and_sends_nobody_to_itself(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.presence.credentials.KEYS_ASK_S", 0.2)
+    monkeypatch.setattr("meshfold_mesh.presence.credentials.KEYS_ASK_S", 0.2)
     hub = mesh.node("hub")
     await hub.__aenter__()
     async with mesh.node("edge") as edge:
@@ -140,7 +141,7 @@ async def test_problems_are_bounded(mesh: LocalMesh) -> None:
 async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_silent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.voter.expected_members.RETURN_S", 0.0)
+    monkeypatch.setattr("meshfold_mesh.voter.expected_members.RETURN_S", 0.0)
     async with founded(tmp_path, "hub") as machines:
         await machines.join("done", "late", "lost")
         keys = {
@@ -206,7 +207,7 @@ async def test_a_node_whose_app_has_failed_is_missed_and_the_voter_says_why(
 async def test_an_operator_that_raises_is_logged_and_doctor_warns(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.node.failure_log.CHECK_S", 0.01)
+    monkeypatch.setattr("meshfold_mesh.node.failure_log.CHECK_S", 0.01)
     level, ratio = (route("hub", "tank", name, schema=Schema.float()) for name in ("level", "ratio"))
     async with mesh.node("hub") as hub:
         hub.graph.pipe(level).map(lambda value: value / 0).into(ratio)

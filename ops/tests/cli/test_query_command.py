@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import pytest
+
 from meshfold.core.errors import WiringError
 from meshfold.core.query import Answer, BoundRow, TaintRow
-from meshfold.mesh.protocol.call import Answers
-from meshfold.mesh.protocol.node_queries import LatestEvent
-from meshfold.ops.cli.query import arguments, rows_text
+from meshfold_mesh.protocol.call import Answers
+from meshfold_mesh.protocol.node_queries import LatestEvent
+from meshfold_ops.cli.query import arguments, rows_text
 
 
 def test_words_are_fields_of_the_question() -> None:

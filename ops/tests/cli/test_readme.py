@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pyarrow.parquet
 import pytest
+
 from meshfold.connectors.conformance import ServerProcess
-from meshfold.connectors.conformance.bench import until
 from meshfold.mesh import LocalMesh
+from meshfold_connectors.conformance.bench import until
 
 README = (Path(__file__).parents[3] / "README.md").read_text("utf-8")
 

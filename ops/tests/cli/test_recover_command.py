@@ -9,9 +9,10 @@ import sys
 from pathlib import Path
 
 import pytest
+
 from meshfold.consensus import RaftLog
-from meshfold.consensus.disk import OsDisk
 from meshfold.core.errors import StoreDamaged
+from meshfold_consensus.disk import OsDisk
 
 
 def meshfold(*words: str) -> subprocess.CompletedProcess[str]:

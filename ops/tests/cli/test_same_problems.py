@@ -5,21 +5,22 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.actors import Network, Stop, actor
-from meshfold.core.concurrency.scope import Scope
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.report import DiskSpace
-from meshfold.mesh.telemetry.metrics import render
-from meshfold.mesh.telemetry.readiness import page_of, readiness_checks
-from meshfold.ops.cli.mesh_checks import inspect_mesh
-from meshfold.ops.cli.problem_checks import problem_checks
-from meshfold.ops.cli.status import status_of
-from meshfold.ops.cli.top import TopSampler
-from meshfold.ops.console.parts import MeshPart
-from meshfold.ops.console.survey import Survey
-from node_parts import parts_of
-from waiting import until
+from meshfold_core.concurrency.scope import Scope
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.report import DiskSpace
+from meshfold_mesh.telemetry.metrics import render
+from meshfold_mesh.telemetry.readiness import page_of, readiness_checks
+from meshfold_ops.cli.mesh_checks import inspect_mesh
+from meshfold_ops.cli.problem_checks import problem_checks
+from meshfold_ops.cli.status import status_of
+from meshfold_ops.cli.top import TopSampler
+from meshfold_ops.console.parts import MeshPart
+from meshfold_ops.console.survey import Survey
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
 #: The beginning of each problem that the test causes. A machine under load may add others.

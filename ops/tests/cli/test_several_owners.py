@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from lying import command
+from mesh.tests.support.lying import command
+from mesh.tests.support.waiting import WAIT_S
+from mesh.tests.support.working import worker
 from meshfold.core import Schema, route
-from meshfold.mesh.node.local import LocalMesh
-from waiting import WAIT_S
-from working import worker
+from meshfold_mesh.node.local import LocalMesh
 
 ALARM = route("line", "press", "alarm", schema=Schema.int())
 

@@ -5,16 +5,17 @@ from __future__ import annotations
 import threading
 
 import pytest
-from healthy_node import FLOW
-from lying import command
-from meshfold.core import Schema, route
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.findings import backlog_problems, findings
-from meshfold.mesh.protocol.report import REPORT, AskReport
-from meshfold.mesh.protocol.route_rows import Rows
-from meshfold.ops.cli.problem_checks import problem_checks
 from msgspec.structs import replace
-from waiting import WAIT_S, until
+
+from mesh.tests.support.healthy_node import FLOW
+from mesh.tests.support.lying import command
+from mesh.tests.support.waiting import WAIT_S, until
+from meshfold.core import Schema, route
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.findings import backlog_problems, findings
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.route_rows import Rows
+from meshfold_ops.cli.problem_checks import problem_checks
 
 
 @pytest.mark.parametrize(("rate_hz", "warns"), [(0.0, True), (200.0, True), (50_000.0, False)])

@@ -6,19 +6,20 @@ import asyncio
 import json
 
 import pytest
-from lying import command
+
+from mesh.tests.support.lying import command
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.reporting import found_at
+from mesh.tests.support.storing import COUNTS, eventually, store
+from mesh.tests.support.waiting import WAIT_S, until
+from mesh.tests.support.working import collect, worker
 from meshfold.core import Schema, route, sum_
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.problem import ProblemKind
-from meshfold.mesh.store.entry_reader import EntryReader
-from meshfold.mesh.store.row_log import Row
-from meshfold.mesh.store.sealing_queue import SealingQueue
-from meshfold.mesh.store.sender import OutboxSender
-from node_parts import parts_of
-from reporting import found_at
-from storing import COUNTS, eventually, store
-from waiting import WAIT_S, until
-from working import collect, worker
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.problem import ProblemKind
+from meshfold_mesh.store.entry_reader import EntryReader
+from meshfold_mesh.store.row_log import Row
+from meshfold_mesh.store.sealing_queue import SealingQueue
+from meshfold_mesh.store.sender import OutboxSender
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
 pytestmark = pytest.mark.slow
@@ -37,8 +38,8 @@ def backdate_frames(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught_up(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold.mesh.protocol.flow_totals.BEHIND_S_MIN", 0.1)
-    monkeypatch.setattr("meshfold.mesh.protocol.findings.BACKLOG_S_MAX", 0.1)
+    monkeypatch.setattr("meshfold_mesh.protocol.flow_totals.BEHIND_S_MIN", 0.1)
+    monkeypatch.setattr("meshfold_mesh.protocol.findings.BACKLOG_S_MAX", 0.1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(COUNTS).ready(WAIT_S)
         for number in range(10):
@@ -59,7 +60,7 @@ async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ages: list[float] = []
-    monkeypatch.setattr("meshfold.mesh.store.entry_reader.RECENT_MS", WAIT_S * 1000)
+    monkeypatch.setattr("meshfold_mesh.store.entry_reader.RECENT_MS", WAIT_S * 1000)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(COUNTS).ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)
@@ -84,7 +85,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
         await send(sender)
 
     monkeypatch.setattr(OutboxSender, "_send", send_later)
-    monkeypatch.setattr("meshfold.mesh.store.entry_reader.RECENT_MS", -1)
+    monkeypatch.setattr("meshfold_mesh.store.entry_reader.RECENT_MS", -1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(COUNTS).ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)

@@ -6,14 +6,15 @@ import asyncio
 from typing import Any
 
 import pytest
-from meshfold.core.concurrency.tasks import end_jobs
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.waiting import until
 from meshfold.core.errors import NoQuorum, TransportTimeout
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.elections import ELECTION_CAMPAIGN, ELECTION_RESIGN, Campaign
-from meshfold.mesh.protocol.leaders import GroupState
-from meshfold.ops.cli.status import Status, screen_of, status_of
-from node_parts import parts_of
-from waiting import until
+from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.elections import ELECTION_CAMPAIGN, ELECTION_RESIGN, Campaign
+from meshfold_mesh.protocol.leaders import GroupState
+from meshfold_ops.cli.status import Status, screen_of, status_of
 
 
 async def test_status_names_the_candidates_and_a_timeout_names_the_node(
@@ -22,7 +23,7 @@ async def test_status_names_the_candidates_and_a_timeout_names_the_node(
     async def never(*_: object) -> Any:
         await asyncio.Event().wait()
 
-    monkeypatch.setattr("meshfold.mesh.protocol.findings.LEADERLESS_S", 0.0)
+    monkeypatch.setattr("meshfold_mesh.protocol.findings.LEADERLESS_S", 0.0)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         parts_of(hub).responder.serve(ELECTION_CAMPAIGN, never)
         with pytest.raises(TransportTimeout, match=r"^hub did not answer `election_campaign` within 0\.1 s$"):
@@ -64,7 +65,7 @@ async def test_status_says_when_the_leader_cannot_list_the_elections(
         raise NoQuorum("no majority", group="control")
 
     async with mesh.node("hub"), mesh.node("operator") as operator:
-        monkeypatch.setattr("meshfold.consensus.Elections.all", late)
+        monkeypatch.setattr("meshfold_consensus.Elections.all", late)
         assert "leaders of elections are unknown" in str((await status_of(operator)).problems)
 
 

@@ -5,18 +5,19 @@ from __future__ import annotations
 import io
 
 import pytest
-from healthy_node import FLOW
-from meshfold.mesh.protocol.flow_totals import readings_of
-from meshfold.mesh.protocol.leaders import GroupState
-from meshfold.ops.cli.status import NodeLine, Status
-from meshfold.ops.cli.status import screen_of as status_screen
-from meshfold.ops.cli.top import TopSample, screen_of
-from meshfold.ops.demo.summary import Refused
-from meshfold.ops.demo.view import render
-from meshfold.ops.terminal import Screen
 from msgspec.structs import replace
 from rich.console import Console
-from summaries import GOOD
+
+from mesh.tests.support.healthy_node import FLOW
+from meshfold_mesh.protocol.flow_totals import readings_of
+from meshfold_mesh.protocol.leaders import GroupState
+from meshfold_ops.cli.status import NodeLine, Status
+from meshfold_ops.cli.status import screen_of as status_screen
+from meshfold_ops.cli.top import TopSample, screen_of
+from meshfold_ops.demo.summary import Refused
+from meshfold_ops.demo.view import render
+from meshfold_ops.terminal import Screen
+from ops.tests.support.summaries import GOOD
 
 ROW = replace(
     FLOW,

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from healthy_node import BRIDGE, FLOW
-from meshfold.mesh.protocol.flow_totals import readings_of
-from meshfold.mesh.protocol.route_rows import BridgeRow, Rows
-from meshfold.ops.cli.top import unread_routes
 from msgspec.structs import replace
+
+from mesh.tests.support.healthy_node import BRIDGE, FLOW
+from meshfold_mesh.protocol.flow_totals import readings_of
+from meshfold_mesh.protocol.route_rows import BridgeRow, Rows
+from meshfold_ops.cli.top import unread_routes
 
 
 def bridge(route: str, events: int, pending: int = 0) -> BridgeRow:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
+
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import WiringError
-from meshfold.mesh.protocol.traces import AskTrace, Span, SpanLink, Trace
-from meshfold.ops.cli.trace import trace_query, tree
-from msgspec.structs import replace
+from meshfold_mesh.protocol.traces import AskTrace, Span, SpanLink, Trace
+from meshfold_ops.cli.trace import trace_query, tree
 
 RAW = route("edge", "thermal", "raw", schema=Schema.float())
 

@@ -7,13 +7,14 @@ import sys
 from pathlib import Path
 
 import pytest
+
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.member.config import NodeSettings, load_settings
-from meshfold.mesh.node.apps.runner import load_app
-from meshfold.ops.cli.network_files import actors_of
-from meshfold.ops.demo.node_process import NodeProcess
-from meshfold.ops.deploy.systemd import node_unit
 from meshfold.ops.packs import Packs
+from meshfold_mesh.member.config import NodeSettings, load_settings
+from meshfold_mesh.node.apps.runner import load_app
+from meshfold_ops.cli.network_files import actors_of
+from meshfold_ops.demo.node_process import NodeProcess
+from meshfold_ops.deploy.systemd import node_unit
 
 SENT = """
 [node]

@@ -9,21 +9,22 @@ import sys
 
 import numpy
 import pytest
-from console_client import bearer, console, feed
-from healthy_node import FLOW
+from msgspec.structs import replace
+
+from mesh.tests.support.healthy_node import FLOW
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import COUNTS
+from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.call import NOTHING
-from meshfold.mesh.protocol.flow_totals import Traffic, totals_of
-from meshfold.mesh.protocol.grants import GRANT_LIST
-from meshfold.ops.console.api import STATIC
-from meshfold.ops.console.listener import listen_on
-from meshfold.ops.console.schedule import PERIODS_S, STEP_S, Schedule
-from msgspec.structs import replace
-from node_parts import parts_of
-from storing import COUNTS
-from waiting import WAIT_S, until
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.flow_totals import Traffic, totals_of
+from meshfold_mesh.protocol.grants import GRANT_LIST
+from meshfold_ops.console.api import STATIC
+from meshfold_ops.console.listener import listen_on
+from meshfold_ops.console.schedule import PERIODS_S, STEP_S, Schedule
+from ops.tests.support.console_client import bearer, console, feed
 
 counts, secret = (route("hub", "line", name, schema=Schema.int()) for name in ("counts", "secret"))
 

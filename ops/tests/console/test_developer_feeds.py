@@ -9,18 +9,19 @@ import time
 from dataclasses import dataclass
 from typing import Any
 
-import meshfold as mf
 import pytest
-from console_client import console, feed
+
+import meshfold as mf
+from mesh.tests.support.storing import READING
+from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Action, Graph
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.mesh.protocol.rules import RULES_APPLY, RulesText
-from meshfold.ops.console.envelope import ALL_KEYS, LINES_MAX, SPANS_MAX, Envelope
-from meshfold.ops.console.event_rows import point_of
-from meshfold.ops.console.history_feed import ROWS_MAX
 from meshfold.security import Capability
-from storing import READING
-from waiting import WAIT_S, until
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
+from meshfold_ops.console.envelope import ALL_KEYS, LINES_MAX, SPANS_MAX, Envelope
+from meshfold_ops.console.event_rows import point_of
+from meshfold_ops.console.history_feed import ROWS_MAX
+from ops.tests.support.console_client import console, feed
 
 
 @dataclass

@@ -7,12 +7,13 @@ import random
 from pathlib import Path
 
 import pytest
+
 from meshfold.core import Graph
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.node.apps.host_sampler import Sampler, routes_of
-from meshfold.ops.cli.support import parse_duration
-from meshfold.ops.demo import node_process
-from meshfold.ops.demo.wire_tap import MessageCounter
+from meshfold_mesh.node.apps.host_sampler import Sampler, routes_of
+from meshfold_ops.cli.support import parse_duration
+from meshfold_ops.demo import node_process
+from meshfold_ops.demo.wire_tap import MessageCounter
 
 
 @pytest.mark.parametrize("seed", range(20))

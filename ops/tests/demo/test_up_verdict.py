@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from healthy_node import FLOW
 from msgspec.structs import replace
-from summaries import BROKER, GOOD
+
+from mesh.tests.support.healthy_node import FLOW
+from ops.tests.support.summaries import BROKER, GOOD
 
 
 def test_a_run_in_which_events_arrived_holds() -> None:

@@ -6,16 +6,17 @@ from pathlib import Path
 
 import msgspec
 import pytest
+
+from mesh.tests.support.separate_folders import LOCK, founded
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.member.enrolment import AuthorityFolder, RootLock
-from meshfold.mesh.member.enrolment.backup_file import Backup, create_backup, open_backup
-from meshfold.mesh.voter.backup_schedule import BACKUP_CHECK_S, DAYS_KEPT, RETRIES
-from meshfold.ops.deploy.backup import restore_backup
-from meshfold.security.backup import DOMAIN, SealedBackup
-from meshfold.security.key_tree import wrap
 from meshfold.testing import SimulatedMesh
-from separate_folders import LOCK, founded
+from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock
+from meshfold_mesh.member.enrolment.backup_file import Backup, create_backup, open_backup
+from meshfold_mesh.voter.backup_schedule import BACKUP_CHECK_S, DAYS_KEPT, RETRIES
+from meshfold_ops.deploy.backup import restore_backup
+from meshfold_security.backup import DOMAIN, SealedBackup
+from meshfold_security.key_tree import wrap
 
 
 async def test_a_wrong_key_a_damaged_file_and_a_folder_in_use_are_refused(tmp_path: Path) -> None:

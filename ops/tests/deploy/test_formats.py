@@ -8,31 +8,32 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from meshfold.connectors.gateway.saved_version import SavedVersion
+from msgspec import msgpack
+
+from mesh.tests.support.separate_folders import LOCK
 from meshfold.consensus import Fence, Token
 from meshfold.core import Graph, History, Schema, route
 from meshfold.core.actors import Actor, In, Network, Out, Tick
 from meshfold.core.errors import NewerFormat, StoreDamaged
-from meshfold.core.formats import VERSION_FILE, Format
-from meshfold.core.operators.checkpoint import restore_checkpoint, save_checkpoint
 from meshfold.core.stores import EventLog, Keyspace
-from meshfold.core.stores.keyspace import VERSION_KEY
-from meshfold.core.writes.kept import KeptWrites
 from meshfold.mesh import Node
-from meshfold.mesh.member.enrolment.backup_file import create_backup, open_backup
-from meshfold.mesh.member.enrolment.init_mesh import init_mesh
-from meshfold.mesh.sites.folder import LinkFolder, LinkSettings
-from meshfold.mesh.sites.journal import open_journal
-from meshfold.mesh.sites.rules import Rules
-from meshfold.mesh.store.local_store import LocalStore
-from meshfold.mesh.store.row_log import Row
-from meshfold.ops.cli.app import command_tree
 from meshfold.ops.packs import Packs, build_pack
-from meshfold.security.tunnel import Card
 from meshfold.testing import SimulatedMesh
-from msgspec import msgpack
-from packing import network_source
-from separate_folders import LOCK
+from meshfold_connectors.gateway.saved_version import SavedVersion
+from meshfold_core.formats import VERSION_FILE, Format
+from meshfold_core.operators.checkpoint import restore_checkpoint, save_checkpoint
+from meshfold_core.stores.keyspace import VERSION_KEY
+from meshfold_core.writes.kept import KeptWrites
+from meshfold_mesh.member.enrolment.backup_file import create_backup, open_backup
+from meshfold_mesh.member.enrolment.init_mesh import init_mesh
+from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
+from meshfold_mesh.sites.journal import open_journal
+from meshfold_mesh.sites.rules import Rules
+from meshfold_mesh.store.local_store import LocalStore
+from meshfold_mesh.store.row_log import Row
+from meshfold_ops.cli.app import command_tree
+from meshfold_security.tunnel import Card
+from ops.tests.support.packing import network_source
 
 COUNTS = route("hub", "line", "counts", schema=Schema.int())
 #: Writes something into a folder, and returns the ways to open it.

@@ -8,16 +8,17 @@ from pathlib import Path
 
 import msgspec
 import pytest
+
+from mesh.tests.support.separate_folders import founded
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.member.enrolment import MemberFolder
-from meshfold.mesh.protocol.rules import Revision
-from meshfold.ops.deploy.kubernetes import api, controller
-from meshfold.ops.deploy.kubernetes.plan import Plan
-from meshfold.ops.deploy.kubernetes.pod import VoterPod
-from meshfold.ops.deploy.kubernetes.prepare import prepare
-from meshfold.ops.deploy.kubernetes.release_rules import apply_rules
-from meshfold.ops.deploy.kubernetes.worker import join_worker
-from separate_folders import founded
+from meshfold_mesh.member.enrolment import MemberFolder
+from meshfold_mesh.protocol.rules import Revision
+from meshfold_ops.deploy.kubernetes import api, controller
+from meshfold_ops.deploy.kubernetes.plan import Plan
+from meshfold_ops.deploy.kubernetes.pod import VoterPod
+from meshfold_ops.deploy.kubernetes.prepare import prepare
+from meshfold_ops.deploy.kubernetes.release_rules import apply_rules
+from meshfold_ops.deploy.kubernetes.worker import join_worker
 
 RULES = '[roles.web]\npublishes = ["kiln/>"]\n[nodes]\nweb = ["web-*"]\n'
 

@@ -9,14 +9,15 @@ import subprocess
 from pathlib import Path
 
 import pytest
+
+from mesh.tests.support.separate_folders import LOCK
 from meshfold.core.errors import ConfigError
-from meshfold.mesh.member.enrolment import AuthorityFolder
-from meshfold.mesh.member.enrolment.init_mesh import init_mesh
-from meshfold.mesh.transport.broker import find_server
-from meshfold.ops.cli.app import run_command
-from meshfold.ops.deploy.host import hand_over
-from meshfold.ops.deploy.systemd import cluster_config, nats_unit, server_name, write_cluster_config
-from separate_folders import LOCK
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.member.enrolment.init_mesh import init_mesh
+from meshfold_mesh.transport.broker import find_server
+from meshfold_ops.cli.app import run_command
+from meshfold_ops.deploy.host import hand_over
+from meshfold_ops.deploy.systemd import cluster_config, nats_unit, server_name, write_cluster_config
 
 
 def test_a_server_is_named_after_its_address_and_never_renamed(tmp_path: Path) -> None:

@@ -6,15 +6,16 @@ import sys
 from importlib import metadata
 from types import ModuleType
 
-import meshfold
 import msgspec
 import pytest
-from healthy_node import WELL
-from meshfold.mesh.node.apps.app_version import find_app_version
-from meshfold.mesh.protocol.findings import findings
-from meshfold.mesh.protocol.problem import ProblemKind
-from meshfold.mesh.protocol.report import Report
+
+import meshfold
+from mesh.tests.support.healthy_node import WELL
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.node.apps.app_version import find_app_version
+from meshfold_mesh.protocol.findings import findings
+from meshfold_mesh.protocol.problem import ProblemKind
+from meshfold_mesh.protocol.report import Report
 
 
 async def test_status_shows_the_versions_of_an_app_until_they_agree(

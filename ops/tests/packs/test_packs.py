@@ -13,14 +13,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
 from meshfold.core import Graph
 from meshfold.core.actors import Network
 from meshfold.core.errors import ConfigError, EffectDenied, PackRefused, WiringError
 from meshfold.ops.packs import Pack, PackKey, Packs, build_pack
-from meshfold.ops.packs.archive import write_archive
-from meshfold.security import read_audit
-from meshfold.security.pack_key import pack_digest
-from packing import network_source, python_source, source, wasm_source
+from meshfold_ops.packs.archive import write_archive
+from meshfold_security import read_audit
+from meshfold_security.pack_key import pack_digest
+from ops.tests.support.packing import network_source, python_source, source, wasm_source
 
 KINDS = pytest.mark.parametrize("make", [network_source, python_source, wasm_source])
 

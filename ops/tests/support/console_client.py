@@ -9,11 +9,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any
 
 import httpx
+
+from mesh.tests.support.waiting import WAIT_S
 from meshfold.mesh import Node
-from meshfold.mesh.node.local import LocalMesh
-from meshfold.ops.console.listener import listen_on
-from meshfold.ops.console.server import serve
-from waiting import WAIT_S
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_ops.console.listener import listen_on
+from meshfold_ops.console.server import serve
 
 Document = dict[str, Any]
 

@@ -15,15 +15,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from core_fuzz_targets import Parts
+from core.tests.core_fuzz_targets import Parts
+from core.tests.reflow_exports import CASES, KILN, single
 from meshfold.core import Graph
 from meshfold.core.actors import Network, templates
 from meshfold.core.errors import MeshfoldError
 from meshfold.ops.packs import Pack, PackKey, Packs, build_pack
-from meshfold.ops.packs.archive import write_archive
-from meshfold.security.pack_key import pack_digest
-from packing import network_source, python_source, wasm_source
-from reflow_exports import CASES, KILN, single
+from meshfold_ops.packs.archive import write_archive
+from meshfold_security.pack_key import pack_digest
+from ops.tests.support.packing import network_source, python_source, wasm_source
 
 __all__ = ("NETWORK_TARGETS",)
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import wasmtime
-from meshfold.ops.packs.archive import write_archive
+
+from meshfold_ops.packs.archive import write_archive
 
 NETWORK = """
 format = "meshfold-network/1"

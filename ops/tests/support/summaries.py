@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from healthy_node import FLOW
-from meshfold.ops.demo.summary import BrokerView, ControlLeader, Summary
 from msgspec.structs import replace
+
+from mesh.tests.support.healthy_node import FLOW
+from meshfold_ops.demo.summary import BrokerView, ControlLeader, Summary
 
 BROKER = BrokerView("2.14.3", frames_seen=5, plaintext_found=0, control_found=1)
 GOOD = Summary(

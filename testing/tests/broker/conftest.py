@@ -8,10 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from brokers import WAIT_S, AnyBroker, NatsBroker, SimulatedBroker
-from meshfold.testing.broker import BrokerLimits
-from wire_client import WireClient, WireClients
-from wire_stream import WireStream, code
+
+from mesh.tests.support.brokers import WAIT_S, AnyBroker, NatsBroker, SimulatedBroker
+from mesh.tests.support.wire_client import WireClient, WireClients
+from mesh.tests.support.wire_stream import WireStream, code
+from meshfold_testing.broker import BrokerLimits
 
 
 @pytest.fixture

@@ -7,11 +7,11 @@ import json
 import re
 from typing import Any
 
-from brokers import WAIT_S
-from meshfold.testing.broker.times import format_time, parse_time
-from storing import POLL_S
-from wire_client import Delivery, WireClient
-from wire_stream import WireStream, code
+from mesh.tests.support.brokers import WAIT_S
+from mesh.tests.support.storing import POLL_S
+from mesh.tests.support.wire_client import Delivery, WireClient
+from mesh.tests.support.wire_stream import WireStream, code
+from meshfold_testing.broker.times import format_time, parse_time
 
 #: The shortest time between heartbeats that a real server takes.
 BEATING = {"idle_heartbeat": 10**8}

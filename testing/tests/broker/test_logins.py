@@ -8,12 +8,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from brokers import AnyBroker, NatsBroker, SimulatedBroker, public_key, restart
-from meshfold.mesh.transport.broker import Permissions, account_update_subject, mint_account
-from meshfold.mesh.transport.broker.jwt import _sign, key_text
-from meshfold.testing.broker import BrokerLimits
-from plain_server import PlainServer
-from wire_client import CLOSED, Delivery, WireClient, WireClients, error
+
+from mesh.tests.support.brokers import AnyBroker, NatsBroker, SimulatedBroker, public_key, restart
+from mesh.tests.support.plain_server import PlainServer
+from mesh.tests.support.wire_client import CLOSED, Delivery, WireClient, WireClients, error
+from meshfold_mesh.transport.broker import Permissions, account_update_subject, mint_account
+from meshfold_mesh.transport.broker.jwt import _sign, key_text
+from meshfold_testing.broker import BrokerLimits
 
 REFUSED = [error("Authorization Violation"), CLOSED]
 

@@ -8,10 +8,11 @@ import os
 from datetime import datetime
 
 import pytest
-from brokers import WAIT_S, AnyBroker, restart
-from meshfold.testing.broker import BrokerLimits
-from storing import POLL_S
-from wire_client import CLOSED, Delivery, WireClient, WireClients, error
+
+from mesh.tests.support.brokers import WAIT_S, AnyBroker, restart
+from mesh.tests.support.storing import POLL_S
+from mesh.tests.support.wire_client import CLOSED, Delivery, WireClient, WireClients, error
+from meshfold_testing.broker import BrokerLimits
 
 HEADERS = b"NATS/1.0\r\nMf-Key: value\r\n\r\n"
 MIB = 1024 * 1024

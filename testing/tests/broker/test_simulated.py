@@ -7,10 +7,11 @@ import time
 from collections.abc import AsyncIterator, Callable
 
 import pytest
-from brokers import SimulatedBroker, restart
-from meshfold.testing.broker import BrokerLimits
-from wire_client import CLOSED, WireClient, WireClients, error
-from wire_stream import WireStream, code
+
+from mesh.tests.support.brokers import SimulatedBroker, restart
+from mesh.tests.support.wire_client import CLOSED, WireClient, WireClients, error
+from mesh.tests.support.wire_stream import WireStream, code
+from meshfold_testing.broker import BrokerLimits
 
 HOUR_S = 3600
 

@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from brokers import AnyBroker, SimulatedBroker, restart
-from meshfold.testing.broker.times import parse_time
-from plain_server import PlainServer
-from wire_client import WireClient, WireClients
-from wire_stream import CONFIG, WireStream, code
+
+from mesh.tests.support.brokers import AnyBroker, SimulatedBroker, restart
+from mesh.tests.support.plain_server import PlainServer
+from mesh.tests.support.wire_client import WireClient, WireClients
+from mesh.tests.support.wire_stream import CONFIG, WireStream, code
+from meshfold_testing.broker.times import parse_time
 
 EXPECTING = b"NATS/1.0\r\nNats-Expected-Stream: S\r\nMf-Key: value\r\n\r\n"
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from brokers import OPEN, WAIT_S, AnyBroker, arrived, restart
+
+from mesh.tests.support.brokers import OPEN, WAIT_S, AnyBroker, arrived, restart
 from meshfold.core.errors import GrantDenied, TooLarge, TransportClosed, TransportTimeout, WiringError
 from meshfold.core.ports import Message, Transport, TransportEvent
-from meshfold.mesh.transport.broker import Permissions
+from meshfold_mesh.transport.broker import Permissions
 
 
 async def connected(broker: AnyBroker, name: str, permissions: Permissions = OPEN) -> Transport:

@@ -7,7 +7,6 @@ from collections import Counter
 from typing import Final
 
 from meshfold.testing import SimulatedMesh
-
 from testing.tests.life.model.audits import disagreements
 from testing.tests.life.model.history import Audit, Command, ConsumerAction, DeadLetter, TaskSeen
 from testing.tests.life.world import OWN_ERROR, World

@@ -9,7 +9,6 @@ from typing import Final
 from meshfold.connectors import Setup
 from meshfold.core import Event
 from meshfold.core.errors import Rejected
-
 from testing.tests.life.records import Reading
 from testing.tests.life.world import OWN_ERROR, World
 

@@ -11,10 +11,9 @@ from typing import Any, Final, Literal
 
 from meshfold.consensus import Fence
 from meshfold.core import Retry, Route
-from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Bridge, Node
-
+from meshfold_core.concurrency.tasks import first_of
 from testing.tests.life.database import Database
 from testing.tests.life.model.history import ARCHIVE, FIRST_GATEWAY, PIPELINE, RETRIES, Reading, Written
 from testing.tests.life.records import READINGS, SETPOINT, Setpoint, Totals, add_up, reading_of, results_of

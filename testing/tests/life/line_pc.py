@@ -13,10 +13,9 @@ from typing import Any, ClassVar, Final
 
 import meshfold as mf
 from meshfold.connectors import Reading, Readings, Setup
-from meshfold.connectors.gateway.plan import Surroundings
-from meshfold.connectors.gateway.running import Gateway
 from meshfold.core.actors import Effects, Var
-
+from meshfold_connectors.gateway.plan import Surroundings
+from meshfold_connectors.gateway.running import Gateway
 from testing.tests.life.model.history import FILE, Handled
 from testing.tests.life.world import POLL_S, World
 

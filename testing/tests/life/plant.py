@@ -17,7 +17,6 @@ from typing import Any, Final
 
 from meshfold.mesh import Node
 from meshfold.testing import CommandFailed, SimulatedMesh
-
 from testing.tests.life.consumer_commands import ConsumerCommands
 from testing.tests.life.gateway import Gateway
 from testing.tests.life.line_pc import LINE_PC, gateway_file, line_pc

@@ -7,10 +7,9 @@ import contextlib
 from typing import Any
 
 from meshfold.core import Event
-from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Bridge, Node
-
+from meshfold_core.concurrency.tasks import first_of
 from testing.tests.life import records
 from testing.tests.life.gateway import KEEP_BYTES
 from testing.tests.life.model.history import (

@@ -8,9 +8,8 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from meshfold.core.concurrency.tasks import all_of, first_of
 from meshfold.testing import SimulatedMesh, simulate
-
+from meshfold_core.concurrency.tasks import all_of, first_of
 from testing.tests.life.actions.table import Action
 from testing.tests.life.line_pc import installed_connectors
 from testing.tests.life.model.history import Crash

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from meshfold.mesh.voter.backup_schedule import DAYS_KEPT
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.voter.backup_schedule import DAYS_KEPT
 
 #: It keeps events until their retention ends, so it grows as long as there are new ones.
 OUTBOX: Final = "outbox"

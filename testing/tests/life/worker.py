@@ -15,10 +15,9 @@ import meshfold as mf
 from meshfold.consensus import Lease
 from meshfold.core import Graph, Retry, key
 from meshfold.core.actors import Var
-from meshfold.core.concurrency.tasks import first_of
 from meshfold.core.errors import MeshfoldError, Rejected
 from meshfold.mesh import Consumer, Node, WorkQueue
-
+from meshfold_core.concurrency.tasks import first_of
 from testing.tests.life.database import Database
 from testing.tests.life.model.history import (
     ALARMS,

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from meshfold.core.errors import Rejected
-
 from testing.tests.life.model.history import (
     BALANCE,
     BILLING,

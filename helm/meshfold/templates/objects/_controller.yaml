@@ -46,7 +46,7 @@ subjects: [{kind: ServiceAccount, name: "{{ $full }}-voters", namespace: {{ .Rel
 - name: {{ index . 1 }}
   {{- include "meshfold.image" (list $ dict) | nindent 2 }}
   # -I: never import from the volume, to which the node and its app can write.
-  command: [env, --block-signal=TERM, python, -I, -m, meshfold.ops.deploy.kubernetes, {{ index . 1 }}, "{{ include "meshfold.fullname" $ }}-mesh"]
+  command: [env, --block-signal=TERM, python, -I, -m, meshfold_ops.deploy.kubernetes, {{ index . 1 }}, "{{ include "meshfold.fullname" $ }}-mesh"]
   workingDir: /
   env: {{- include "meshfold.env" (list $ dict) | nindent 4 }}
   resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 512Mi}}

@@ -19,7 +19,7 @@ spec:
     {{- $voters := include "meshfold.votersName" . }}
     - name: test
       {{- include "meshfold.image" (list $ dict) | nindent 6 }}
-      command: [python, -P, -m, meshfold.ops.deploy.kubernetes, test]
+      command: [python, -P, -m, meshfold_ops.deploy.kubernetes, test]
       args:
         {{- range until (int .Values.voters.replicas) }}
         - "{{ $voters }}-{{ . }}.{{ $voters }}"

@@ -5,8 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Literal
 
-from meshfold.testing.machine.scheduler import START_NS
-
+from meshfold_testing.machine.scheduler import START_NS
 from testing.tests.life.actions.durations import a_moment, a_while, until_it_shows
 from testing.tests.life.model.violation import RECORD_S
 from testing.tests.life.plant import BROKER, Plant

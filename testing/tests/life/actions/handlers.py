@@ -9,7 +9,6 @@ from typing import Final
 
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
-
 from testing.tests.life.actions.durations import LASTING, a_moment, a_while, until_it_shows
 from testing.tests.life.gateway import KEEP_BYTES, TICK_S
 from testing.tests.life.model.history import QUEUE, SUMMARIES, TABLE

@@ -1,0 +1,79 @@
+"""The connectors by the names that files use for them: the built-in ones, and those that other packages add.
+
+A package adds one with an entry point in the group `meshfold.sources` or `meshfold.sinks`, which names a class.
+"""
+
+from __future__ import annotations
+
+import importlib
+from importlib import metadata
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+from meshfold_core.errors import ConfigError, SchemaMismatch
+from meshfold_core.model.arguments import suggestion
+
+__all__ = ("Kind", "extra_of", "find_class", "load_class")
+
+Kind: TypeAlias = Literal["source", "sink"]
+
+
+class _BuiltIn(NamedTuple):
+    module: str
+    extra: str | None
+    source: str | None
+    sink: str | None
+
+
+_BUILT_IN: Final = {
+    "can": _BuiltIn("can_bus", "can", "CanBus", None),
+    "influx": _BuiltIn("influx", "influx", None, "Influx"),
+    "kafka": _BuiltIn("kafka", "kafka", "KafkaSource", "KafkaSink"),
+    "modbus": _BuiltIn("modbus", "modbus", "Modbus", None),
+    "mqtt": _BuiltIn("mqtt", "mqtt", "MqttSource", "MqttSink"),
+    "nats": _BuiltIn("nats", None, "NatsSource", "NatsSink"),
+    "opcua": _BuiltIn("opcua", "opcua", "OpcUa", None),
+    "parquet": _BuiltIn("parquet", "arrow", None, "Parquet"),
+    "postgres": _BuiltIn("postgres", "postgres", None, "Postgres"),
+    "serial": _BuiltIn("serial_lines", "serial", "SerialLines", None),
+    "web": _BuiltIn("web_feed", "web", None, "WebFeed"),
+}
+
+
+def extra_of(use: str) -> str | None:
+    """Return the extra that a built-in connector needs."""
+    return _BUILT_IN[use].extra if use in _BUILT_IN else None
+
+
+def load_class(name: str) -> Any:
+    """Return a built-in connector by the name of its class.
+
+    :raises ConfigError: if its library is not installed
+    """
+    entry = next(entry for entry in _BUILT_IN.values() if name in (entry.source, entry.sink))
+    try:
+        return getattr(importlib.import_module(f"meshfold_connectors.{entry.module}"), name)
+    except (ImportError, SchemaMismatch) as error:
+        library = error.name if isinstance(error, ImportError) else error.fields["expected"]
+        raise ConfigError(
+            f"{name} needs {library}, which is not installed",
+            fix=f"run: pip install 'meshfold[{entry.extra}]'",
+            item=entry.extra,
+        ) from None
+
+
+def find_class(kind: Kind, use: str) -> Any:
+    """Return the class of a source or a sink. A built-in one wins over an entry point.
+
+    :raises ConfigError: if there is none, or it cannot be imported
+    """
+    built_in = {name: getattr(entry, kind) for name, entry in _BUILT_IN.items() if getattr(entry, kind)}
+    if use in built_in:
+        return load_class(built_in[use])
+    added = metadata.entry_points(group=f"meshfold.{kind}s")
+    if use not in added.names:
+        known = sorted({*built_in, *added.names})
+        raise ConfigError(f"there is no {kind} {use!r:.80}", fix=suggestion(use, known), item=use)
+    try:
+        return added[use].load()
+    except Exception as error:
+        raise ConfigError(f"the {kind} {use} cannot be imported: {error!r}", item=use) from error

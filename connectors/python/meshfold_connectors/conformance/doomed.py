@@ -1,0 +1,26 @@
+"""The gateway that a conformance test kills. That test sends it its import path and its connector."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import sys
+
+from meshfold_connectors.conformance.bench import WAIT_S, declare
+from meshfold_mesh.node import Node
+
+__all__ = ()
+
+
+async def _main() -> None:
+    sys.path[:] = pickle.load(sys.stdin.buffer)
+    connector = pickle.load(sys.stdin.buffer)()
+    async with Node.open("gateway", context=sys.argv[1]) as node:
+        await declare(node, connector).ready(WAIT_S)
+        sys.stdout.write("connected\n")
+        sys.stdout.flush()
+        await asyncio.to_thread(sys.stdin.read)
+
+
+if __name__ == "__main__":
+    asyncio.run(_main())

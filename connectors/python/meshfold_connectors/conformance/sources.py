@@ -1,0 +1,120 @@
+"""`SourceConformance`: what every source must survive."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+from meshfold_connectors.conformance.bench import NUMBERS, SLOW_S, WAIT_S, Bench, run_trial, until
+from meshfold_connectors.conformance.peers import SourcePeer
+from meshfold_mesh.connecting.side_routes import quality_route, refused_route
+
+__all__ = ("SourceConformance",)
+
+
+class _Trial:
+    """Sends rising numbers from 1, and compares them with what is stored."""
+
+    def __init__(self, bench: Bench, peer: SourcePeer) -> None:
+        self.bench = bench
+        self.peer = peer
+        self.source = peer.connector()()
+        self.events = bench.collect(NUMBERS)
+        self.qualities = bench.collect(quality_route(NUMBERS))
+        self._sent = 0
+
+    async def send(self, count: int) -> None:
+        numbers = range(self._sent + 1, self._sent + count + 1)
+        self._sent += count
+        await self.peer.send(numbers)
+
+    async def deliver(self) -> None:
+        """Send numbers, and wait for the last. A source that does not replay may need several, until it listens."""
+        if self.source.replays:
+            await self.send(20)
+            await until(lambda: any(event.value == self._sent for event in self.events))
+            return
+        before = self._sent
+        async with asyncio.timeout(WAIT_S):
+            while not any(event.value > before for event in self.events):
+                await self.send(1)
+                await asyncio.sleep(0.1)
+
+    async def check(self, *, has_gap: bool) -> None:
+        values = [event.value for event in self.events]
+        if self.source.replays:
+            assert values == list(range(1, self._sent + 1)), (
+                f"not each of {self._sent} once, in order: {values}"
+            )
+            return
+        assert set(values) <= set(range(self._sent + 1)), f"values that nobody has sent: {values}"
+        if has_gap:
+            key = self.events[-1].key
+
+            def levels() -> list[str]:
+                return [event.value.quality for event in self.qualities if event.key == key]
+
+            await until(lambda: "bad" in levels() and levels()[-1] == "good")
+
+
+class SourceConformance:
+    """The tests of a source. One that replays must deliver each number once. Any other must show each gap as bad quality."""
+
+    def test_a_peer_that_is_down_at_the_start_and_is_killed_later(
+        self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any
+    ) -> None:
+        """Each outage is a problem, which ends by itself."""
+
+        async def test(trial: _Trial) -> None:
+            async with trial.bench.gateway(trial.source) as (node, run):
+                for _ in range(2):
+                    await trial.bench.until_problem(node, "the source tested has failed")
+                    await peer.start()
+                    await run.ready(WAIT_S)
+                    await trial.deliver()
+                    await trial.bench.until_problem(node, "has failed", is_there=False)
+                    await trial.check(has_gap=run.counters["connections"] > 1)
+                    await trial.send(20)
+                    peer.kill()
+
+        run_trial(_Trial, test, peer, tmp_path, monkeypatch)
+
+    def test_the_node_is_killed(self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any) -> None:
+        """It is killed while numbers arrive, and more are sent before it is back."""
+
+        async def test(trial: _Trial) -> None:
+            await peer.start()
+            async with trial.bench.doomed_gateway(peer.connector()):
+                await trial.deliver()
+                await trial.send(100)
+            await trial.send(20)
+            async with trial.bench.gateway(trial.source):
+                await trial.deliver()
+                await trial.check(has_gap=True)
+
+        run_trial(_Trial, test, peer, tmp_path, monkeypatch)
+
+    def test_a_bad_record_and_a_slow_peer(self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any) -> None:
+        """The record is kept or shown as bad quality, and neither stops the source."""
+
+        async def test(trial: _Trial) -> None:
+            refused = trial.bench.collect(refused_route(NUMBERS))
+            await peer.start()
+            async with trial.bench.gateway(trial.source) as (node, run):
+                await run.ready(WAIT_S)
+                await trial.deliver()
+                await peer.send_bad()
+                await until(
+                    lambda: refused or any(event.value.quality != "good" for event in trial.qualities)
+                )
+                await trial.bench.until_problem(node, "the source tested: ")
+                await trial.deliver()
+                assert not run.counters["failures"], "a bad record has ended the connection"
+                peer.pause()
+                await asyncio.sleep(SLOW_S)
+                peer.resume()
+                await trial.deliver()
+                await trial.check(has_gap=False)
+
+        run_trial(_Trial, test, peer, tmp_path, monkeypatch)

@@ -1,0 +1,150 @@
+"""Makes a connector from the `config` of a file, by the annotations of its parameters.
+
+A file is not trusted. It gets a secret only for a parameter that is a `Secret`, and only from where the operator allows. A secret is
+read when the connector connects, and never here.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import operator
+import os
+from collections.abc import Callable, Mapping
+from datetime import timedelta
+from pathlib import Path
+from types import UnionType
+from typing import Any, Union, get_args, get_origin, get_type_hints
+
+from meshfold_connectors.allowed_path import AllowedPath
+from meshfold_connectors.endpoint import Reach
+from meshfold_connectors.gateway.named_files import NamedFiles
+from meshfold_connectors.tls import Tls
+from meshfold_core.actors.effects import Effects
+from meshfold_core.actors.files.syntax import convert
+from meshfold_core.actors.names import unknown
+from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
+
+__all__ = ("Arguments",)
+
+
+class Arguments:
+    """Converts the settings of the connectors of one file.
+
+    :param folder: that of the file. Relative paths begin there, and what is in it may be read
+    :param require: called for all else that a setting needs, before anything is read
+    :param named: notes the files that connectors read, such as their tags
+    """
+
+    def __init__(
+        self, folder: Path, effects: Effects, require: Callable[[Reach], None], named: NamedFiles
+    ) -> None:
+        self._folder = folder
+        self._effects = effects
+        self._require = require
+        self._named = named
+        #: the files that the last connector has named
+        self.files: list[Path] = []
+
+    def make(self, kind: Any, config: Mapping[str, Any]) -> Any:
+        """Return a connector.
+
+        :raises WiringError: if a setting is unknown, missing or of another type
+        :raises MeshfoldError: as the connector or `require` does
+        """
+        self.files = []
+        parameters = inspect.signature(kind).parameters
+        hints = get_type_hints(kind.__init__)
+        for name in config:
+            if name not in parameters:
+                raise unknown("setting", name, parameters)
+        for name, parameter in parameters.items():
+            if parameter.default is parameter.empty and name not in config:
+                raise WiringError(f"config.{name} is missing", item=name)
+        arguments = {name: self._value(name, hints.get(name, Any), given) for name, given in config.items()}
+        try:
+            connector = kind(**arguments)
+        except MeshfoldError:
+            raise
+        except Exception as error:
+            # A changed file must not end the gateway that runs the version before it.
+            raise WiringError(f"{kind.__name__} cannot be made: {error!r:.300}", item="config") from error
+        if not hasattr(connector, "reaches"):
+            raise WiringError(
+                f"{kind.__name__} has no attribute `reaches`, so a file cannot use it", item="use"
+            )
+        for effect, target in connector.reaches:
+            self._require(Reach(effect, target))
+            if effect == "files":
+                # The connector works on it, so a copy cannot take its place.
+                self._named.contents.pop(Path(target), None)
+        return connector
+
+    def _value(self, name: str, hint: Any, given: object) -> object:
+        where = f"config.{name}"
+        members = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
+        if any(get_origin(member) is Callable for member in members):
+            return self._secret(where, given)
+        if _has_secret(given):
+            raise WiringError(f"{where} cannot be a secret, because it may be shown or sent on", item=name)
+        if Tls in members:
+            files = convert(given, dict[str, str], where)
+            for key in files.keys() - {"ca", "cert", "key"}:
+                raise unknown("setting", f"{name}.{key}", [f"{name}.{own}" for own in ("ca", "cert", "key")])
+            return Tls(**{key: self._path(text, may_be_secret=True) for key, text in files.items()})
+        if Path in members and isinstance(given, str):
+            allowed = self._path(given, may_be_secret=False)
+            self.files.append(allowed.path)
+            source = self._named.note(allowed)
+            return source if AllowedPath in members else source.path
+        plain = [member for member in members if member not in (Path, AllowedPath, timedelta)]
+        return convert(given, functools.reduce(operator.or_, plain or [str]), where)
+
+    def _secret(self, where: str, given: object) -> Callable[[], str]:
+        match given:
+            case {"$file": str(name), **rest} if not rest:
+                target = str(self._folder / name)
+                reference = {"$file": target}
+            case {"$env": str(name), **rest} if not rest:
+                target = f"${name}"
+                reference = {"$env": name}
+            case _:
+                fix = 'write { "$file" = "PATH" } or { "$env" = "NAME" }'
+                raise WiringError(
+                    f"{where} is a secret, which does not belong in this file", fix=fix, item=where
+                )
+        if not name.isprintable():
+            raise WiringError(f"{where} has no valid name", item=where)
+        self._require(Reach("secrets", target))
+        return functools.partial(self._effects.reveal, reference)
+
+    def _path(self, text: str, *, may_be_secret: bool) -> AllowedPath:
+        if not text.isprintable():
+            raise WiringError(f"{text!r:.100} is not a path", item="config")
+
+        def check_folder(real: Path) -> None:
+            self._require(Reach("files", str(real)))
+
+        def check_file(real: Path) -> None:
+            if self._is_secret(real):
+                if not may_be_secret:
+                    raise WiringError(f"{text} is in the folder of secrets", item="config")
+            elif not real.is_relative_to(os.path.realpath(self._folder)):
+                check_folder(real)
+
+        path = self._folder / text
+        check_file(Path(os.path.realpath(path)))
+        return AllowedPath(path, check_file, check_folder)
+
+    def _is_secret(self, path: Path) -> bool:
+        try:
+            self._effects.check_secret(path)
+        except EffectDenied:
+            return False
+        return True
+
+
+def _has_secret(given: object) -> bool:
+    if isinstance(given, dict):
+        return not given.keys().isdisjoint(("$file", "$env")) or any(map(_has_secret, given.values()))
+    return isinstance(given, list) and any(map(_has_secret, given))

@@ -1,0 +1,79 @@
+"""`NamedFiles`: the files that belong to a version of a gateway file, such as its tags or an OpenAPI document."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from meshfold_connectors.allowed_path import AllowedPath
+from meshfold_core.actors.effects import Effects
+
+__all__ = ("NamedFiles", "digest_of")
+
+#: A larger file is not read to see whether it has changed.
+_HASHED_BYTES_MAX: Final = 1 << 20
+
+
+def digest_of(path: Path) -> bytes:
+    """Return what changes with the content of a file. It is empty for a folder, or a file that cannot be read."""
+    try:
+        status = path.stat()
+        if status.st_size > _HASHED_BYTES_MAX and path.is_file():
+            return b"%d %d %d" % (status.st_ino, status.st_size, status.st_mtime_ns)
+        return hashlib.sha256(AllowedPath(path).read()).digest()
+    except (OSError, ValueError):
+        return b""
+
+
+class NamedFiles:
+    """Notes the files that connectors or templates read as a part of their settings.
+
+    :param copies: for a saved version, the copy to read in place of each file
+    """
+
+    def __init__(self, copies: Mapping[Path, Path]) -> None:
+        self._copies = copies
+        self.digests: dict[Path, bytes] = {}
+        #: of the regular files that are small enough for `AllowedPath.read`
+        self.contents: dict[Path, bytes] = {}
+
+    def note(self, named: AllowedPath) -> AllowedPath:
+        """Note a file that the operator has allowed. Return the one to read."""
+        path = named.path
+        source = AllowedPath(self._copies[path]) if path in self._copies else named
+        if path not in self.digests:
+            self.digests[path] = digest_of(source.path)
+            with contextlib.suppress(OSError):
+                self.contents[path] = source.read()
+        return source
+
+    def have_changed(self) -> bool:
+        """Return whether one of the files is no longer as it was noted."""
+        return any(digest_of(path) != digest for path, digest in self.digests.items())
+
+    def noting(self, effects: Effects) -> Effects:
+        """Return the same permissions, with a `read_config` that notes its files here."""
+        allowed: dict[str, Any] = {
+            own.name: getattr(effects, own.name) for own in dataclasses.fields(Effects)
+        }
+        return _NotingEffects(**allowed, named=self)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _NotingEffects(Effects):
+    named: NamedFiles
+
+    def __post_init__(self) -> None:
+        """Do not resolve the allowed folders again: a link that has appeared since must allow nothing more."""
+
+    def read_config(self, path: str | os.PathLike[str]) -> bytes:
+        self.check_path(path)
+        named = AllowedPath(Path(path).absolute(), self.check_path)
+        self.named.note(named)
+        content = self.named.contents.get(named.path)
+        return Effects.read_config(self, path) if content is None else content

@@ -1,0 +1,374 @@
+"""`Plan`: a gateway file, checked as far as that is possible without a node. Making one connects to nothing and reads no secret."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator, Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from pathlib import Path
+from typing import Any, Literal, NamedTuple, TypeAlias, cast
+
+import msgspec
+from msgspec import structs
+
+from meshfold_connectors.catalog import Kind, extra_of, find_class
+from meshfold_connectors.endpoint import Reach
+from meshfold_connectors.gateway.arguments import Arguments
+from meshfold_connectors.gateway.document import SinkEntry, SourceEntry, read_document
+from meshfold_connectors.gateway.named_files import NamedFiles
+from meshfold_core.actors.effects import Effects
+from meshfold_core.actors.files.loader import Loader, PackSource
+from meshfold_core.actors.files.syntax import located
+from meshfold_core.actors.names import unknown
+from meshfold_core.actors.network import Network
+from meshfold_core.actors.spec import ConnectionSpec, NetworkSpec
+from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
+from meshfold_core.graph import Graph
+from meshfold_core.model.failure_policy import Retry
+from meshfold_core.model.route import Route, path_parts, require_same_schema
+from meshfold_core.writes.binding import WriteBinding
+from meshfold_mesh.connecting.options import SinkOptions, SourceOptions, election_of
+from meshfold_mesh.connecting.side_routes import quality_route, refused_route
+from meshfold_mesh.member.work_names import default_name
+
+__all__ = ("Plan", "Planned", "Surroundings")
+
+_Since: TypeAlias = Literal["first", "last"] | datetime | None
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What the operator gives a file.
+
+    :param enforces: False only lists what the file needs, for `meshfold network check`
+    """
+
+    effects: Effects
+    actors: Mapping[str, object] = field(default_factory=dict[str, object])
+    packs: PackSource | None = None
+    enforces: bool = True
+
+
+class Planned(NamedTuple):
+    """A source or a sink, with the further arguments of `Node.source` or `Node.sink`."""
+
+    kind: Kind
+    connector: Any
+    route: Route[Any]
+    options: dict[str, Any]
+    #: equal for two versions of a file only if it may run on as it is
+    identity: object
+
+
+class Plan:
+    """One version of a file. It can be run only if it has no `errors`.
+
+    :param copies: for a saved version, the copy to read in place of each file that it names
+    :raises WiringError: if the content is not that of a network file
+    """
+
+    def __init__(
+        self,
+        file: Path,
+        data: bytes,
+        surroundings: Surroundings,
+        *,
+        with_sinks: bool = True,
+        copies: Mapping[Path, Path] | None = None,
+    ) -> None:
+        self.file = file
+        self.data = data
+        self._surroundings = surroundings
+        document = self.document = read_document(data, file)
+        self.errors: list[MeshfoldError] = []
+        self.needs: dict[Reach, None] = {}
+        #: the files that its connectors have read, and those that its actors have read so far
+        self.connector_files = NamedFiles(copies or {})
+        self.actor_files = NamedFiles(copies or {})
+        self.routes: dict[str, Route[Any]] = {}
+        self.connectors: dict[str, Planned] = {}
+        self._sources: list[SourceOptions] = []
+        #: the connections from or to a route
+        self.links: list[ConnectionSpec] = []
+        self._arguments = Arguments(
+            file.absolute().parent, surroundings.effects, self._require, self.connector_files
+        )
+        for name, entry in document.routes.items():
+            with self._at(f"routes.{name:.100}"):
+                self._add_route(name, entry.route())
+        #: the policy of the actors that have none
+        self.retry: Retry | None = None
+        with self._at("retry"):
+            self.retry = None if document.retry is None else _retry_of(document.retry)
+        self.since: _Since = None
+        with self._at("since"):
+            self.since = _since_of(document.since)
+        if self.errors:
+            self.network = document.network
+            return
+        for kind, entries in (("source", document.sources), ("sink", document.sinks if with_sinks else {})):
+            for name, own in entries.items():
+                with self._at(f"{kind}s.{name:.100}"):
+                    self._add_connector(name, own)
+        self.network = self._without_routes(document.network)
+        with Graph() as graph:
+            self.declare(graph, self.errors)
+        with self._at("connections"):
+            self._check_consumer()
+
+    @contextlib.contextmanager
+    def _at(self, where: str) -> Generator[None]:
+        try:
+            yield
+        except MeshfoldError as error:
+            self.errors.append(located(error, f"{self.file}: {where}"))
+
+    def _require(self, need: Reach) -> None:
+        self.needs[need] = None
+        if not self._surroundings.enforces:
+            return
+        try:
+            self._surroundings.effects.check(*need)
+        except EffectDenied as error:
+            if error.fields["effect"] != need.effect:
+                # Allowing more would not help.
+                raise
+            fix = f"allow it with --allow-{need.effect}, or with `{need.effect}` in the table [allow] of the settings"
+            raise EffectDenied(error.what, fix=fix, **error.fields) from None
+
+    def _add_route(self, name: str, route: Route[Any]) -> None:
+        if "." in name or name in self.document.network.exposed:
+            raise WiringError("the name of a route has no '.', and is not that of an exposed port", item=name)
+        if any(known.address == route.address for known in self.routes.values()):
+            raise WiringError(f"{route.text} is declared twice", item=name)
+        self.routes[name] = route
+
+    def _route(self, name: str) -> Route[Any]:
+        if name not in self.routes:
+            raise unknown("route", name, self.routes)
+        return self.routes[name]
+
+    def _add_connector(self, name: str, entry: SourceEntry | SinkEntry) -> None:
+        if name in self.connectors:
+            raise WiringError("a source has this name", item=name)
+        kind: Kind = "source" if isinstance(entry, SourceEntry) else "sink"
+        route = self._route(entry.into if isinstance(entry, SourceEntry) else entry.of)
+        connector = self._arguments.make(find_class(kind, entry.use), entry.config)
+        digests = {path: self.connector_files.digests[path] for path in self._arguments.files}
+        options = {
+            option: given
+            for option, given in structs.asdict(entry).items()
+            if given is not None and option not in ("use", "config", "into", "of")
+        }
+        if address := options.get("setpoints"):
+            options["setpoints"] = WriteBinding.logical(
+                *path_parts([address]), schema=route.schema, acknowledged=True
+            )
+            self._require_free(options["setpoints"], address)
+        if "since" in options:
+            options["since"] = _since_of(options["since"])
+        if "retry" in options:
+            options["retry"] = _retry_of(options["retry"])
+        if kind == "source":
+            checked = SourceOptions.of(name, connector, route, **options)
+            checked.require_own_tags(self._sources)
+            self._sources.append(checked)
+        else:
+            SinkOptions.of(name, connector, route, **options)
+        self.connectors[name] = Planned(kind, connector, route, options, (entry, route, digests))
+
+    def _require_free(self, binding: WriteBinding[Any, Any], address: str) -> None:
+        for name, planned in self.connectors.items():
+            other = planned.options.get("setpoints")
+            if other is not None and other.request.address == binding.request.address:
+                raise WiringError(
+                    f"the source {name} takes the setpoints of {address} already",
+                    fix="give each source an address of its own",
+                    item="setpoints",
+                )
+
+    def _without_routes(self, network: NetworkSpec) -> NetworkSpec:
+        """Take the connections with routes out. Their ports get the types of the routes, and are exposed."""
+        actors = dict(network.actors)
+        exposed = dict(network.exposed)
+        inner: list[ConnectionSpec] = []
+        for place, link in enumerate(network.connections):
+            ends = [end for end in (link.source, link.sink) if end in self.routes]
+            if not ends:
+                inner.append(link)
+                continue
+            with self._at(f"connections[{place}]"):
+                if link.flow is not None or link.durable or link in self.links:
+                    raise WiringError(
+                        "a connection with a route is there once, without options", item=link.sink
+                    )
+                if link.sink in self.routes and self.routes[link.sink].placeholders:
+                    raise WiringError(
+                        f"nothing can be published on {link.sink}: it has placeholders", item=link.sink
+                    )
+                self.links.append(link)
+                port = link.sink if link.source in self.routes else link.source
+                actor, _, own = exposed.get(port, port).partition(".")
+                if actor in actors:
+                    types = {own: self.routes[ends[0]].schema.descriptor()} | actors[actor].types
+                    actors[actor] = structs.replace(actors[actor], types=types)
+                    exposed[f"{ends[0]}-{place}" if ends[0] in exposed else ends[0]] = port
+        for name in (name for name, actor in actors.items() if actor.on is not None):
+            with self._at(f"actors.{name}"):
+                raise WiringError(
+                    "a gateway runs on one node", fix="leave out `on`, and use routes", item=name
+                )
+        return structs.replace(network, actors=actors, connections=tuple(inner), exposed=exposed)
+
+    def _check_consumer(self) -> None:
+        if self.has_consumer and self.consumer_name in self.document.sinks:
+            raise WiringError(
+                f"the actors are the consumer {self.consumer_name}, and so is a sink",
+                fix="rename the sink",
+                item=self.consumer_name,
+            )
+        of_sources = {entry.into for entry in self.document.sources.values()}
+        for link in self.links:
+            if link.sink in of_sources and any(other.source == link.sink for other in self.links):
+                raise WiringError(
+                    f"a source and a connection both write {link.sink}, which actors read",
+                    fix="give each of them a route, and connect both routes to the actors",
+                    item=link.sink,
+                )
+
+    def install(self, graph: Graph) -> None:
+        """Install the actors and their connections with routes. It is the function of the consumer."""
+        net, pairs = self.declare(graph)
+        for source, sink in pairs:
+            graph.connect(source, sink)
+        net.start()
+
+    def declare(
+        self, graph: Graph, errors: list[MeshfoldError] | None = None
+    ) -> tuple[Network, list[tuple[Route[Any], Route[Any]]]]:
+        """Return the actors, not started, and the two routes of each link.
+
+        :param errors: gets what is wrong. None: the first error is raised
+        """
+        surroundings = self._surroundings
+        effects = self.actor_files.noting(surroundings.effects)
+        net = Network(graph, self.network.name, effects=effects)
+        loader = Loader(
+            lambda name: Network(Graph(), name, effects=effects),
+            surroundings.actors,
+            surroundings.packs,
+            errors,
+        )
+        before = len(errors or ())
+        loader.declare(net, self.network, f"{self.file}: ")
+        pairs: list[tuple[Route[Any], Route[Any]]] = []
+        for link in self.links if len(errors or ()) == before else ():
+            try:
+                pairs.append((self._end(net, link.source, "outputs"), self._end(net, link.sink, "inputs")))
+                require_same_schema(*pairs[-1], "give the route the type of the port")
+            except MeshfoldError as error:
+                if errors is None:
+                    raise
+                errors.append(located(error, f"{self.file}: {link.source:.100} -> {link.sink:.100}"))
+                # Others may only repeat it.
+                break
+        return net, pairs
+
+    def _end(self, net: Network, end: str, side: str) -> Route[Any]:
+        if end in self.routes:
+            return self.routes[end]
+        route = net.route(end)
+        if all(
+            route != net.route(f"{info.name}.{own}") for info in net.actors() for own in getattr(info, side)
+        ):
+            raise WiringError(f"{end} is not one of the {side}", fix="connect outputs to inputs", item=end)
+        return route
+
+    @property
+    def contents(self) -> dict[Path, bytes]:
+        """The files to save with it."""
+        return self.connector_files.contents | self.actor_files.contents
+
+    @property
+    def written(self) -> dict[str, Route[Any]]:
+        """The declared routes that this gateway publishes on, by name."""
+        names = {entry.into for entry in self.document.sources.values()} | {link.sink for link in self.links}
+        return {name: route for name, route in self.routes.items() if name in names}
+
+    @property
+    def has_consumer(self) -> bool:
+        """Whether it has actors, or connections between routes."""
+        return bool(self.network.actors or self.links)
+
+    @property
+    def consumer_name(self) -> str:
+        """The name of their consumer: that of the network, if a consumer may have it."""
+        return default_name(self.network.name)
+
+    @property
+    def outputs(self) -> set[Route[Any]]:
+        """The routes that this consumer publishes on."""
+        return {self.routes[link.sink] for link in self.links if link.sink in self.routes}
+
+    def _beside_sources(self) -> list[Route[Any]]:
+        routes = [planned.route for planned in self.connectors.values() if planned.kind == "source"]
+        return [beside(route) for route in routes for beside in (quality_route, refused_route)]
+
+    @property
+    def read(self) -> list[Route[Any]]:
+        """The routes of other nodes that the actors get."""
+        own = {route.address for route in (*self.written.values(), *self._beside_sources())}
+        names = {link.source for link in self.links}
+        return [route for name, route in self.routes.items() if name in names and route.address not in own]
+
+    @property
+    def extras(self) -> list[str]:
+        """What has to be installed."""
+        entries: list[SourceEntry | SinkEntry] = [
+            *self.document.sources.values(),
+            *self.document.sinks.values(),
+        ]
+        return sorted({extra for entry in entries if (extra := extra_of(entry.use))})
+
+    @property
+    def failover(self) -> bool:
+        """Whether its actors run on one gateway at a time. They do if one of their sources does, or each would publish all results."""
+        shared = {entry.into for entry in self.document.sources.values() if entry.failover}
+        return self.document.failover or any(link.source in shared for link in self.links)
+
+    @property
+    def rules(self) -> dict[str, list[str]]:
+        """What the role of the node needs, as in `rules.toml`."""
+        connectors = self.connectors
+        owned = [route.text for route in (*self.written.values(), *self._beside_sources())]
+        owned += [entry.setpoints for entry in self.document.sources.values() if entry.setpoints]
+        read = [*self.read, *(planned.route for planned in connectors.values() if planned.kind == "sink")]
+        with_failover = [name for name, planned in connectors.items() if planned.options["failover"]]
+        rules = {
+            "publishes": owned,
+            "reads": [route.text for route in read],
+            "leads": [election_of(name) for name in with_failover if connectors[name].kind == "source"],
+            "runs": [name for name in with_failover if connectors[name].kind == "sink"]
+            + ([self.consumer_name] if self.has_consumer and self.failover else []),
+        }
+        return {key: sorted(set(texts)) for key, texts in rules.items() if texts}
+
+
+def _since_of(since: str | None) -> _Since:
+    if since in (None, "first", "last"):
+        return cast("_Since", since)
+    with contextlib.suppress(ValueError):
+        if (time := datetime.fromisoformat(since or "")).tzinfo is not None:
+            return time
+    fix = 'write "first", "last", or a time such as "2030-01-01T08:00Z"'
+    raise WiringError(f"since = {since!r:.100} is not valid", fix=fix, item="since")
+
+
+def _retry_of(given: int | dict[str, Any]) -> Retry:
+    try:
+        return Retry(given) if isinstance(given, int) else msgspec.convert({"kind": "retry"} | given, Retry)
+    except msgspec.ValidationError as error:
+        raise WiringError(
+            f"retry is not valid: {error}", fix="write retry = 5, or retry = { times = 5 }", item="retry"
+        ) from None

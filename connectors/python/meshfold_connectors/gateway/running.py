@@ -1,0 +1,363 @@
+"""`Gateway`: runs a file on a node, and follows its changes.
+
+A change is checked as a whole before anything is touched. Connectors that have not changed stay connected. The actors are one
+consumer, so new ones continue from the last checkpoint of the old ones, while the sources go on. A graph keeps the schema of each route
+for good, so a change of one needs a new node, in the same process.
+
+Invariant: if a version cannot run, the one before it runs on, and that is a problem until the file changes again. That holds across
+a restart, because each version that runs is saved in the node's folder. A start tries the present file first, so that events which
+have waited meanwhile do not go through a version that was replaced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from pathlib import Path
+from typing import Final
+
+from meshfold_connectors.gateway.named_files import digest_of
+from meshfold_connectors.gateway.plan import Plan, Planned, Surroundings
+from meshfold_connectors.gateway.saved_version import SavedVersion, Version
+from meshfold_core.actors.files.syntax import read_file
+from meshfold_core.concurrency.tasks import all_of, wait_for_event
+from meshfold_core.errors import MeshfoldError, SchemaMismatch, TransportTimeout, WiringError
+from meshfold_core.logs import get_logger
+from meshfold_core.model.problems import Problems
+from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.live import Bridge
+from meshfold_mesh.node import Node
+
+__all__ = ("Gateway",)
+
+#: Seconds between two looks at the file. A change is applied when two looks agree, so a file that is half written is not.
+LOOK_S: Final = 0.5
+#: Seconds that a start waits for the voters to accept the schemas of its routes.
+READY_S: Final = 10.0
+#: Seconds in which the actors have to be restored and started.
+RESTORE_S: Final = 60.0
+
+_log = get_logger("meshfold.gateway")
+
+
+class _Installation:
+    """What runs on one node."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._actors: Consumer | None = None
+        self._connectors: dict[str, tuple[Planned, Bridge | Consumer]] = {}
+
+    async def start(self, plan: Plan) -> None:
+        """Start a plan. After an error, none of its actors and connectors runs."""
+        try:
+            await self.share(plan)
+            await self.start_actors(plan)
+            self.start_connectors(plan)
+        except MeshfoldError:
+            await self.stop()
+            raise
+
+    async def stop(self) -> None:
+        """Close the connectors, and stop the actors."""
+        await self.stop_connectors({})
+        await self.stop_actors()
+
+    async def share(self, plan: Plan) -> None:
+        """Share the routes that the plan publishes on. Raises if the node may not, or the voters refuse a schema."""
+        shares = [self._node.share(route) for route in plan.written.values()]
+        with contextlib.suppress(TransportTimeout):
+            await all_of(share.ready(READY_S) for share in shares)
+
+    async def start_actors(self, plan: Plan) -> None:
+        """Start the consumer with the actors, from its last checkpoint. After an error, that checkpoint is as it was."""
+        if not plan.has_consumer:
+            return
+        declare = self._node.pipeline(
+            plan.consumer_name, retry=plan.retry, since=plan.since, failover=plan.failover
+        )
+        self._actors = await asyncio.to_thread(declare, plan.install)
+        try:
+            await self._actors.ready(READY_S if plan.failover else RESTORE_S)
+        except MeshfoldError as error:
+            # With failover it waits for the mesh, which says nothing about this version.
+            if not (plan.failover and isinstance(error, TransportTimeout)):
+                await self.stop_actors()
+                raise
+
+    async def stop_actors(self) -> None:
+        """Stop them, after a last checkpoint. The events of the sources wait on the disk."""
+        actors = self._actors
+        self._actors = None
+        if actors is not None:
+            await actors.close()
+
+    async def stop_connectors(self, staying: dict[str, Planned]) -> None:
+        """Close the connectors, except those that are the same in `staying`."""
+        leaving = [
+            name
+            for name, (planned, _) in self._connectors.items()
+            if name not in staying or staying[name].identity != planned.identity
+        ]
+        await all_of([self._connectors.pop(name)[1].close() for name in leaving])
+
+    def start_connectors(self, plan: Plan) -> None:
+        """Start those that do not run."""
+        for name, planned in plan.connectors.items():
+            if name in self._connectors:
+                continue
+            run: Bridge | Consumer
+            if planned.kind == "source":
+                run = self._node.source(name, planned.connector, into=planned.route, **planned.options)
+            else:
+                run = self._node.sink(name, planned.connector, of=planned.route, **planned.options)
+            self._connectors[name] = planned, run
+
+    async def change(self, before: Plan, after: Plan) -> None:
+        """Go from one plan to another. After an error, the first one runs again."""
+        await self.share(after)
+        has_new_files = await asyncio.to_thread(before.actor_files.have_changed)
+        has_new_actors = has_new_files or _actors_of(before) != _actors_of(after)
+        if has_new_actors:
+            await self._exchange_actors(before, after)
+        try:
+            await self.stop_connectors(after.connectors)
+            self.start_connectors(after)
+        except MeshfoldError:
+            await self.stop_connectors(before.connectors)
+            if has_new_actors:
+                await self._exchange_actors(after, before)
+            self.start_connectors(before)
+            raise
+        if not has_new_actors:
+            after.actor_files = before.actor_files
+
+    async def _exchange_actors(self, before: Plan, after: Plan) -> None:
+        await self.stop_actors()
+        try:
+            await self.start_actors(after)
+        except MeshfoldError:
+            await self.start_actors(before)
+            raise
+
+
+def _actors_of(plan: Plan) -> object:
+    return plan.network, plan.links, plan.routes, plan.retry, plan.since, plan.failover
+
+
+class Gateway:
+    """A file that runs. Call `run` with a new node for as long as `take_wish_for_new_node` returns true afterwards."""
+
+    #: the version that runs, once `run` has chosen one
+    plan: Plan
+
+    def __init__(self, file: Path, surroundings: Surroundings) -> None:
+        self._file = file
+        self._surroundings = surroundings
+        #: the digest and the plan of the file as it was last read. The plan may have errors
+        self._digest = b""
+        self._present: Plan | None = None
+        self._saved: SavedVersion | None = None
+        #: the plan that has run before a change which needs a new node, until that change runs
+        self._fallback: Plan | None = None
+        #: why the file is not what runs
+        self.refusal: MeshfoldError | None = None
+        #: a new name of the network that was refused. The next start must refuse it, too
+        self._refused_name = ""
+        self._wants_new_node = False
+        try:
+            self.plan = self._load()
+        except MeshfoldError as error:
+            self.refusal = error
+
+    def _load(self) -> Plan:
+        self._digest = digest_of(self._file)
+        self._present = None
+        plan = self._present = Plan(self._file, read_file(self._file), self._surroundings)
+        if plan.errors:
+            raise plan.errors[0]
+        return plan
+
+    def choose_version(self, node_folder: Path) -> None:
+        """Choose between the file and the version that is saved in the folder of the node. `run` does that if nobody has.
+
+        :raises MeshfoldError: the first error of the file, if there is no saved version that may run
+        """
+        if self._saved is not None:
+            return
+        saved = SavedVersion(node_folder, self._file)
+        version = _version_in(saved)
+        is_renamed = (
+            self.refusal is None and version is not None and version.refused_name == self.plan.network.name
+        )
+        plan = self._plan_of(version) if is_renamed or self.refusal is not None else None
+        if plan is not None and version is not None:
+            self._refuse(self.refusal or _renamed(plan, self.plan))
+            self.plan = plan
+            self._refused_name = version.refused_name
+        elif self.refusal is not None:
+            raise self.refusal
+        self._saved = saved
+
+    def _plan_of(self, version: Version | None) -> Plan | None:
+        """Return the plan of a saved version, unless it has an error, as when the operator no longer allows what it needs."""
+        if version is None:
+            return None
+        try:
+            plan = Plan(self._file, version.data, self._surroundings, copies=version.copies)
+            if plan.errors:
+                raise plan.errors[0]
+        except MeshfoldError as error:
+            _log.error("the saved version of %s cannot run either: %s", self._file, error)
+            return None
+        return plan
+
+    def _refuse(self, error: MeshfoldError) -> None:
+        self.refusal = error
+        _log.error("the change of %s is not applied: %s", self._file, error)
+
+    def take_wish_for_new_node(self) -> bool:
+        """Return whether the last `run` has ended only to get a new node, and forget that."""
+        wants = self._wants_new_node
+        self._wants_new_node = False
+        return wants
+
+    async def run(self, node: Node, stop: asyncio.Event) -> None:
+        """Run on a node that has nothing else, until `stop` is set. It sets that itself if it wants a new node.
+
+        :raises MeshfoldError: if the file cannot start, and no version that the gateway has accepted before can
+        """
+        await asyncio.to_thread(self.choose_version, node.folder)
+        installation = _Installation(node)
+        try:
+            has_started = await self._start(installation)
+            for pack in getattr(self._surroundings.packs, "used_unsigned", ()):
+                node.admin.note_unsigned_pack(pack)
+            if has_started:
+                await self._follow(node, installation, stop)
+        finally:
+            await installation.stop()
+        self._wants_new_node = not stop.is_set()
+        stop.set()
+
+    async def _start(self, installation: _Installation) -> bool:
+        """Start the plan, or else the one before it. Return False if that needs a new node."""
+        fallback = self._fallback
+        self._fallback = None
+        failed = self.plan
+        try:
+            await installation.start(failed)
+        except MeshfoldError as error:
+            if fallback is None and self.refusal is None:
+                fallback = await asyncio.to_thread(self._earlier_than, failed)
+            if fallback is None:
+                raise
+            self.plan = fallback
+            self._refuse(error)
+        else:
+            return True
+        if _changes_a_route(failed, fallback):
+            return False
+        try:
+            await installation.start(fallback)
+        except SchemaMismatch:
+            return False
+        return True
+
+    def _earlier_than(self, plan: Plan) -> Plan | None:
+        """Return the plan of the saved version, if that is another one."""
+        assert self._saved is not None
+        version = _version_in(self._saved)
+        if version is not None and version.data == plan.data:
+            named = plan.connector_files.digests | plan.actor_files.digests
+            if all(named.get(path) == digest_of(copy) for path, copy in version.copies.items()):
+                return None
+        return self._plan_of(version)
+
+    def _seen(self) -> dict[Path, bytes]:
+        """Return the digests of the file and of those that it names, as they were last read."""
+        plan = self._present
+        named = {} if plan is None else plan.connector_files.digests | plan.actor_files.digests
+        return named | {self._file: self._digest}
+
+    async def _follow(self, node: Node, installation: _Installation, stop: asyncio.Event) -> None:
+        """Return at the stop, or when a change needs a new node."""
+        problems = node.graph.problems
+        last = self._seen()
+        saved = None
+        while self._fallback is None:
+            if saved != (self.plan, self._refused_name) and await self._save(problems):
+                saved = self.plan, self._refused_name
+            if self.refusal is None:
+                problems.clear("gateway file")
+            else:
+                text = f"the change of {self._file.name} is not applied, and the version before it runs"
+                problems.report("gateway file", f"{text}: {self.refusal}")
+            if await wait_for_event(stop, LOOK_S):
+                return
+            seen = self._seen()
+            present = await asyncio.to_thread(_digests_of, list(seen))
+            if present == last != seen:
+                try:
+                    await self._apply(installation, await asyncio.to_thread(self._load))
+                except MeshfoldError as error:
+                    self._refuse(error)
+            last = present
+
+    async def _save(self, problems: Problems) -> bool:
+        """Save the version that runs. A failure is a problem, and does not stop it."""
+        assert self._saved is not None
+        try:
+            await asyncio.to_thread(self._saved.save, self.plan.data, self.plan.contents, self._refused_name)
+        except (OSError, MeshfoldError) as error:
+            text = f"{self._file.name} runs, but cannot be saved for the next start: {error}"
+            problems.report("saved gateway file", text, fix="check the node's folder; it is retried")
+            return False
+        problems.clear("saved gateway file")
+        return True
+
+    async def _apply(self, installation: _Installation, plan: Plan) -> None:
+        before = self.plan
+        if plan.network.name != before.network.name:
+            self._refused_name = plan.network.name
+            raise _renamed(before, plan)
+        try:
+            if _changes_a_route(before, plan):
+                self._fallback = before
+            else:
+                await installation.change(before, plan)
+        except SchemaMismatch:
+            self._fallback = before
+        self.plan = plan
+        self.refusal = None
+        self._refused_name = ""
+        _log.info("the change of %s is applied", self._file)
+
+
+def _version_in(saved: SavedVersion) -> Version | None:
+    try:
+        return saved.load()
+    except MeshfoldError as error:
+        _log.error("%s", error)
+        return None
+
+
+def _digests_of(paths: list[Path]) -> dict[Path, bytes]:
+    return {path: digest_of(path) for path in paths}
+
+
+def _renamed(before: Plan, after: Plan) -> WiringError:
+    return WiringError(
+        f'the states of the actors are saved under the `name` of the network, which has changed from "{before.network.name}"'
+        f' to "{after.network.name}"',
+        fix="undo the change. To begin empty under a new name, stop the gateway before you change it",
+        item="name",
+    )
+
+
+def _changes_a_route(before: Plan, after: Plan) -> bool:
+    """Whether a route is declared in another way, or is no longer published here or by the actors. A new node sends its outboxes."""
+    entries = {entry.address: entry for entry in before.document.routes.values()}
+    is_changed = any(entries.get(entry.address, entry) != entry for entry in after.document.routes.values())
+    is_kept = set(before.written.values()) <= set(after.written.values()) and before.outputs <= after.outputs
+    return is_changed or not is_kept

@@ -1,0 +1,114 @@
+"""`SavedVersion`: the last version of its file that a gateway has accepted, in the folder of its node.
+
+The copies of the files that it names are written first, each under the digest of its content. Then one record that lists them is
+replaced atomically. So a power failure leaves the earlier version or the later one, and each is complete.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from meshfold_core.errors import StoreDamaged
+from meshfold_core.files import sync_path
+from meshfold_core.formats import Format
+from meshfold_mesh.base.files import write_private
+
+__all__ = ("SavedVersion", "Version")
+
+FOLDER: Final = "gateway-file"
+_RECORD: Final = "accepted"
+
+
+class Version(NamedTuple):
+    """A version that was saved. It is as untrusted as the file, and must be checked against the present permissions.
+
+    :param copies: the copy of each file that it names
+    :param refused_name: another name for its network, which the running gateway has refused. Empty: none
+    """
+
+    data: bytes
+    copies: dict[Path, Path]
+    refused_name: str
+
+
+class _Record(msgspec.Struct):
+    version: int
+    file: bytes
+    data: bytes
+    named: dict[bytes, str]
+    refused_name: str
+
+
+class SavedVersion:
+    """The saved version of one file. That of another file, which the node has run before, does not count."""
+
+    def __init__(self, node_folder: Path, file: Path) -> None:
+        self._folder = node_folder / FOLDER
+        self._file = os.fsencode(os.path.abspath(file))
+
+    def load(self) -> Version | None:
+        """Return the version, or None if there is none.
+
+        :raises StoreDamaged, NewerFormat: if it cannot be used
+        """
+        try:
+            raw = self._read_record()
+            record = None if raw is None else msgspec.msgpack.decode(raw, type=_Record)
+            if record is None or record.file != self._file:
+                return None
+            copies = {Path(os.fsdecode(path)): self._folder / name for path, name in record.named.items()}
+            for (path, copy), name in zip(copies.items(), record.named.values(), strict=True):
+                if copy.parent != self._folder or name != _name_of(path, copy.read_bytes()):
+                    raise ValueError(f"the copy of {path} has changed")
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            raise StoreDamaged(
+                f"the saved gateway file in {self._folder} cannot be read: {error}",
+                path=str(self._folder),
+                offset=0,
+            ) from None
+        return Version(record.data, copies, record.refused_name)
+
+    def save(self, data: bytes, named: Mapping[Path, bytes], refused_name: str = "") -> None:
+        """Replace the version. It is on disk on return. What is there already is not written again.
+
+        :param named: the content of each file that it names
+        :raises OSError: if it cannot be written; the earlier version stays
+        :raises NewerFormat: if a newer Meshfold has written the earlier version, which stays
+        """
+        before = self._read_record()
+        names = {path: _name_of(path, content) for path, content in named.items()}
+        listed = {os.fsencode(path): name for path, name in names.items()}
+        raw = msgspec.msgpack.encode(
+            _Record(Format.GATEWAY_FILE.version, self._file, data, listed, refused_name)
+        )
+        if before is None:
+            self._folder.mkdir(0o700, exist_ok=True)
+            sync_path(self._folder.parent)
+        for path, name in names.items():
+            copy = self._folder / name
+            if not copy.is_file() or copy.read_bytes() != named[path]:
+                write_private(copy, named[path])
+        if raw != before:
+            write_private(self._folder / _RECORD, raw)
+        for entry in self._folder.iterdir():
+            if entry.name not in (_RECORD, *names.values()):
+                entry.unlink()
+
+    def _read_record(self) -> bytes | None:
+        try:
+            raw = (self._folder / _RECORD).read_bytes()
+        except FileNotFoundError:
+            return None
+        Format.GATEWAY_FILE.check_record(raw, self._folder)
+        return raw
+
+
+def _name_of(path: Path, content: bytes) -> str:
+    """The suffix is kept, because a connector may choose its parser by it."""
+    return hashlib.sha256(content).hexdigest() + path.suffix[:32]

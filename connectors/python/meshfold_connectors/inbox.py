@@ -1,0 +1,77 @@
+"""`Inbox`: holds the readings of a source whose peer cannot wait, until the node takes them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections import deque
+from typing import Final
+
+from meshfold_core.ports.connectors import Reading, Readings
+
+__all__ = ("READ_MAX", "Inbox")
+
+#: Readings of one `read`.
+READ_MAX: Final = 4096
+#: Readings that wait, and the bytes of their messages. Further ones are dropped, and show as a gap.
+WAITING_MAX: Final = 65_536
+WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
+
+
+class Inbox:
+    """Create it in the event loop. Any thread may call `put`, `note_gap` and `fail`."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._lock = threading.Lock()
+        self._waiting: deque[Reading] = deque()
+        self._size_bytes = 0
+        self._dropped = 0
+        self._gap = ""
+        self._error: BaseException | None = None
+        self._changed = asyncio.Event()
+
+    def put(self, reading: Reading) -> None:
+        """Add a reading, unless the inbox is full."""
+        with self._lock:
+            if len(self._waiting) >= WAITING_MAX or self._size_bytes >= WAITING_BYTES_MAX:
+                self._dropped += 1
+                return
+            self._waiting.append(reading)
+            self._size_bytes += len(reading.raw or b"")
+            is_first = len(self._waiting) == 1
+        if is_first:
+            self._wake()
+
+    def note_gap(self, reason: str) -> None:
+        """Let the next readings say that some are missing."""
+        self._gap = reason
+
+    def fail(self, error: BaseException) -> None:
+        """Let `take` raise an error, after the readings that wait."""
+        self._error = self._error or error
+        self._wake()
+
+    def _wake(self) -> None:
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
+            self._loop.call_soon_threadsafe(self._changed.set)
+
+    async def take(self) -> Readings:
+        """Wait for readings, and return the oldest."""
+        while not self._waiting:
+            if self._error is not None:
+                raise self._error
+            await self._changed.wait()
+            self._changed.clear()
+        with self._lock:
+            items = [self._waiting.popleft() for _ in range(min(len(self._waiting), READ_MAX))]
+            self._size_bytes -= sum(len(item.raw or b"") for item in items)
+            gap = (
+                f"{self._dropped} were dropped, because the node did not keep up"
+                if self._dropped
+                else self._gap
+            )
+            self._dropped = 0
+            self._gap = ""
+        return Readings(items, missing=gap)

@@ -1,0 +1,327 @@
+"""Kafka in and out, on confluent-kafka. Its calls block, so each connection has a thread."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal, TypeAlias, TypeVar
+
+import msgspec
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
+
+from meshfold_connectors.endpoint import Endpoint
+from meshfold_connectors.inbox import READ_MAX
+from meshfold_connectors.messages import MessageDecoder, payload_of
+from meshfold_connectors.tls import Tls
+from meshfold_core.errors import ConfigError, Rejected
+from meshfold_core.model.event import Event
+from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
+
+__all__ = ("KafkaSink", "KafkaSource")
+
+T = TypeVar("T")
+_Mechanism: TypeAlias = Literal["SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN"]
+
+#: Seconds for a request, between two looks for new partitions, and in which a message must be stored.
+TIMEOUT_S: Final = 5.0
+LOOK_S: Final = 10.0
+DELIVERY_S: Final = 20.0
+POLL_S: Final = 0.2
+_UNFIT: Final = ("MSG_SIZE_TOO_LARGE", "INVALID_RECORD", "INVALID_TIMESTAMP")
+
+
+@dataclass(slots=True)
+class _Cluster:
+    """How to connect, and the thread of a connection."""
+
+    endpoints: list[Endpoint]
+    password: Secret | None = field(repr=False)
+    mechanism: str
+    #: the last error that the library has reported by itself, such as a refused login
+    last_error: str = ""
+    thread: ThreadPoolExecutor | None = None
+
+    @classmethod
+    def of(
+        cls, url: str | Sequence[str], password: Secret | None, mechanism: str, tls: Tls | None
+    ) -> _Cluster:
+        urls = [url] if isinstance(url, str) else url
+        endpoints = [
+            Endpoint.parse(own, {"kafka": 9092, "kafkas": 9093}, tls, secure="kafkas") for own in urls
+        ]
+        if len({(endpoint.scheme, endpoint.user) for endpoint in endpoints}) != 1:
+            raise ConfigError("the URLs must have one scheme and one user", item="url")
+        if (password is None) != (endpoints[0].user is None):
+            raise ConfigError("a login needs USER@ in the URL and a password", item="password")
+        return cls(endpoints, password, mechanism)
+
+    def begin(self, setup: Setup) -> dict[str, Any]:
+        """Start the thread, and return the settings of a client."""
+        self.thread = ThreadPoolExecutor(1, "meshfold-kafka")
+        self.last_error = ""
+        tls = self.endpoints[0].tls
+        settings: dict[str, Any] = {
+            "bootstrap.servers": ",".join(endpoint.address for endpoint in self.endpoints),
+            "client.id": setup.client,
+            "security.protocol": ("" if self.password is None else "sasl_") + ("ssl" if tls else "plaintext"),
+            "error_cb": self._note,
+            "log_level": 0,
+            "enable.metrics.push": False,
+        }
+        if tls is not None:
+            names = ("ssl.ca.location", "ssl.certificate.location", "ssl.key.location")
+            settings |= {name: path for name, path in zip(names, tls.file_names(), strict=True) if path}
+        if self.password is not None:
+            settings["sasl.mechanism"] = self.mechanism
+            settings["sasl.username"] = self.endpoints[0].user
+            settings["sasl.password"] = setup.reveal(self.password)
+        return settings
+
+    def _note(self, error: KafkaError) -> None:
+        if error.name() != "_ALL_BROKERS_DOWN":
+            self.last_error = error.str()
+
+    async def call(self, work: Callable[..., T], *arguments: object) -> T:
+        """Run a function in the thread."""
+        return await asyncio.get_running_loop().run_in_executor(self.thread, work, *arguments)
+
+    async def end(self, close: Callable[[], object]) -> None:
+        """Run a last function, also if the caller stops waiting, and end the thread."""
+        thread = self.thread
+        self.thread = None
+        if thread is not None:
+            closed = asyncio.wrap_future(thread.submit(close))
+            thread.shutdown(wait=False)
+            await asyncio.shield(closed)
+
+    def partitions(self, client: Any, topic: str) -> list[int]:
+        """Return the partitions of a topic. Raises `ConnectionError` if no broker answers, or there is no such topic."""
+        try:
+            listed = client.list_topics(topic, timeout=TIMEOUT_S).topics[topic]
+        except KafkaException as error:
+            client.poll(0)
+            raise ConnectionError(self.last_error or str(error)) from None
+        if listed.error is not None:
+            raise ConnectionError(f"the topic {topic} cannot be used: {listed.error.str()}")
+        return sorted(listed.partitions)
+
+
+class KafkaSource:
+    """Reads all partitions of some topics, exactly once: their offsets are saved with the events. Needs the extra `kafka`.
+
+    It takes part in no rebalance. It begins at the first message, and commits its offsets to its group after each save, for
+    failover and for tools that show lag. Messages that were deleted before it read them show as a gap. The key and the time are
+    those of the message. It also connects to the brokers that the first ones name.
+
+    >>> from meshfold.connectors import KafkaSource
+    >>> KafkaSource("kafka://broker.local", topics=["orders"]).reaches
+    [Reach(effect='connect', target='broker.local:9092')]
+
+    :param url: `kafka://USER@HOST:PORT`, or `kafkas://` for TLS; or a list of them
+    :param fields: where a JSON message has its `value`, `key`, `time` and `id`, and the `time_unit` of a number
+    :param group: a group that nobody else uses. None is made from the names of the node and the source
+    :param mechanism: of SASL, for the user and the `password`
+    :raises ConfigError: if an argument is invalid
+    """
+
+    replays = True
+
+    def __init__(
+        self,
+        url: str | Sequence[str],
+        *,
+        topics: Sequence[str],
+        fields: Mapping[str, str] | None = None,
+        group: str | None = None,
+        password: Secret | None = None,
+        mechanism: _Mechanism = "SCRAM-SHA-512",
+        tls: Tls | None = None,
+    ) -> None:
+        self._cluster = _Cluster.of(url, password, mechanism, tls)
+        self.reaches = [endpoint.reach for endpoint in self._cluster.endpoints]
+        if isinstance(topics, str) or not topics:
+            raise ConfigError("topics must be a list of names", item="topics")
+        self._topics = list(topics)
+        self._decoder = MessageDecoder(fields)
+        self._group = group
+        self._consumer: Any = None
+
+    async def open(self, setup: Setup) -> None:
+        """See `Source.open`."""
+        self._setup = setup
+        #: the next offset, by topic and partition
+        self._offsets = msgspec.json.decode(setup.position or b"{}", type=dict[str, dict[int, int]])
+        self._assigned: set[tuple[str, int]] = set()
+        self._gap = ""
+        settings = self._cluster.begin(setup) | {
+            "group.id": self._group or setup.client,
+            "enable.auto.commit": False,
+            "auto.offset.reset": "error",
+            "queued.max.messages.kbytes": 16_384,
+        }
+        self._consumer = Consumer(settings)
+        await self._cluster.call(self._assign_new, self._consumer)
+
+    def _assign_new(self, consumer: Any) -> None:
+        self._look_s = time.monotonic() + LOOK_S
+        new = [
+            TopicPartition(topic, number)
+            for topic in self._topics
+            for number in self._cluster.partitions(consumer, topic)
+            if (topic, number) not in self._assigned
+        ]
+        starts = (
+            [self._start_of(consumer, own) for own in consumer.committed(new, timeout=TIMEOUT_S)]
+            if new
+            else []
+        )
+        if starts:
+            consumer.incremental_assign(starts)
+            self._assigned.update((start.topic, start.partition) for start in starts)
+
+    def _start_of(self, consumer: Any, committed: Any) -> TopicPartition:
+        """Continue behind the saved offset, or behind that of the group if another node has come further."""
+        offsets = self._offsets.setdefault(committed.topic, {})
+        first, end = consumer.get_watermark_offsets(committed, timeout=TIMEOUT_S)
+        known = [offset for offset in (offsets.get(committed.partition, -1), committed.offset) if offset >= 0]
+        start = max((offset for offset in known if offset <= end), default=first)
+        name = f"partition {committed.partition} of {committed.topic}"
+        if start < first:
+            self._gap = f"{first - start} messages of {name} were deleted before they were read"
+        elif known and min(known) > end:
+            self._gap = f"{name} has lost messages, and is read from its beginning"
+        offsets[committed.partition] = max(start, first)
+        return TopicPartition(committed.topic, committed.partition, max(start, first))
+
+    async def read(self) -> Readings:
+        """See `Source.read`."""
+        while not (items := await self._cluster.call(self._poll, self._consumer)) and not self._gap:
+            pass
+        readings = Readings(items, msgspec.json.encode(self._offsets), self._gap)
+        self._gap = ""
+        return readings
+
+    def _poll(self, consumer: Any) -> list[Reading]:
+        if time.monotonic() > self._look_s:
+            self._assign_new(consumer)
+        first = consumer.poll(POLL_S)
+        return (
+            [] if first is None else list(map(self._reading_of, [first, *consumer.consume(READ_MAX - 1, 0)]))
+        )
+
+    def _reading_of(self, message: Any) -> Reading:
+        if message.error() is not None:
+            raise ConnectionError(message.error().str())
+        self._offsets[message.topic()][message.partition()] = message.offset() + 1
+        key = None if message.key() is None else message.key().decode(errors="backslashreplace")
+        if message.value() is None:
+            return Reading(key=key, quality="refused", reason="it has no value", raw=b"")
+        has_time, time_ms = message.timestamp()
+        time_ns = time_ms * 1_000_000 if has_time else None
+        return self._decoder.decode(self._setup.route.schema, message.value(), key, time_ns)
+
+    async def ack(self) -> None:
+        """See `Source.ack`."""
+        consumer = self._consumer
+        offsets = [
+            TopicPartition(topic, number, self._offsets[topic][number]) for topic, number in self._assigned
+        ]
+        await self._cluster.call(lambda: consumer.commit(offsets=offsets, asynchronous=False))
+
+    async def close(self) -> None:
+        """See `Source.close`."""
+        consumer = self._consumer
+        self._consumer = None
+        await self._cluster.end(lambda: consumer is None or consumer.close())
+
+
+class KafkaSink:
+    """Produces a message for each event, at least once, and waits for all replicas in sync. Needs the extra `kafka`.
+
+    A message has the key and the time of its event, and the id in the header `meshfold-id`. Keys go to the same partitions as
+    with Kafka's own clients. A message that is too large becomes a dead letter.
+
+    >>> from meshfold.connectors import KafkaSink
+    >>> KafkaSink("kafkas://broker.local", topic="means").reaches
+    [Reach(effect='connect', target='broker.local:9093')]
+
+    :param url: as for `KafkaSource`
+    :param envelope: send a JSON object with `id`, `key`, `time` in ns and `value`, and not only the value
+    :raises ConfigError: if an argument is invalid
+    """
+
+    def __init__(
+        self,
+        url: str | Sequence[str],
+        *,
+        topic: str,
+        envelope: bool = False,
+        password: Secret | None = None,
+        mechanism: _Mechanism = "SCRAM-SHA-512",
+        tls: Tls | None = None,
+    ) -> None:
+        self._cluster = _Cluster.of(url, password, mechanism, tls)
+        self.reaches = [endpoint.reach for endpoint in self._cluster.endpoints]
+        self._topic = topic
+        self._envelope = envelope
+        self._producer: Any = None
+
+    async def open(self, setup: Setup) -> None:
+        """See `Sink.open`."""
+        settings = self._cluster.begin(setup) | {
+            "enable.idempotence": True,
+            "partitioner": "murmur2_random",
+            "message.timeout.ms": int(DELIVERY_S * 1000),
+        }
+        self._producer = Producer(settings)
+        await self._cluster.call(self._cluster.partitions, self._producer, self._topic)
+
+    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+        """See `Sink.write`."""
+        producer = self._producer
+        errors: list[KafkaError | None] = []
+        payloads = [payload_of(event, envelope=self._envelope) for event in events]
+        await self._cluster.call(self._produce, producer, events, payloads, errors)
+        while await self._cluster.call(producer.flush, POLL_S):
+            pass
+        failed = [error for error in errors if error is not None]
+        for error in failed:
+            if error.name() not in _UNFIT:
+                raise ConnectionError(self._cluster.last_error or error.str())
+        if failed:
+            raise Rejected(f"the broker refuses a message: {failed[0].str()}")
+
+    def _produce(
+        self,
+        producer: Any,
+        events: Sequence[Event[Any]],
+        payloads: list[bytes],
+        errors: list[KafkaError | None],
+    ) -> None:
+        try:
+            for event, payload in zip(events, payloads, strict=True):
+                producer.produce(
+                    self._topic,
+                    payload,
+                    event.key,
+                    timestamp=event.time // 1_000_000,
+                    headers={"meshfold-id": event.id},
+                    on_delivery=lambda error, _: errors.append(error),
+                )
+        except KafkaException as error:
+            errors.append(error.args[0])
+
+    async def close(self) -> None:
+        """See `Sink.close`."""
+        producer = self._producer
+        self._producer = None
+
+        def discard() -> None:
+            if producer is not None:
+                producer.purge()
+                producer.flush(0)
+
+        await self._cluster.end(discard)

@@ -1,0 +1,203 @@
+"""`MqttConnection`: a client of paho, driven by the event loop. It reads only when asked, so TCP holds a broker back."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ssl
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal
+
+from paho.mqtt import client as paho
+from paho.mqtt.enums import CallbackAPIVersion
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import Properties
+from paho.mqtt.reasoncodes import ReasonCode
+
+from meshfold_connectors.endpoint import Endpoint
+from meshfold_core.concurrency.tasks import uninterrupted, wait_for_event
+from meshfold_core.errors import ConfigError
+from meshfold_core.ports.connectors import Secret, Setup
+
+__all__ = ("PORTS", "Broker", "MqttConnection")
+
+PORTS: Final = {"mqtt": 1883, "mqtts": 8883}
+KEEP_ALIVE_S: Final = 15
+#: Messages that the broker may send before the first is acknowledged, and that one look at the socket takes.
+IN_FLIGHT_MAX: Final = 2048
+RECEIVED_BYTES_MAX: Final = 16 * 1024 * 1024
+_NEVER_EXPIRES: Final = 0xFFFF_FFFF
+
+
+@dataclass(frozen=True, slots=True)
+class Broker:
+    """How to connect. Raises `ConfigError` for an unknown version, or a password without a user."""
+
+    endpoint: Endpoint
+    password: Secret | None = field(repr=False)
+    version: Literal["5", "3.1.1"]
+    client_id: str | None
+
+    def __post_init__(self) -> None:
+        if self.version not in ("5", "3.1.1"):
+            raise ConfigError(f"there is no MQTT {self.version!r}", fix='use "5" or "3.1.1"', item="version")
+        if self.password is not None and self.endpoint.user is None:
+            raise ConfigError("a password needs a user", fix="write mqtt://USER@HOST", item="url")
+
+
+class _ClosingSocket(ssl.SSLSocket):
+    """paho forgets a socket whose handshake fails."""
+
+    def do_handshake(self, block: bool = False) -> None:
+        try:
+            super().do_handshake(block)
+        except OSError:
+            self.close()
+            raise
+
+
+class MqttConnection:
+    """One connection. Its methods raise `OSError` when that has ended.
+
+    :param keeps_session: whether the broker keeps subscriptions and messages afterwards
+    """
+
+    def __init__(self, broker: Broker, setup: Setup, client_id: str, *, keeps_session: bool) -> None:
+        self._broker = broker
+        self._keeps_session = keeps_session
+        self.is_v5 = broker.version == "5"
+        client = self.client = paho.Client(
+            CallbackAPIVersion.VERSION2,
+            client_id,
+            clean_session=None if self.is_v5 else not keeps_session,
+            protocol=paho.MQTTv5 if self.is_v5 else paho.MQTTv311,
+            manual_ack=True,
+        )
+        endpoint = broker.endpoint
+        if endpoint.user is not None:
+            client.username_pw_set(
+                endpoint.user, None if broker.password is None else setup.reveal(broker.password)
+            )
+        if endpoint.tls is not None:
+            context = endpoint.tls.client_context()
+            context.sslsocket_class = _ClosingSocket
+            client.tls_set_context(context)
+        client.on_connect = self._on_connect
+        client.on_disconnect = self._on_disconnect
+        client.on_message = self._on_message
+        client.on_subscribe = client.on_unsubscribe = self._on_answer
+        client.on_publish = self._on_published
+        #: the messages that have arrived. Whoever takes them replaces the list
+        self.messages: list[paho.MQTTMessage] = []
+        #: the broker's answers by the id of the request
+        self.answers: dict[int, list[ReasonCode]] = {}
+        #: None until the broker has accepted the connection
+        self.had_session: bool | None = None
+        #: what the broker says about its limits
+        self.limits: Properties | None = None
+        self._packets = 0
+        self._ended = ""
+
+    def _on_connect(
+        self,
+        client: object,
+        data: object,
+        flags: paho.ConnectFlags,
+        code: ReasonCode,
+        limits: Properties | None,
+    ) -> None:
+        if code.is_failure:
+            self._ended = f"refuses the connection: {code}"
+        else:
+            self.had_session = flags.session_present
+            self.limits = limits
+
+    def _on_disconnect(
+        self, client: object, data: object, flags: Any, code: ReasonCode, more: object
+    ) -> None:
+        reason = f": {code}" if flags.is_disconnect_packet_from_server else ""
+        self._ended = self._ended or f"has ended the connection{reason}"
+
+    def _on_message(self, client: object, data: object, message: paho.MQTTMessage) -> None:
+        self.messages.append(message)
+        self._packets += 1
+
+    def _on_answer(
+        self, client: object, data: object, number: int, codes: list[ReasonCode], more: object
+    ) -> None:
+        self.answers[number] = codes
+        self._packets += 1
+
+    def _on_published(
+        self, client: object, data: object, number: int, code: ReasonCode, more: Properties
+    ) -> None:
+        self._on_answer(client, data, number, [code], more)
+
+    async def connect(self) -> None:
+        """Connect, and wait until the broker has accepted that."""
+        endpoint = self._broker.endpoint
+        options: dict[str, Any] = {}
+        if self.is_v5:
+            properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call] # paho does not type it
+            properties.ReceiveMaximum = IN_FLIGHT_MAX
+            properties.SessionExpiryInterval = _NEVER_EXPIRES if self._keeps_session else 0
+            options = {"clean_start": not self._keeps_session, "properties": properties}
+        await uninterrupted(
+            asyncio.to_thread(self.client.connect, endpoint.host, endpoint.port, KEEP_ALIVE_S, **options)
+        )
+        await self.until(lambda: self.had_session is not None)
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        """Exchange packets until a condition is true."""
+        self.exchange()
+        while not condition():
+            await self._wait_for_socket()
+            self.exchange()
+
+    def exchange(self) -> None:
+        """Read what has arrived, send what waits, and keep the connection alive."""
+        client = self.client
+        self._check(0)
+        size_bytes = 0
+        while len(self.messages) < IN_FLIGHT_MAX and size_bytes < RECEIVED_BYTES_MAX:
+            packets = self._packets
+            self._check(client.loop_read())
+            if self._packets == packets and not self._has_decrypted_bytes():
+                break
+            size_bytes += len(self.messages[-1].payload) if self.messages else 0
+        if client.want_write():
+            self._check(client.loop_write())
+        self._check(client.loop_misc())
+
+    def _has_decrypted_bytes(self) -> bool:
+        connection = self.client.socket()
+        return isinstance(connection, ssl.SSLSocket) and connection.pending() > 0
+
+    def _check(self, code: int) -> None:
+        if code or self._ended:
+            raise ConnectionError(f"{self._broker.endpoint.address} {self._ended or 'is not connected'}")
+
+    async def _wait_for_socket(self) -> None:
+        connection = self.client.socket()
+        if connection is None:
+            return self._check(paho.MQTT_ERR_NO_CONN)
+        loop = asyncio.get_running_loop()
+        descriptor = connection.fileno()
+        is_ready = asyncio.Event()
+        loop.add_reader(descriptor, is_ready.set)
+        if self.client.want_write():
+            loop.add_writer(descriptor, is_ready.set)
+        try:
+            await wait_for_event(is_ready, 1.0)
+        finally:
+            loop.remove_reader(descriptor)
+            loop.remove_writer(descriptor)
+
+    def close(self) -> None:
+        """Disconnect, without waiting."""
+        connection = self.client.socket()
+        if connection is not None:
+            with contextlib.suppress(OSError):
+                self.client.disconnect()
+            connection.close()

@@ -1,0 +1,311 @@
+"""Plain NATS in and out, with or without JetStream, on nats-py. The server is not that of the mesh."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import hashlib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from nats.aio.client import Client
+from nats.aio.msg import Msg
+from nats.errors import SlowConsumerError
+from nats.js import api
+from nats.js.errors import APIError
+
+from meshfold_connectors.endpoint import Endpoint
+from meshfold_connectors.inbox import Inbox
+from meshfold_connectors.messages import MessageDecoder, name_for, payload_of
+from meshfold_connectors.tls import Tls
+from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.errors import ConfigError, Rejected
+from meshfold_core.model.event import Event
+from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
+
+__all__ = ("NatsSink", "NatsSource")
+
+TIMEOUT_S: Final = 5
+#: Seconds after which JetStream sends a message again, and messages of one fetch.
+ACK_S: Final = 5.0
+FETCH_MAX: Final = 512
+#: The size of the headers that a sink adds, at most.
+HEADER_BYTES: Final = 256
+_TOO_LARGE_FOR_STREAM: Final = 10_054
+_REMOVED: Final = "the stream has removed messages that were not read"
+
+
+@dataclass(slots=True)
+class _Server:
+    """How to connect, and the connection."""
+
+    endpoint: Endpoint
+    password: Secret | None = field(repr=False)
+    token: Secret | None = field(repr=False)
+    client: Client = field(default_factory=Client)
+    #: the last error that the library has reported by itself, such as a missing permission
+    error: Exception | None = None
+
+    @classmethod
+    def of(cls, url: str, password: Secret | None, token: Secret | None, tls: Tls | None) -> _Server:
+        endpoint = Endpoint.parse(url, {"nats": 4222, "tls": 4222}, tls, secure="tls")
+        if (password is None) != (endpoint.user is None) or None not in (password, token):
+            raise ConfigError("a login is a token, or USER@ in the URL with a password", item="password")
+        return cls(endpoint, password, token)
+
+    async def connect(self, setup: Setup, on_error: Callable[[Exception], None] = lambda error: None) -> None:
+        """Connect once. `on_error` gets what goes wrong afterwards."""
+
+        async def note(error: Exception) -> None:
+            if not isinstance(error, SlowConsumerError):
+                self.error = error
+            on_error(error)
+
+        async def closed() -> None:
+            on_error(ConnectionError(f"the connection to {endpoint.address} has ended"))
+
+        endpoint = self.endpoint
+        self.client = Client()
+        self.error = None
+        try:
+            await self.client.connect(
+                f"{endpoint.scheme}://{endpoint.address}",
+                name=setup.client,
+                user=endpoint.user,
+                password=None if self.password is None else setup.reveal(self.password),
+                token=None if self.token is None else setup.reveal(self.token),
+                tls=None if endpoint.tls is None else endpoint.tls.client_context(),
+                allow_reconnect=False,
+                max_reconnect_attempts=1,
+                reconnect_time_wait=0,
+                connect_timeout=TIMEOUT_S,
+                ping_interval=TIMEOUT_S,
+                error_cb=note,
+                closed_cb=closed,
+            )
+        except Exception as error:  # noqa: BLE001 - the library hides the cause behind "no servers"
+            raise (self.error or error) from None
+        self.error = None
+
+    async def confirm(self) -> None:
+        """Return when the server has all that was sent. Raise if it has refused something."""
+        # The library sends the question of a flush ahead of what it has not written yet. So the first one proves nothing.
+        await self.client.flush(TIMEOUT_S)
+        await self.client.flush(TIMEOUT_S)
+        if self.error is not None:
+            raise self.error
+
+    async def close(self) -> None:
+        """Disconnect."""
+        await self.client.close()
+
+
+class NatsSource:
+    """Reads a subject of a NATS server. The key is the subject of the message.
+
+    With `stream` it has a durable consumer, acknowledges a message when it is on the disk, and drops repeats by their number.
+    Messages that the stream's limits remove before they are read show as a gap, and so does a stream that was made anew.
+    Without `stream` the server keeps nothing, so each time without a connection shows as bad quality.
+
+    >>> from meshfold.connectors import NatsSource
+    >>> NatsSource("nats://events.local", subject="orders.>", stream="ORDERS").replays
+    True
+
+    :param url: `nats://USER@HOST:PORT`, or `tls://`
+    :param subject: it may have wildcards
+    :param stream: the stream of JetStream that has it
+    :param fields: where a JSON message has its `value`, `key`, `time` and `id`, and the `time_unit` of a number
+    :raises ConfigError: if an argument is invalid
+    """
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        subject: str,
+        stream: str | None = None,
+        fields: Mapping[str, str] | None = None,
+        password: Secret | None = None,
+        token: Secret | None = None,
+        tls: Tls | None = None,
+    ) -> None:
+        self._server = _Server.of(url, password, token, tls)
+        self.reaches = [self._server.endpoint.reach]
+        self.replays = stream is not None
+        self._subject = _checked(subject)
+        self._stream = stream
+        self._decoder = MessageDecoder(fields)
+        self._consumer: Any = None
+        self._unacknowledged: list[Msg] = []
+
+    async def open(self, setup: Setup) -> None:
+        """See `Source.open`."""
+        self._schema = setup.route.schema
+        self._inbox = Inbox()
+        self._consumer = None
+        await self._server.connect(setup, self._on_error)
+        if self._stream is None or setup.is_probe:
+            self._inbox = Inbox()
+            await self._server.client.subscribe(self._subject, cb=self._on_message)
+            return await self._server.confirm()
+        streams = self._server.client.jetstream(timeout=TIMEOUT_S)
+        name = setup.client.replace(".", "_")
+        config = api.ConsumerConfig(
+            name=name, durable_name=name, filter_subject=self._subject, ack_wait=ACK_S
+        )
+        consumer = await streams.add_consumer(self._stream, config)
+        if consumer.num_ack_pending:
+            # Then the messages of an earlier connection come first, and the order is kept.
+            await asyncio.sleep(ACK_S)
+        self._stream_info = functools.partial(streams.stream_info, self._stream)
+        first = (await self._stream_info()).state.first_seq
+        saved = int(setup.position or 0)
+        acknowledged = consumer.ack_floor.stream_seq if consumer.ack_floor else 0
+        self._gap = _REMOVED if saved and first > max(saved, acknowledged) + 1 else ""
+        if saved and not (consumer.delivered and consumer.delivered.consumer_seq):
+            self._gap = "the stream or its consumer was made anew"
+        #: up to this number, each message of the stream was read, has another subject, or is in a known gap
+        self._seen = max(first - 1, acknowledged)
+        self._consumer = await streams.pull_subscribe_bind(name, self._stream)
+
+    def _on_error(self, error: Exception) -> None:
+        if isinstance(error, SlowConsumerError):
+            self._inbox.note_gap("the node did not keep up")
+        else:
+            self._inbox.fail(error)
+
+    async def _on_message(self, message: Msg) -> None:
+        self._inbox.put(self._decoder.decode(self._schema, message.data, message.subject))
+
+    async def read(self) -> Readings:
+        """See `Source.read`."""
+        if self._consumer is None:
+            return await self._inbox.take()
+        messages = self._unacknowledged = await self._fetch()
+        numbers = [message.metadata.sequence.stream for message in messages]
+        for number in numbers:
+            if number == self._seen + 1:
+                self._seen = number
+        if self._seen < max(numbers):
+            self._note_removed(await self._stream_info())
+            self._seen = max(numbers)
+        readings = Readings(list(map(self._stored_reading, messages)), b"%d" % numbers[-1], self._gap)
+        self._gap = ""
+        return readings
+
+    def _note_removed(self, stream: api.StreamInfo) -> None:
+        # The other kinds of streams also remove what other consumers have acknowledged.
+        if stream.config.retention == api.RetentionPolicy.LIMITS and stream.state.first_seq > self._seen + 1:
+            self._gap = _REMOVED
+
+    async def _fetch(self) -> list[Msg]:
+        while True:
+            with contextlib.suppress(TimeoutError):
+                messages: list[Msg] = await self._consumer.fetch(FETCH_MAX, timeout=1)
+                return messages
+            # These raise if the server or the consumer is gone.
+            stream = await self._stream_info()
+            consumer = await self._consumer.consumer_info()
+            if not consumer.num_pending and not consumer.num_ack_pending:
+                self._note_removed(stream)
+                self._seen = stream.state.last_seq
+
+    def _stored_reading(self, message: Msg) -> Reading:
+        stored = message.metadata
+        reading = self._decoder.decode(self._schema, message.data, message.subject)
+        reading.time = stored.timestamp if reading.time is None else reading.time
+        if reading.id is None:
+            # A stream that is made anew has the same numbers, but other times.
+            reading.id = f"{stored.sequence.stream} {stored.timestamp}"
+        return reading
+
+    async def ack(self) -> None:
+        """See `Source.ack`."""
+        for message in self._unacknowledged:
+            await message.ack()
+        self._unacknowledged = []
+
+    async def close(self) -> None:
+        """See `Source.close`."""
+        self._unacknowledged = []
+        await self._server.close()
+
+
+class NatsSink:
+    """Publishes each event on a NATS server. The header `Nats-Msg-Id` has its id, a hyphen, and a hash of the subject.
+
+    With `stream` it waits until JetStream has stored a message, and that drops repeats within its duplicate window. Without, the
+    server gets it at least once, and passes it on to those who listen then.
+
+    >>> from meshfold.connectors import NatsSink
+    >>> NatsSink("nats://events.local", subject="means.{key}").reaches
+    [Reach(effect='connect', target='events.local:4222')]
+
+    :param url: as for `NatsSource`
+    :param subject: `{key}` stands for the key of the event
+    :param stream: the stream of JetStream that must store it
+    :param envelope: send a JSON object with `id`, `key`, `time` in ns and `value`, and not only the value
+    :raises ConfigError: if an argument is invalid
+    """
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        subject: str,
+        stream: str | None = None,
+        envelope: bool = False,
+        password: Secret | None = None,
+        token: Secret | None = None,
+        tls: Tls | None = None,
+    ) -> None:
+        self._server = _Server.of(url, password, token, tls)
+        self.reaches = [self._server.endpoint.reach]
+        self._subject = _checked(subject)
+        self._stream = stream
+        self._envelope = envelope
+
+    async def open(self, setup: Setup) -> None:
+        """See `Sink.open`."""
+        await self._server.connect(setup)
+
+    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+        """See `Sink.write`."""
+        client = self._server.client
+        messages = [self._message_of(event) for event in events]
+        if any(len(payload) + HEADER_BYTES > client.max_payload for _, payload, _ in messages):
+            raise Rejected(f"the server takes messages of at most {client.max_payload} bytes")
+        if not all(all(subject.split(".")) for subject, _, _ in messages):
+            raise Rejected("a key makes a subject with an empty part")
+        if self._stream is None:
+            for subject, payload, headers in messages:
+                await client.publish(subject, payload, headers=headers)
+            return await self._server.confirm()
+        streams = client.jetstream(timeout=TIMEOUT_S)
+        try:
+            await all_of(
+                streams.publish(subject, payload, stream=self._stream, headers=headers)
+                for subject, payload, headers in messages
+            )
+        except APIError as error:
+            if error.err_code == _TOO_LARGE_FOR_STREAM:
+                raise Rejected(f"the stream refuses a message: {error.description}") from None
+            raise
+
+    def _message_of(self, event: Event[Any]) -> tuple[str, bytes, dict[str, str]]:
+        """A stream drops a repeated id on any subject, so the id differs between the subjects of one event."""
+        subject = name_for(self._subject, event, " *>")
+        message_id = f"{event.id}-{hashlib.sha256(subject.encode()).hexdigest()[:16]}"
+        return subject, payload_of(event, envelope=self._envelope), {"Nats-Msg-Id": message_id}
+
+    async def close(self) -> None:
+        """See `Sink.close`."""
+        await self._server.close()
+
+
+def _checked(subject: str) -> str:
+    if not all(subject.split(".")) or not subject.isprintable() or " " in subject:
+        raise ConfigError(f"{subject!r:.100} is not a subject", item="subject")
+    return subject

@@ -1,0 +1,313 @@
+"""OPC UA subscriptions and writes, on asyncua (LGPL-3.0-or-later)."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import deque
+from collections.abc import Iterable, Mapping
+from datetime import UTC
+from typing import Any, Final, cast
+
+from asyncua import ua
+from asyncua.client.client import Client
+from asyncua.crypto.security_policies import SecurityPolicyBasic256Sha256
+from asyncua.crypto.uacrypto import CertProperties
+from asyncua.ua.attribute_ids import AttributeIds
+from asyncua.ua.object_ids import ObjectIds
+from cryptography import x509
+
+from meshfold_connectors.allowed_path import AllowedPath
+from meshfold_connectors.endpoint import Endpoint
+from meshfold_connectors.inbox import Inbox
+from meshfold_connectors.messages import tag_value
+from meshfold_connectors.opcua_ids import NodeName
+from meshfold_connectors.tls import Tls
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.durations import Duration, positive_ns
+from meshfold_core.errors import ConfigError, Rejected
+from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
+
+__all__ = ("OpcUa",)
+
+#: Seconds for a request, and without the server's time after which the subscription counts as dead.
+TIMEOUT_S: Final = 10.0
+#: Seconds between two attempts to subscribe to nodes that the server has refused.
+AGAIN_S: Final = 5.0
+#: Nodes that browsing visits, and nodes of one request.
+BROWSED_MAX: Final = 20_000
+REQUEST_MAX: Final = 500
+#: Changes of one node that the server holds between two messages.
+QUEUE_SIZE: Final = 100
+#: The bits of a status that say that this queue has overflowed.
+_OVERFLOW: Final = 0x480
+
+
+class OpcUa:
+    """Subscribes to variables, with their source times and their status, and writes setpoints to those that are `writable`.
+
+    Every good status code is good, and a value with another one never becomes an event. A node that the server lacks is bad, and
+    is tried again. The subscription also has the server's clock, and is made anew if that stops arriving. Each time without it
+    shows as bad quality. Needs the extra `opcua`, whose asyncua is under the LGPL.
+
+    >>> from meshfold.connectors import OpcUa
+    >>> OpcUa("opc.tcp://press.local", nodes={"load": "ns=2;s=Load"}).reaches
+    [Reach(effect='connect', target='press.local:4840')]
+
+    :param url: `opc.tcp://USER@HOST:PORT/PATH`
+    :param nodes: the id of the node for each key, such as `ns=2;i=7` or `nsu=urn:press;s=Load`. Prefer `nsu`: the index of a
+        namespace may change when the server restarts, and that of a URI is looked up at each connection. While the server
+        lacks the URI, the key is bad and its setpoints are rejected
+    :param browse: the id of a folder. All variables below it are read, too, with their path as the key, at each connection
+    :param writable: as `nodes`, for those that also take setpoints
+    :param every: how often the server samples and sends
+    :param tls: signs and encrypts with Basic256Sha256. `ca` is the certificate of the server itself, and `cert` and `key` are
+        this client's. None: no security
+    :raises ConfigError: if an argument is invalid, or a password would be sent without `tls`
+    :raises WiringError: if the duration is invalid
+    """
+
+    replays = False
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        nodes: Mapping[str, str] | None = None,
+        browse: str | None = None,
+        writable: Mapping[str, str] | None = None,
+        every: Duration = "500ms",
+        password: Secret | None = None,
+        tls: Tls | None = None,
+    ) -> None:
+        self._endpoint = Endpoint.parse(url, {"opc.tcp": 4840}, tls)
+        self.reaches = [self._endpoint.reach]
+        self._writable = {key: NodeName.parse(text, "writable") for key, text in (writable or {}).items()}
+        self._named = {key: NodeName.parse(text, "nodes") for key, text in (nodes or {}).items()}
+        self._named |= self._writable
+        self.tag_keys = tuple(self._named)
+        self._folder = None if browse is None else NodeName.parse(browse, "browse")
+        if not self._named and browse is None:
+            raise ConfigError(
+                "there is nothing to read", fix="name nodes, or a folder to browse", item="nodes"
+            )
+        if tls is not None and None in (tls.ca, tls.cert, tls.key):
+            raise ConfigError("OPC UA needs the server's certificate as ca, and cert and key", item="tls")
+        if (password is None) != (self._endpoint.user is None) or (password is not None and tls is None):
+            raise ConfigError("a login needs USER@ in the URL, a password and tls", item="password")
+        self._every_s = positive_ns(every, "every") / 1e9
+        self._password = password
+        self._client: Any = None
+
+    async def open(self, setup: Setup) -> None:
+        """See `Source.open`."""
+        endpoint = self._endpoint
+        self._schema = setup.route.schema
+        self._inbox = Inbox()
+        self._client = cast("Any", Client)(f"opc.tcp://{endpoint.address}{endpoint.path}", timeout=TIMEOUT_S)
+        client = self._client
+        client.name = setup.client
+        client.session_timeout = 60_000
+        if endpoint.tls is not None:
+            await self._secure(endpoint.tls)
+        if self._password is not None:
+            client.set_user(endpoint.user)
+            client.set_password(setup.reveal(self._password))
+        try:
+            await client.connect()
+        except AssertionError:
+            # So the library says that the server has ended the handshake.
+            raise ConnectionError(
+                "the server refuses a secure channel: does each side trust the other's certificate?"
+            ) from None
+        #: the keys of each node, and the node of each key that is not subscribed
+        self._keys: dict[Any, list[str]] = {}
+        self._missing = await self._browsed() | self._named
+        self._subscription = await client.create_subscription(self._every_s * 1000, self)
+        await self._subscription.subscribe_data_change(
+            client.get_node(ObjectIds.Server_ServerStatus_CurrentTime), sampling_interval=1000
+        )
+        await self._subscribe()
+        self._heard_s = time.monotonic()
+
+    async def _secure(self, tls: Tls) -> None:
+        ca, cert, key = await asyncio.to_thread(_contents, tls)
+        own = x509.load_pem_x509_certificate(cert.path_or_content)
+        names = own.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        for uri in names.get_values_for_type(x509.UniformResourceIdentifier):
+            self._client.application_uri = uri
+        await self._client.set_security(SecurityPolicyBasic256Sha256, cert, key, server_certificate=ca)
+
+    async def _browsed(self) -> dict[str, NodeName]:
+        if self._folder is None:
+            return {}
+        namespaces = await self._client.get_namespace_array()
+        root = self._folder.resolve(namespaces)
+        if root is None:
+            raise ConfigError(_lacks(self._folder), fix="correct the id of the folder", item="browse")
+        variables: dict[str, NodeName] = {}
+        waiting = deque([("", root)])
+        visited = {root}
+        while waiting:
+            prefix, folder = waiting.popleft()
+            for child in await self._client.get_node(folder).get_children_descriptions():
+                name = NodeName.of_reference(child.NodeId)
+                node = None if name is None else name.resolve(namespaces)
+                # Namespace 0 has the server's own nodes, and properties such as units.
+                if (
+                    name is None
+                    or node is None
+                    or node in visited
+                    or not node.NamespaceIndex
+                    or child.ReferenceTypeId == ua.NodeId(ObjectIds.HasProperty)
+                ):
+                    continue
+                visited.add(node)
+                if child.NodeClass == ua.NodeClass.Variable:
+                    variables[prefix + child.BrowseName.Name] = name
+                elif child.NodeClass == ua.NodeClass.Object:
+                    waiting.append((f"{prefix}{child.BrowseName.Name}/", node))
+            if len(visited) > BROWSED_MAX:
+                raise ConfigError(
+                    f"the folder has more than {BROWSED_MAX} nodes", fix="name a smaller one", item="browse"
+                )
+        if not variables:
+            raise ConfigError(f"the server has no variable below {root.to_string()}", item="browse")
+        return variables
+
+    async def _subscribe(self) -> None:
+        """Subscribe to the nodes of the missing keys. The namespaces are read each time, because a server can add some."""
+        self._again_s = time.monotonic() + AGAIN_S
+        namespaces = await _namespaces(self._client, self._missing.values())
+        wanted: dict[Any, list[str]] = {}
+        for key, name in self._missing.items():
+            if (node := name.resolve(namespaces)) is None:
+                self._inbox.put(Reading(key=key, quality="bad", reason=_lacks(name)))
+            else:
+                wanted.setdefault(node, []).append(key)
+        all_nodes = list(wanted)
+        for first in range(0, len(all_nodes), REQUEST_MAX):
+            nodes = all_nodes[first : first + REQUEST_MAX]
+            for node in nodes:
+                self._keys[node] = list(dict.fromkeys([*self._keys.get(node, ()), *wanted[node]]))
+            results = await self._subscription.subscribe_data_change(
+                list(map(self._client.get_node, nodes)),
+                queuesize=QUEUE_SIZE,
+                sampling_interval=self._every_s * 1000,
+            )
+            for node, result in zip(nodes, results, strict=True):
+                for key in wanted[node]:
+                    if isinstance(result, ua.StatusCode):
+                        self._inbox.put(Reading(key=key, quality="bad", reason=result.name))
+                    else:
+                        del self._missing[key]
+
+    def datachange_notification(self, node: Any, value: Any, data: Any) -> None:
+        """Called by the library for each change."""
+        self._heard_s = time.monotonic()
+        sample = data.monitored_item.Value
+        status = sample.StatusCode or ua.StatusCode()
+        if status.value & _OVERFLOW == _OVERFLOW and node.nodeid in self._keys:
+            self._inbox.note_gap("the server's queue has overflowed")
+        at = sample.SourceTimestamp or sample.ServerTimestamp
+        at = at and at.replace(tzinfo=UTC)
+        severity = status.value >> 30
+        for key in self._keys.get(node.nodeid, ()):
+            if severity:
+                quality = "uncertain" if severity == 1 else "bad"
+                reason = ua.StatusCode(status.value & 0xFFFF_0000).name
+                self._inbox.put(Reading(key=key, quality=quality, reason=reason))  # type: ignore[arg-type] # one of the two
+            elif value is None or (isinstance(value, float) and not math.isfinite(value)):
+                self._inbox.put(Reading(key=key, quality="bad", reason=f"its value is {value}"))
+            else:
+                self._inbox.put(Reading(tag_value(self._schema, value), key, at))
+
+    def status_change_notification(self, change: Any) -> None:
+        """Called by the library when the subscription has ended."""
+        self._inbox.fail(ConnectionError(f"the subscription has ended: {change.Status.name}"))
+
+    async def read(self) -> Readings:
+        """See `Source.read`."""
+        if self._missing and time.monotonic() > self._again_s:
+            await self._subscribe()
+        return await first_of(self._inbox.take(), self._watch())
+
+    async def _watch(self) -> Readings:
+        """Raise when the server is gone. Return nothing when missing nodes should be tried again."""
+        while not self._missing or time.monotonic() <= self._again_s:
+            await asyncio.sleep(1.0)
+            await self._client.check_connection()
+            if time.monotonic() - self._heard_s > TIMEOUT_S + 3 * self._every_s:
+                raise ConnectionError("the server is connected, but its subscription sends nothing")
+        return Readings([])
+
+    async def write(self, key: str, value: Any) -> Any:
+        """Write a variable once, in its own data type, and return the value that is then read from it.
+
+        :raises Rejected: if it is not writable, cannot have the value, or the server lacks its namespace or refuses
+        """
+        if key not in self._writable:
+            raise Rejected(f"there is no writable node {key!r:.80}")
+        client = self._client
+        name = self._writable[key]
+        node_id = name.resolve(await _namespaces(client, [name]))
+        if node_id is None:
+            raise Rejected(f"{key} cannot be written: {_lacks(name)}")
+        node = client.get_node(node_id)
+        try:
+            variant = _variant(value, await node.read_data_type_as_variant_type())
+        except ua.UaStatusCodeError as error:
+            raise Rejected(f"the server refuses {key}: {error}") from None
+        request = ua.WriteValue(node.nodeid, AttributeIds.Value, Value=ua.DataValue(variant))
+        (status,) = await node.write_params(ua.WriteParameters([request]))
+        if status.name in ("BadTimeout", "BadCommunicationError", "BadNoCommunication"):
+            raise TimeoutError(f"the server has not confirmed the setpoint {key}: {status.name}")
+        if status.value >> 31:
+            raise Rejected(f"the server refuses {key}: {status.name}")
+        return tag_value(self._schema, await node.read_value())
+
+    async def ack(self) -> None:
+        """Do nothing: the server keeps no readings."""
+
+    async def close(self) -> None:
+        """See `Source.close`."""
+        client = self._client
+        self._client = None
+        if client is not None:
+            try:
+                await client.disconnect()
+            finally:
+                client.disconnect_socket()
+
+
+def _contents(tls: Tls) -> list[Any]:
+    """Read `ca`, `cert` and `key` for the library."""
+    files = [AllowedPath.of(given).read() for given in (tls.ca, tls.cert, tls.key) if given is not None]
+    return [CertProperties(data, "pem" if b"-----BEGIN" in data else "der") for data in files]
+
+
+async def _namespaces(client: Any, names: Iterable[NodeName]) -> list[str]:
+    """Return the namespace array of the server. It is not read if none of the names has a URI."""
+    has_uri = any(isinstance(name.namespace, str) for name in names)
+    return list(await client.get_namespace_array()) if has_uri else []
+
+
+def _lacks(name: NodeName) -> str:
+    return f"the server has no namespace {name.namespace!s:.200}"
+
+
+def _variant(value: Any, kind: Any) -> Any:
+    """Raises `Rejected` if a variable of this type cannot have the value."""
+    is_number = isinstance(value, int | float) and math.isfinite(value)
+    if kind.name == "Boolean" and value in (0, 1):
+        return ua.Variant(bool(value), kind)
+    if kind.name == "String" and isinstance(value, str):
+        return ua.Variant(value, kind)
+    if is_number and (kind.name == "Double" or (kind.name == "Float" and abs(value) < 3.4e38)):
+        return ua.Variant(float(value), kind)
+    bits = {"SByte": 8, "Byte": 8}.get(kind.name) or int(kind.name.partition("Int")[2] or 0)
+    lowest = -(2 ** (bits - 1)) if kind.name.startswith(("Int", "SByte")) else 0
+    if bits and is_number and value == int(value) and lowest <= value < lowest + 2**bits:
+        return ua.Variant(int(value), kind)
+    raise Rejected(f"a variable of the type {kind.name} cannot have the value {value!r:.40}")

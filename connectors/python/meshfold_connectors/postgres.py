@@ -1,0 +1,227 @@
+"""A table of PostgreSQL, on asyncpg."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+from urllib.parse import unquote
+
+import asyncpg
+import msgspec
+
+from meshfold_connectors.endpoint import Endpoint
+from meshfold_connectors.tls import Tls
+from meshfold_core.errors import ConfigError, Rejected
+from meshfold_core.history.layout import Layout, choices
+from meshfold_core.model.event import Event
+from meshfold_core.ports.connectors import Secret, Setup
+from meshfold_core.schema.codec import finite
+
+__all__ = ("Postgres",)
+
+POSITIONS: Final = "meshfold_positions"
+NAME_BYTES_MAX: Final = 63
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_TYPES: Final = {
+    "number": "double precision",
+    "integer": "bigint",
+    "boolean": "boolean",
+    "string": "text",
+    "bytes": "bytea",
+}
+#: The classes of errors that one row causes: its data, a constraint, a limit, or an exception that a trigger raises.
+_OF_A_ROW: Final = ("22", "23", "54", "P0001")
+
+
+class Postgres:
+    """Inserts a row for each event, exactly once: its position is stored in the same transaction.
+
+    The columns are `time`, `key`, `event_id`, and `value` or the fields of a record. It creates the table, adds columns for new
+    fields, and keeps positions in `meshfold_positions`. A table of your own needs a unique index on `(time, event_id)`. A row
+    that the database refuses becomes a dead letter. It reads no `PG*` variable, `.pgpass` or `~/.postgresql`. Needs the
+    extra `postgres`.
+
+    >>> from meshfold.connectors import Postgres
+    >>> Postgres("postgresql://plant@db.local/plant", table="means").reaches
+    [Reach(effect='connect', target='db.local:5432')]
+
+    :param url: `postgresql://USER@HOST:PORT/DATABASE`
+    :param table: `TABLE` or `SCHEMA.TABLE`
+    :param tls: None connects without TLS
+    :param refill: if the row that it wrote last is gone, as after the restore of this table alone, write all that the route
+        still has and the table lacks. Turn it off if something deletes new rows on purpose
+    :raises ConfigError: if an argument is invalid
+    """
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        table: str,
+        password: Secret | None = None,
+        tls: Tls | None = None,
+        refill: bool = True,
+    ) -> None:
+        endpoint = self._endpoint = Endpoint.parse(url, {"postgresql": 5432, "postgres": 5432}, tls)
+        self.reaches = [endpoint.reach]
+        if endpoint.user is None or not endpoint.path.strip("/"):
+            raise ConfigError(
+                "the URL lacks the user or the database",
+                fix="write postgresql://USER@HOST/DATABASE",
+                item="url",
+            )
+        *schema, name = table.split(".", 1)
+        self._table = ".".join(map(_quoted, (*schema, name)))
+        self._positions = ".".join(map(_quoted, (*schema, POSITIONS)))
+        self._password = password
+        self._refill = refill
+        self._connection: Any = None
+        #: the time and the id of the row that was written last
+        self._last_row: tuple[datetime, str] | None = None
+
+    async def open(self, setup: Setup) -> bytes:
+        """See `Sink.open`."""
+        layout = self._layout = Layout(setup.route.schema, None)
+        self._id = layout.free_name("event_id")
+        self._owner = self._table, setup.name, setup.route.address
+        columns = {layout.time: "timestamptz NOT NULL", layout.key: "text", self._id: "text NOT NULL"}
+        columns |= {name: _column_type(shape, layout.root) for name, shape in layout.fields.items()}
+        self._row_key = f"{_quoted(layout.time)}, {_quoted(self._id)}"
+        self._connection = await self._connect(setup)
+        async with self._connection.transaction():
+            # `CREATE TABLE IF NOT EXISTS` fails if another sink creates the table at the same time.
+            await self._connection.execute("SELECT pg_advisory_xact_lock(hashtext($1))", POSITIONS)
+            await self._prepare_tables(columns)
+        self._insert = self._statement(columns)
+        stored = await self._connection.fetchrow(
+            f"SELECT position, last_time, last_id FROM {self._positions} WHERE (into_table, sink, route) = ($1, $2, $3)",
+            *self._owner,
+        )
+        self._last_row = None if stored is None else (stored["last_time"], stored["last_id"])
+        if stored is not None and await self._has_last_row():
+            return bytes(stored["position"])
+        self._last_row = None
+        return b""
+
+    async def _connect(self, setup: Setup) -> Any:
+        endpoint = self._endpoint
+        # Each setting that is left out would be taken from the environment or the home folder.
+        return await asyncpg.connect(
+            host=endpoint.host,
+            port=endpoint.port,
+            user=endpoint.user,
+            database=unquote(endpoint.path.strip("/")),
+            password="" if self._password is None else setup.reveal(self._password),
+            ssl=False if endpoint.tls is None else endpoint.tls.client_context(),
+            direct_tls=False,
+            target_session_attrs="any",
+            krbsrvname="postgres",
+            gsslib="gssapi",
+            server_settings={"application_name": setup.client},
+        )
+
+    async def _prepare_tables(self, columns: dict[str, str]) -> None:
+        """Change only what is missing, so that a user without the right to create tables can write into existing ones."""
+        execute = self._connection.execute
+        if not await self._columns_of(self._positions):
+            await execute(
+                f"CREATE TABLE IF NOT EXISTS {self._positions} (into_table text, sink text, route text, position bytea NOT NULL,"
+                " last_time timestamptz NOT NULL, last_id text NOT NULL, PRIMARY KEY (into_table, sink, route))"
+            )
+        existing = await self._columns_of(self._table)
+        missing = [f"{_quoted(name)} {kind}" for name, kind in columns.items() if name not in existing]
+        if not existing:
+            await execute(
+                f"CREATE TABLE IF NOT EXISTS {self._table} ({', '.join(missing)}, PRIMARY KEY ({self._row_key}))"
+            )
+        elif missing:
+            await execute(
+                f"ALTER TABLE {self._table} {', '.join(f'ADD IF NOT EXISTS {own}' for own in missing)}"
+            )
+
+    async def _columns_of(self, table: str) -> set[str]:
+        query = "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped"
+        return {row["attname"] for row in await self._connection.fetch(query, table)}
+
+    def _statement(self, columns: dict[str, str]) -> str:
+        """One statement is one transaction. It returns whether the last row was still there, and writes nothing if not."""
+        names = ", ".join(map(_quoted, columns))
+        return f"""
+            WITH intact AS (
+                SELECT $8::timestamptz IS NULL OR EXISTS (SELECT FROM {self._table} WHERE ({self._row_key}) = ($8, $9)) AS yes
+            ), inserted AS (
+                INSERT INTO {self._table} ({names})
+                SELECT {names} FROM json_populate_recordset(NULL::{self._table}, $7::json) WHERE (SELECT yes FROM intact)
+                ON CONFLICT ({self._row_key}) DO NOTHING
+            )
+            INSERT INTO {self._positions} SELECT $1, $2, $3, $4, $5, $6 WHERE (SELECT yes FROM intact)
+            ON CONFLICT (into_table, sink, route) DO UPDATE SET position = $4, last_time = $5, last_id = $6
+            RETURNING true"""
+
+    async def _has_last_row(self) -> bool:
+        query = f"SELECT EXISTS (SELECT FROM {self._table} WHERE ({self._row_key}) = ($1, $2))"
+        return not self._refill or bool(await self._connection.fetchval(query, *self._last_row or ()))
+
+    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+        """See `Sink.write`."""
+        rows = [row for event in events for row in self._rows_of(event)]
+        last_row = rows[-1][self._layout.time], rows[-1][self._id]
+        before = (self._refill and self._last_row) or (None, None)
+        document = msgspec.json.encode(rows).decode()
+        try:
+            is_written = await self._connection.fetchval(
+                self._insert, *self._owner, position, *last_row, document, *before
+            )
+        except asyncpg.PostgresError as error:
+            state = str(getattr(error, "sqlstate", ""))
+            if state.startswith(_OF_A_ROW):
+                raise Rejected(f"the database refuses the row: {error}") from None
+            if state == "42P10":
+                fix = f"run: CREATE UNIQUE INDEX ON {self._table} ({self._row_key})"
+                raise ConfigError("the table cannot tell repeats", fix=fix, item="table") from None
+            raise
+        if not is_written:
+            raise ConnectionResetError(
+                f"{self._table} has lost the row that was written last, and is filled again; if rows are removed on purpose, turn refill off"
+            )
+        self._last_row = last_row
+
+    def _rows_of(self, event: Event[Any]) -> list[dict[str, Any]]:
+        layout = self._layout
+        time = _EPOCH + timedelta(microseconds=event.time // 1000)
+        return [
+            {name: _plain(value) for name, value in fields.items()}
+            | {
+                layout.time: time,
+                layout.key: event.key,
+                self._id: f"{event.id}/{place}" if place else event.id,
+            }
+            for place, fields in enumerate(layout.rows(event))
+        ]
+
+    async def close(self) -> None:
+        """See `Sink.close`."""
+        if self._connection is not None:
+            self._connection.terminate()
+        self._connection = None
+
+
+def _plain(value: object) -> object:
+    return f"\\x{value.hex()}" if isinstance(value, bytes) else finite(value)
+
+
+def _quoted(name: str) -> str:
+    if not 0 < len(name.encode()) <= NAME_BYTES_MAX or not name.isprintable():
+        raise ConfigError(f"{name!r:.100} cannot be the name of a table or a column", item="table")
+    return '"' + name.replace('"', '""') + '"'
+
+
+def _column_type(shape: dict[str, Any], root: dict[str, Any]) -> str:
+    members = choices(shape, root)
+    kinds = {str(member.get("type")) for member in members}
+    if members and all(member.get("format") == "date-time" for member in members):
+        return "timestamptz"
+    if kinds == {"integer", "number"}:
+        return _TYPES["number"]
+    return _TYPES.get(kinds.pop(), "jsonb") if len(kinds) == 1 else "jsonb"

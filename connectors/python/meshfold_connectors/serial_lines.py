@@ -1,0 +1,135 @@
+"""Lines from a serial port, on pyserial."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import termios
+import time
+import tty
+from collections.abc import Mapping
+from typing import Final, Literal
+
+import serial
+
+from meshfold_connectors.endpoint import Reach
+from meshfold_connectors.inbox import Inbox
+from meshfold_connectors.messages import MessageDecoder
+from meshfold_core.errors import ConfigError
+from meshfold_core.ports.connectors import Reading, Readings, Setup
+
+__all__ = ("SerialLines",)
+
+LINE_BYTES_MAX: Final = 65_536
+#: A line that begins within so many seconds after the port was opened may have lost its beginning.
+QUIET_S: Final = 0.1
+
+
+class SerialLines:
+    """Makes a reading of each line that a device sends. Needs the extra `serial`.
+
+    A line has no history, so each time without the port shows as bad quality. A line that was under way when the port was opened
+    is refused, because `21.5` may have become `1.5`. So is one of more than 64 KiB. Empty lines are left out.
+
+    >>> from meshfold.connectors import SerialLines
+    >>> SerialLines("/dev/ttyUSB0", baud=9600, key="scale").reaches
+    [Reach(effect='devices', target='/dev/ttyUSB0')]
+
+    :param device: its path. One in `/dev/serial/by-id` stays the same when it is plugged in again
+    :param end: what ends a line. With the default, a carriage return before it is removed, too
+    :param key: of each reading
+    :param fields: where a JSON line has its `value`, `key`, `time` and `id`, and the `time_unit` of a number
+    :param parity: with `E` or `O`, a line with a damaged byte is refused. A zero byte counts as damaged
+    :raises ConfigError: if an argument is invalid
+    """
+
+    replays = False
+
+    def __init__(
+        self,
+        device: str,
+        *,
+        baud: int,
+        end: str = "\n",
+        key: str | None = None,
+        fields: Mapping[str, str] | None = None,
+        data_bits: Literal[7, 8] = 8,
+        parity: Literal["N", "E", "O"] = "N",
+        stop_bits: Literal[1, 2] = 1,
+    ) -> None:
+        self.reaches = [Reach("devices", device)]
+        if not end:
+            raise ConfigError("a line needs an end", item="end")
+        try:
+            self._port = serial.Serial(None, baud, data_bits, parity, stop_bits, timeout=0, exclusive=True)
+        except ValueError as error:
+            raise ConfigError(str(error), item="baud") from None
+        self._port.port = device
+        self._has_parity = parity != "N"
+        self._end = end.encode()
+        self._key = key
+        self._decoder = MessageDecoder(fields)
+
+    async def open(self, setup: Setup) -> None:
+        """See `Source.open`."""
+        self._schema = setup.route.schema
+        self._inbox = Inbox()
+        self._unfinished = b""
+        self._port.open()
+        if self._has_parity:
+            self._check_parity()
+        #: why the next line is refused
+        self._damage = "it was under way when the port was opened"
+        self._is_silent = True
+        asyncio.get_running_loop().add_reader(self._port.fileno(), self._receive)
+        await asyncio.sleep(QUIET_S)
+        if self._is_silent:
+            self._damage = ""
+
+    def _check_parity(self) -> None:
+        """Have the driver replace a damaged byte by zero (POSIX, `INPCK`). pyserial switches that off."""
+        settings = termios.tcgetattr(self._port.fileno())
+        settings[tty.IFLAG] |= termios.INPCK
+        settings[tty.IFLAG] &= ~(termios.IGNPAR | termios.PARMRK)
+        termios.tcsetattr(self._port.fileno(), termios.TCSANOW, settings)
+
+    def _receive(self) -> None:
+        self._is_silent = False
+        try:
+            data = os.read(self._port.fileno(), LINE_BYTES_MAX)
+            if not data:
+                raise ConnectionError(f"{self._port.port} is gone")
+        except BlockingIOError:
+            return
+        except OSError as error:
+            asyncio.get_running_loop().remove_reader(self._port.fileno())
+            return self._inbox.fail(error)
+        *lines, self._unfinished = (self._unfinished + data).split(self._end)
+        for line in lines:
+            self._take(line.removesuffix(b"\r") if self._end == b"\n" else line)
+            self._damage = ""
+        if len(self._unfinished) > LINE_BYTES_MAX:
+            self._damage = f"it is longer than {LINE_BYTES_MAX} bytes"
+            self._take(self._unfinished)
+            self._unfinished = b""
+
+    def _take(self, line: bytes) -> None:
+        if self._has_parity and b"\0" in line:
+            self._damage = "one of its bytes has a wrong parity"
+        if line and self._damage:
+            self._inbox.put(Reading(key=self._key, quality="refused", reason=self._damage, raw=line))
+        elif line:
+            self._inbox.put(self._decoder.decode(self._schema, line, self._key, time.time_ns()))
+
+    async def read(self) -> Readings:
+        """See `Source.read`."""
+        return await self._inbox.take()
+
+    async def ack(self) -> None:
+        """Do nothing: a line keeps no readings."""
+
+    async def close(self) -> None:
+        """See `Source.close`."""
+        if self._port.is_open:
+            asyncio.get_running_loop().remove_reader(self._port.fileno())
+            self._port.close()

@@ -1,0 +1,53 @@
+"""`Tls`: the certificates of a connector."""
+
+from __future__ import annotations
+
+import ssl
+from dataclasses import dataclass
+
+from meshfold_connectors.allowed_path import AllowedPath, PathSetting
+from meshfold_core.errors import ConfigError
+
+__all__ = ("Tls",)
+
+
+@dataclass(frozen=True, slots=True)
+class Tls:
+    """PEM files, which are read for each connection. The certificate and the name of the peer are always verified.
+
+    >>> from meshfold.connectors import Tls
+    >>> Tls(ca="plant-ca.pem").cert is None
+    True
+
+    :param ca: the authorities to trust. None: those of the system
+    :param cert: this side's certificate, and `key` its private key without a passphrase
+    :raises ConfigError: if there is a key without a certificate
+    """
+
+    ca: PathSetting | None = None
+    cert: PathSetting | None = None
+    key: PathSetting | None = None
+
+    def __post_init__(self) -> None:
+        if self.key is not None and self.cert is None:
+            raise ConfigError("a key needs its certificate", fix="pass cert=, too", item="tls")
+
+    def file_names(self) -> tuple[str | None, str | None, str | None]:
+        """Return the names of `ca`, `cert` and `key` for a library that is about to read them.
+
+        :raises OSError: if one is not a regular file
+        :raises EffectDenied: if a gateway file has named one, and it no longer leads to an allowed file
+        """
+        ca, cert, key = (
+            None if given is None else AllowedPath.of(given).file_name()
+            for given in (self.ca, self.cert, self.key)
+        )
+        return ca, cert, key
+
+    def client_context(self) -> ssl.SSLContext:
+        """Return the context for a connection to a server. Raises as `file_names`, and `OSError` if a file cannot be used."""
+        ca, cert, key = self.file_names()
+        context = ssl.create_default_context(cafile=ca)
+        if cert is not None:
+            context.load_cert_chain(cert, key, password="")
+        return context

@@ -1,0 +1,242 @@
+"""A WebSocket and server-sent events for a page of one's own, on starlette and uvicorn."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import socket
+import ssl
+from collections.abc import AsyncIterator, Generator, Sequence
+from typing import Any, Final
+
+import uvicorn
+import websockets
+from starlette.applications import Starlette
+from starlette.requests import HTTPConnection, Request
+from starlette.responses import PlainTextResponse, Response, StreamingResponse
+from starlette.routing import BaseRoute, Mount, Route, WebSocketRoute
+from starlette.websockets import WebSocket, WebSocketDisconnect
+
+from meshfold_connectors.allowed_path import AllowedPath, PathSetting
+from meshfold_connectors.endpoint import Reach
+from meshfold_connectors.messages import envelope_of
+from meshfold_connectors.tls import Tls
+from meshfold_connectors.web_pages import Pages
+from meshfold_core.actors.effects import split_address
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import first_of, wait_for_event
+from meshfold_core.errors import ConfigError
+from meshfold_core.model.event import Event
+from meshfold_core.ports.connectors import Secret, Setup
+
+__all__ = ("WebFeed",)
+
+VISITORS_MAX: Final = 256
+#: The characters of the newest events of the keys, and of those that wait for one visitor.
+LATEST_CHARS_MAX: Final = 8 * 1024 * 1024
+WAITING_CHARS_MAX: Final = 2 * LATEST_CHARS_MAX
+#: Seconds without an event after which a visitor gets a comment, so that proxies keep the connection.
+QUIET_S: Final = 15.0
+_LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
+#: uvicorn would only find out at the first visitor that it is missing.
+_NEEDED: Final = websockets
+
+
+class _Visitor:
+    """The messages that wait for one connection."""
+
+    def __init__(self) -> None:
+        self._waiting: list[str] = []
+        self._chars = 0
+        self._changed = asyncio.Event()
+        self.is_over = False
+
+    def add(self, messages: Sequence[str]) -> None:
+        """End the visit if too much waits. A browser then connects again, and gets the newest values."""
+        if self._chars > WAITING_CHARS_MAX:
+            self._waiting = []
+            self.is_over = True
+        else:
+            self._waiting += messages
+            self._chars += sum(map(len, messages))
+        self._changed.set()
+
+    async def take(self) -> list[str]:
+        """Return the messages that wait, or none after a quiet time."""
+        await wait_for_event(self._changed, QUIET_S)
+        self._changed.clear()
+        messages = self._waiting
+        self._waiting = []
+        self._chars = 0
+        return messages
+
+
+class _Server(uvicorn.Server):
+    @contextlib.contextmanager
+    def capture_signals(self) -> Generator[None]:
+        """The signals belong to the node."""
+        yield
+
+
+class WebFeed:
+    """Serves events to browsers: as server-sent events at `/events`, and on a WebSocket at `/ws`. Needs the extra `web`.
+
+    Each message is a JSON object with `id`, `key`, `time` in ns and `value`. A visitor first gets the newest event of each key
+    that the sink has had since its start, and then all that follow. One that does not keep up is disconnected, and holds up nobody.
+
+    >>> from meshfold.connectors import WebFeed
+    >>> WebFeed("127.0.0.1:8090").reaches
+    [Reach(effect='listen', target='127.0.0.1:8090')]
+
+    :param listen: `HOST:PORT`
+    :param pages: a folder that is served at `/`, to everybody who can connect
+    :param token: visitors must send it, as `?token=` or as a bearer token. Required unless the host is this machine's loopback
+    :param origins: further sites whose pages may connect, such as `https://panel.local`
+    :param tls: the server's `cert` and `key`. With `ca`, visitors need a certificate of that authority
+    :raises ConfigError: if a token is missing, or `tls` has no certificate
+    :raises WiringError: if the address is invalid
+    """
+
+    linger = "20ms"
+
+    def __init__(
+        self,
+        listen: str,
+        *,
+        pages: PathSetting | None = None,
+        token: Secret | None = None,
+        origins: Sequence[str] = (),
+        tls: Tls | None = None,
+    ) -> None:
+        self._host, port = split_address(listen)
+        self._port = port or 0
+        self.reaches = [Reach("listen", listen), *([] if pages is None else [Reach("files", str(pages))])]
+        if token is None and self._host not in _LOOPBACK:
+            raise ConfigError(
+                f"everybody who reaches {listen} could read the events", fix="give it a token", item="token"
+            )
+        if tls is not None and tls.cert is None:
+            raise ConfigError("a server needs cert and key", item="tls")
+        self._pages = None if pages is None else AllowedPath.of(pages)
+        self._secret = token
+        self._origins = tuple(origins)
+        self._tls = tls
+        self._latest: dict[str | None, str] = {}
+        self._latest_chars = 0
+        self._visitors: set[_Visitor] = set()
+        self._scope: Scope | None = None
+
+    async def open(self, setup: Setup) -> None:
+        """See `Sink.open`."""
+        scope = self._scope = Scope("web feed")
+        self._token = None if self._secret is None else setup.reveal(self._secret)
+        if self._token == "":
+            raise ConfigError("the token is empty", item="token")
+        routes: list[BaseRoute] = [Route("/events", self._events), WebSocketRoute("/ws", self._socket)]
+        if self._pages is not None:
+            routes.append(Mount("/", Pages(self._pages)))
+        options: dict[str, Any] = {
+            "log_config": None,
+            "access_log": False,
+            "lifespan": "off",
+            "ws_max_size": 4096,
+        }
+        if (tls := self._tls) is not None:
+            ca, cert, key = tls.file_names()
+            options |= {"ssl_certfile": cert, "ssl_keyfile": key, "ssl_ca_certs": ca}
+            options["ssl_cert_reqs"] = ssl.CERT_NONE if tls.ca is None else ssl.CERT_REQUIRED
+        config = uvicorn.Config(
+            Starlette(routes=routes), ws="websockets-sansio", timeout_graceful_shutdown=1, **options
+        )
+        config.load()
+        family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
+        listener = socket.create_server((self._host, self._port), family=family)
+        scope.defer(listener.close)
+        server = _Server(config)
+        serving = self._serving = scope.spawn("serving", server.serve([listener]))
+
+        async def stop() -> None:
+            server.should_exit = True
+            for visitor in self._visitors:
+                visitor.is_over = True
+                visitor.add([])
+            await asyncio.wait([serving])
+
+        scope.defer(stop)
+
+    def _refusal(self, visit: HTTPConnection) -> str:
+        headers = visit.headers
+        origin = headers.get("origin")
+        if origin not in (None, *self._origins) and str(origin).partition("://")[2] != headers.get("host"):
+            return "pages of this origin may not connect"
+        if len(self._visitors) >= VISITORS_MAX:
+            return "there are too many visitors"
+        if self._token is None:
+            # A foreign site can make its own name lead to this machine.
+            return "" if visit.url.hostname in _LOOPBACK else "another host name needs a token"
+        given = visit.query_params.get("token") or headers.get("authorization", "").removeprefix("Bearer ")
+        return "" if hmac.compare_digest(given.encode(), self._token.encode()) else "the token is wrong"
+
+    @contextlib.contextmanager
+    def _visiting(self) -> Generator[_Visitor]:
+        visitor = _Visitor()
+        visitor.add(list(self._latest.values()))
+        self._visitors.add(visitor)
+        try:
+            yield visitor
+        finally:
+            self._visitors.remove(visitor)
+
+    async def _events(self, request: Request) -> Response:
+        if refusal := self._refusal(request):
+            return PlainTextResponse(refusal, 403)
+
+        async def stream() -> AsyncIterator[str]:
+            with self._visiting() as visitor:
+                while not visitor.is_over:
+                    yield "".join(f"data: {message}\n\n" for message in await visitor.take()) or ":\n\n"
+
+        headers = {
+            "Cache-Control": "no-store",
+            "Access-Control-Allow-Origin": request.headers.get("origin", "null"),
+        }
+        if "origin" not in request.headers:
+            del headers["Access-Control-Allow-Origin"]
+        return StreamingResponse(stream(), headers=headers, media_type="text/event-stream")
+
+    async def _socket(self, connection: WebSocket) -> None:
+        if self._refusal(connection):
+            return await connection.close(1008)
+
+        async def send(visitor: _Visitor) -> None:
+            while not visitor.is_over:
+                for message in await visitor.take():
+                    await connection.send_text(message)
+
+        async def wait_for_end() -> None:
+            while (await connection.receive())["type"] != "websocket.disconnect":
+                pass
+
+        with contextlib.suppress(WebSocketDisconnect), self._visiting() as visitor:
+            await connection.accept()
+            await first_of(send(visitor), wait_for_end())
+
+    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+        """See `Sink.write`."""
+        if self._serving.done():
+            raise ConnectionError("the server has ended")
+        latest = self._latest
+        messages = [envelope_of(event).decode() for event in events]
+        for event, message in zip(events, messages, strict=True):
+            self._latest_chars += len(message) - len(latest.pop(event.key, ""))
+            latest[event.key] = message
+        while self._latest_chars > LATEST_CHARS_MAX:
+            self._latest_chars -= len(latest.pop(next(iter(latest))))
+        for visitor in self._visitors:
+            visitor.add(messages)
+
+    async def close(self) -> None:
+        """See `Sink.close`."""
+        if self._scope is not None:
+            await self._scope.close()

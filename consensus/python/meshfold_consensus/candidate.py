@@ -1,0 +1,225 @@
+"""The candidate's side of an election: campaign until the lease is granted, then renew it until it ends.
+
+The connection to the voters (`Electorate`) and the clock are ports. Requests may be lost, late or duplicated. Campaigns are
+idempotent because each has its own claim, and all other requests because they name the token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, Protocol
+
+from meshfold_consensus.holding import Holding
+from meshfold_consensus.lease_table import Busy, Leadership
+from meshfold_consensus.timing import LEASE_S, LeaseTiming, check_lease
+from meshfold_consensus.token import Token
+from meshfold_core.concurrency.async_functions import require_plain
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import Fenced, MeshfoldError, NoQuorum, NotLeader, TransportClosed, TransportTimeout
+from meshfold_core.ports.clock import Clock
+
+__all__ = ("Candidate", "Electorate", "Granted", "Lease")
+
+#: Wait before the next attempt if no voter answered.
+UNANSWERED_S: Final = 0.1
+#: Temporary errors after which a campaign continues: the voters cannot answer at the moment.
+PASSING: Final = (TransportTimeout, TransportClosed, NoQuorum, NotLeader)
+
+
+@dataclass(frozen=True, slots=True)
+class Granted:
+    """The answer to a successful campaign: the token, and the lease times that the voter uses."""
+
+    token: Token
+    timing: LeaseTiming
+
+
+class Electorate(Protocol):
+    """Sends the requests of a candidate to the voters.
+
+    Each method sends one request, and raises `TransportTimeout` if no answer arrives.
+    """
+
+    async def campaign(self, name: str, claim: str, lease_s: float) -> Granted | Busy:
+        """Ask for the lease of the election `name`.
+
+        :param claim: identifies the campaign; a retry with the same claim gets the same token
+        :param lease_s: how long the lease lasts after its last answered keep-alive
+        """
+        ...
+
+    async def keep_alive(self, token: Token, timeout_s: float) -> None:
+        """Renew the lease.
+
+        :raises Fenced: if the lease has ended
+        """
+        ...
+
+    async def resign(self, token: Token) -> bool:
+        """End the lease, and return whether it was still held."""
+        ...
+
+    async def current(self, name: str) -> Leadership | None:
+        """Return the current leader of an election, or None."""
+        ...
+
+
+class Lease:
+    """The right to lead an election, which is renewed in the background until it ends. `valid` can be read from any thread."""
+
+    def __init__(
+        self, token: Token, holding: Holding, timing: LeaseTiming, electorate: Electorate, clock: Clock
+    ) -> None:
+        self._token = token
+        self._holding = holding
+        self._timing = timing
+        self._electorate = electorate
+        self._clock = clock
+        self._ended = asyncio.Event()
+        self._lost = False
+        self._watchers: list[Callable[[], None]] = []
+        self._unanswered = 0
+        self._failure: BaseException | None = None
+        self._scope = Scope(f"lease {token}", on_failure=self._on_failure)
+        self._scope.spawn("renewing", self._run())
+
+    @property
+    def token(self) -> Token:
+        """The fencing token. Send it with every effect: sinks refuse it once they have seen a higher one."""
+        return self._token
+
+    @property
+    def valid(self) -> bool:
+        """Whether this node may still act as leader, as far as it knows. Only a fence at the sink is certain (`Fence`)."""
+        return self._holding.valid(self._clock.now()[1])
+
+    @property
+    def remaining_s(self) -> float:
+        """Seconds until the lease ends if no further keep-alive is answered; 0 if it has ended."""
+        now_ns = self._clock.now()[1]
+        return (self._holding.end_ns - now_ns) / 1e9 if self._holding.valid(now_ns) else 0.0
+
+    def check(self) -> None:
+        """Return normally if the lease is valid.
+
+        :raises NotLeader: if the lease has ended
+        """
+        if not self.valid:
+            raise NotLeader(
+                f"the lease {self._token} has ended",
+                fix="stop acting as leader, and campaign again",
+                group=self._token.election,
+                leader=None,
+            )
+
+    async def ended(self) -> None:
+        """Wait until the lease has ended for any reason."""
+        await self._ended.wait()
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lease ended in any other way than by `resign`."""
+        return self._lost or not (self._ended.is_set() or self.valid)
+
+    @property
+    def failure(self) -> BaseException | None:
+        """The unexpected error that has ended the renewals, if the lease was lost that way. It was logged."""
+        return self._failure
+
+    def on_loss(self, call: Callable[[], None]) -> None:
+        """Run `call` once, in the event loop, when the lease is lost. It runs at once if the lease was lost before.
+
+        It does not run after `resign`.
+        """
+        require_plain("a lease", call)
+        if self.lost:
+            call()
+        else:
+            self._watchers.append(call)
+
+    async def _run(self) -> None:
+        pause_s = self._timing.keep_alive_ms / 1000
+        while self.valid:
+            if self._unanswered < self._timing.lease_ms // self._timing.keep_alive_ms:
+                self._unanswered += 1
+                self._scope.spawn("keep-alive", self._keep_alive())
+            await asyncio.sleep(min(pause_s, self.remaining_s))
+        self._lose()
+
+    async def _keep_alive(self) -> None:
+        sent_ns = self._clock.now()[1]
+        try:
+            await self._electorate.keep_alive(self._token, self._timing.lease_ms / 1000)
+        except Fenced:
+            self._lose()
+        except MeshfoldError:
+            return  # No answer. The next keep-alive may get one; otherwise the lease expires.
+        else:
+            self._holding.answered(sent_ns, self._clock.now()[1])
+        finally:
+            self._unanswered -= 1
+
+    def _on_failure(self, name: str, error: BaseException) -> None:
+        if not self._ended.is_set():
+            self._failure = error
+        self._lose()
+
+    def _lose(self) -> None:
+        self._holding.give_up()
+        self._scope.close_soon()
+        if not self._ended.is_set():
+            self._lost = True
+            self._ended.set()
+            for call in self._watchers:
+                call()
+
+    async def resign(self) -> None:
+        """End the lease, so that another node can lead at once. Idempotent. Raises no error if the voters do not answer."""
+        held = self.valid
+        self._lost = self.lost
+        self._holding.give_up()
+        self._ended.set()
+        await self._scope.close()
+        if held:
+            with contextlib.suppress(MeshfoldError):
+                await self._electorate.resign(self._token)
+
+
+class Candidate:
+    """Campaigns for one election."""
+
+    def __init__(self, name: str, electorate: Electorate, clock: Clock, lease_s: float = LEASE_S) -> None:
+        self._name = name
+        self.lease_s = check_lease(lease_s)
+        self._electorate = electorate
+        self._clock = clock
+
+    async def campaign(self, lease_s: float | None = None) -> Lease:
+        """Wait until this node leads, and return its lease. Cancel the call to stop campaigning.
+
+        A lease that is granted during the cancellation expires by itself.
+
+        :param lease_s: the duration of this lease, in seconds; None takes that of the candidate
+        :raises GrantDenied: if this node may not campaign
+        :raises QueueFull: if there are too many elections
+        """
+        claim = secrets.token_hex(8)
+        while True:
+            sent_ns = self._clock.now()[1]
+            try:
+                outcome = await self._electorate.campaign(self._name, claim, lease_s or self.lease_s)
+            except PASSING:
+                await asyncio.sleep(UNANSWERED_S)
+                continue
+            if isinstance(outcome, Busy):
+                await asyncio.sleep(outcome.retry_ms / 1000)
+                continue
+            now_ns = self._clock.now()[1]
+            holding = Holding(sent_ns=sent_ns, held_ns=outcome.timing.held_ns, now_ns=now_ns)
+            if holding.valid(now_ns):
+                return Lease(outcome.token, holding, outcome.timing, self._electorate, self._clock)
+            # The answer took longer than the lease. Ask again with the same claim, which gets the same token.

@@ -1,0 +1,193 @@
+"""The voters' side of elections: grants, renews and frees leases.
+
+All elections share one control log. Grants and resignations are entries of the log, under the keys `election/<name>`.
+Keep-alives stay in memory, so an election that has a leader writes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from meshfold_consensus.lease_table import Busy, Holder, Leadership, LeaseTable, Wanted
+from meshfold_consensus.timing import LAN, LeaseTiming
+from meshfold_consensus.token import Token, check_name
+from meshfold_core.errors import NoQuorum, NotLeader, QueueFull, StoreDamaged
+from meshfold_core.ports.clock import Clock
+from meshfold_core.ports.control_log import ControlLog
+
+__all__ = ("PREFIX", "Elections")
+
+PREFIX: Final = "election/"
+#: How many elections can have a leader at the same time, in the whole mesh and for one owner. Further campaigns are refused
+#: until a lease expires.
+ELECTIONS_MAX: Final = 4096
+ELECTIONS_EACH_MAX: Final = 2048
+
+
+def _read(key: str, value: bytes) -> Holder:
+    try:
+        return msgspec.json.decode(value, type=Holder)
+    except msgspec.MsgspecError as error:
+        raise StoreDamaged(f"the entry {key} of the control log is not a valid lease: {error}") from None
+
+
+class Elections:
+    """Grants, renews and frees leases. Works only while this node leads the voters.
+
+    :param may_answer: returns whether a majority of the voters has answered so recently that no other voter can have become
+        leader and granted a lease
+    :param owner_of: returns who is charged for the elections of the node with a name
+    """
+
+    def __init__(
+        self,
+        log: ControlLog,
+        clock: Clock,
+        *,
+        timing: LeaseTiming = LAN,
+        may_answer: Callable[[], bool] = lambda: True,
+        owner_of: Callable[[str], str] = str,
+    ) -> None:
+        self._log = log
+        self._clock = clock
+        #: The lease times of this voter. `LeaseTiming.lasting` adapts them to the duration of a lease.
+        self.timing = timing
+        self._may_answer = may_answer
+        self._owner_of = owner_of
+        self._term = log.status().term
+        self._table = LeaseTable(timing, self._now_ns())
+
+    def _now_ns(self) -> int:
+        return self._clock.now()[1]
+
+    def _lead(self) -> LeaseTable:
+        """Return the lease table of the current term. Each term begins with an empty table, filled from the log."""
+        status = self._log.status()
+        if status.leader not in (None, status.node):
+            raise NotLeader(
+                f"{status.node} does not lead group {status.group}",
+                fix=f"ask {status.leader}",
+                group=status.group,
+                leader=status.leader,
+            )
+        if status.leader is None or not self._may_answer():
+            raise NoQuorum(
+                f"group {status.group} has no leader that a majority follows",
+                fix="try again shortly",
+                group=status.group,
+            )
+        if status.term != self._term:
+            self._term = status.term
+            self._table = LeaseTable(self.timing, self._now_ns())
+        return self._table
+
+    async def _known(self, name: str) -> tuple[LeaseTable, int]:
+        """Return the lease table, with the log's entry for `name` loaded, and the version of that entry (0 if none)."""
+        check_name(name)
+        self._lead()
+        saved = await self._log.get(PREFIX + name)
+        table = self._lead()
+        if saved is not None and not table.knows(name):
+            table.inherit(name, _read(PREFIX + name, saved.value), saved.version)
+        return table, saved.version if saved is not None else 0
+
+    async def campaign(self, name: str, asker: Holder) -> Token | Busy:
+        """Grant the lease of the election `name` to `asker` if it is free.
+
+        Returns the fencing token, or `Busy` if another node holds the lease. The grant is committed when this returns; its log
+        index is the number of the token.
+
+        :raises NotLeader: if another node leads the voters
+        :raises NoQuorum: if the grant could not be committed
+        :raises QueueFull: if there are too many elections
+        :raises WiringError: if `name` is not a valid name of an election
+        """
+        table, version = await self._known(name)
+        outcome = table.campaign(name, asker, self._now_ns())
+        if not isinstance(outcome, Wanted):
+            return outcome
+        record = msgspec.json.encode(asker)
+        try:
+            if version == 0:
+                await self._make_room(table, asker)
+            index = await self._log.compare_and_set(PREFIX + name, record, version)
+            still_leads = self._lead() is table
+        except BaseException:
+            table.forget(name)
+            raise
+        if index is None or not still_leads:
+            table.forget(name)
+            return Busy("", self.timing.keep_alive_ms)
+        return table.granted(name, index, self._now_ns())
+
+    async def _make_room(self, table: LeaseTable, asker: Holder) -> None:
+        known = await self._log.snapshot(PREFIX)
+        owner = self._owner_of(asker.name)
+        own: list[str] = []
+        if len(known) >= ELECTIONS_EACH_MAX:
+            own = [
+                key for key, saved in known.items() if self._owner_of(_read(key, saved.value).name) == owner
+            ]
+        if len(own) >= ELECTIONS_EACH_MAX:
+            whose = f"{owner} leads"
+            crowd = own
+        elif len(known) >= ELECTIONS_MAX:
+            whose = "this mesh already has leaders for"
+            crowd = list(known)
+        else:
+            return
+        idle = [name for name in table.idle(self._now_ns()) if PREFIX + name in crowd]
+        if not idle:
+            raise QueueFull(
+                f"{whose} {len(crowd)} elections, which is the maximum",
+                fix="resign from an election that is no longer needed",
+                capacity=len(crowd),
+                route="",
+            )
+        table.forget(idle[0])
+        await self._log.delete(PREFIX + idle[0])
+
+    async def keep_alive(self, name: str, holder_id: str, number: int) -> None:
+        """Renew the lease of the node `holder_id`, whose token has this number. Nothing is written to the log.
+
+        :raises Fenced: if the lease has ended
+        :raises NotLeader: if another node leads the voters
+        :raises NoQuorum: if this node is not followed by a majority of the voters
+        """
+        table = self._lead()
+        if not table.knows(name):
+            table, _ = await self._known(name)
+        table.keep_alive(name, holder_id, number, self._now_ns())
+
+    async def resign(self, name: str, holder_id: str, number: int) -> bool:
+        """Free the lease, so that another node can lead at once.
+
+        Returns whether the lease was held with this token. Raises the same errors as `campaign`.
+        """
+        table, _ = await self._known(name)
+        if not table.resigned(name, holder_id, number):
+            return False
+        await self._log.delete(PREFIX + name)
+        return True
+
+    async def step_down(self, name: str) -> Leadership | None:
+        """End the current leadership and let other candidates campaign first.
+
+        Returns the leadership that ended, or None if there was none. Raises the same errors as `campaign`.
+        """
+        table, _ = await self._known(name)
+        return table.step_down(name, self._now_ns())
+
+    async def current(self, name: str) -> Leadership | None:
+        """Return the current leader of the election, or None. Raises the same errors as `campaign`."""
+        table, _ = await self._known(name)
+        return table.current(name, self._now_ns())
+
+    async def all(self) -> list[Leadership]:
+        """Return the leaders of all elections that have one, sorted by name. Raises the same errors as `campaign`."""
+        names = [key.removeprefix(PREFIX) for key in await self._log.snapshot(PREFIX)]
+        leaderships = [await self.current(name) for name in names]
+        return [leadership for leadership in leaderships if leadership is not None]

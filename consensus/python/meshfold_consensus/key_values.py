@@ -1,0 +1,204 @@
+"""`KeyValues`: the control state that results from the committed commands. It is deterministic, and the same at every voter.
+
+Commands are applied in log order. Readers in the same event loop can watch the changes. The data of applications (`Usage`), the
+recent changes and the ids of applied commands are bounded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractContextManager
+from typing import Final
+
+import msgspec
+
+from meshfold_consensus.applied_commands import AppliedCommands
+from meshfold_consensus.commands import Command, Op
+from meshfold_consensus.usage import Usage
+from meshfold_consensus.wal import Snapshot
+from meshfold_core.errors import StoreDamaged
+from meshfold_core.ports.control_log import Change, Versioned
+
+__all__ = ("KeyValues",)
+
+#: How many changes, and how many bytes of them, are kept for watches. A watch that is further behind gets current values first.
+HISTORY_MAX: Final = 8192
+HISTORY_BYTES_MAX: Final = 8 * 1024 * 1024
+
+
+class _State(msgspec.Struct, array_like=True):
+    values: list[tuple[str, int, bytes]]
+    commands: list[tuple[bytes, int]]
+
+
+class KeyValues:
+    """Versioned values by key, with the recent changes and the ids of recent commands."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, Versioned] = {}
+        self.bytes = 0
+        self.usage = Usage()
+        self._observers: list[tuple[str, Callable[[str, bytes, int], None]]] = []
+        #: index of the last entry applied
+        self.applied = 0
+        self._commands = AppliedCommands()
+        self._history: deque[Change] = deque()
+        self._history_bytes = 0
+        #: changes up to this index are not kept any more, only the values that resulted
+        self._forgotten = 0
+        self._grown = asyncio.Event()
+        #: Whether the log is closed, so that nothing more is applied.
+        self.ended = False
+
+    def room_for(self, command: Command) -> AbstractContextManager[None]:
+        """Reserve space for a command until it is applied.
+
+        :raises TooLarge: if the owner of the key, or all applications together, would exceed their limit
+        """
+        known = self.values.get(command.key)
+        return self.usage.room_for(command, None if known is None else len(known.value))
+
+    def done(self, command: Command) -> int | None:
+        """Return the index of a command with the same id that was applied before, or None."""
+        return self._commands.index_of(command.id) if command.id else None
+
+    def could_hold(self, command: Command) -> bool:
+        """Return whether the comparison of the command holds now. If it does not, no log entry is needed."""
+        known = self.values.get(command.key)
+        version = known.version if known is not None else 0
+        return command.op != Op.COMPARE_AND_SET or version == command.version
+
+    def apply(self, index: int, command: Command | None) -> int | None:
+        """Apply the entry with this index, and return the index of its command, or None if the comparison failed.
+
+        :param command: the command of the entry; None for an entry that changes nothing
+        """
+        self.applied = index
+        result = None if command is None else self._apply(index, command)
+        grown = self._grown
+        self._grown = asyncio.Event()
+        grown.set()
+        return result
+
+    def _apply(self, index: int, command: Command) -> int | None:
+        before = self.done(command)
+        if before is not None:
+            return before
+        if not self.could_hold(command):
+            return None
+        if command.op == Op.DELETE:
+            self._set(index, command.key, None)
+        else:
+            self._set(index, command.key, command.value)
+        if command.id:
+            self._commands.add(command.id, index)
+        return index
+
+    def _set(self, index: int, key: str, value: bytes | None) -> None:
+        known = self.values.pop(key, None)
+        if known is not None:
+            self._count(key, known.value, -1)
+        if value is not None:
+            self.values[key] = Versioned(value, index)
+            self._count(key, value, 1)
+        self._history.append(Change(index, key, value))
+        self._history_bytes += len(value or b"")
+        while len(self._history) > HISTORY_MAX or self._history_bytes > HISTORY_BYTES_MAX:
+            oldest = self._history.popleft()
+            self._history_bytes -= len(oldest.value or b"")
+            self._forgotten = oldest.index
+
+    def _count(self, key: str, value: bytes, times: int) -> None:
+        size = times * (len(key) + len(value))
+        self.bytes += size
+        self.usage.count(key, size, times)
+        for prefix, count in self._observers:
+            if key.startswith(prefix):
+                count(key, value, times)
+
+    def observe(self, prefix: str, count: Callable[[str, bytes, int], None]) -> None:
+        """Call `count(key, value, 1)` for each present and future value below a prefix, and with -1 when it is replaced or deleted.
+
+        It is called while a command is applied, so it must not raise.
+        """
+        self._observers.append((prefix, count))
+        for key, known in self.snapshot(prefix).items():
+            count(key, known.value, 1)
+
+    def snapshot(self, prefix: str) -> dict[str, Versioned]:
+        """Return all keys that begin with `prefix`, sorted by key."""
+        return {key: self.values[key] for key in sorted(key for key in self.values if key.startswith(prefix))}
+
+    def changes(self, prefix: str, after: int, limit: int) -> tuple[list[Change], int]:
+        """Return up to `limit` changes with an index above `after`, and the index up to which they are complete."""
+        if after < self._forgotten:
+            known = sorted((value.version, key, value.value) for key, value in self.values.items())
+            changes = [
+                Change(version, key, value)
+                for version, key, value in known
+                if after < version <= self._forgotten and key.startswith(prefix)
+            ]
+            more = len(changes) > limit
+            return changes[:limit], changes[limit - 1].index if more else self._forgotten
+        changes = []
+        for at in range(
+            bisect_right(self._history, after, key=lambda change: change.index), len(self._history)
+        ):
+            change = self._history[at]
+            if change.key.startswith(prefix):
+                changes.append(change)
+                if len(changes) == limit:
+                    return changes, change.index
+        return changes, self.applied
+
+    async def grown(self, after: int) -> None:
+        """Wait until an entry with an index above `after` is applied, or the log is closed."""
+        while self.applied <= after and not self.ended:
+            await self._grown.wait()
+
+    async def watch(self, prefix: str, after: int) -> AsyncIterator[Change]:
+        """Yield every change with an index above `after`, in order, until the log is closed."""
+        at = after
+        while not self.ended:
+            changes, at = self.changes(prefix, at, HISTORY_MAX)
+            for change in changes:
+                yield change
+            await self.grown(at)
+
+    def end(self) -> None:
+        """End all watches."""
+        self.ended = True
+        self._grown.set()
+
+    def dump(self, term: int) -> Snapshot:
+        """Return the current state as a snapshot."""
+        values = [(key, value.version, value.value) for key, value in sorted(self.values.items())]
+        state = msgspec.msgpack.encode(_State(values, self._commands.dump()))
+        return Snapshot(self.applied, term, state)
+
+    def load(self, snapshot: Snapshot) -> None:
+        """Replace the state by that of a snapshot.
+
+        :raises StoreDamaged: if the snapshot cannot be decoded
+        """
+        try:
+            state = msgspec.msgpack.decode(snapshot.state, type=_State)
+        except msgspec.MsgspecError as error:
+            raise StoreDamaged(
+                f"the snapshot at index {snapshot.index} cannot be decoded: {error}", path="", offset=0
+            ) from None
+        for key, known in self.values.items():
+            self._count(key, known.value, -1)
+        self.values = {key: Versioned(value, version) for key, version, value in state.values}
+        for key, known in self.values.items():
+            self._count(key, known.value, 1)
+        self._commands.load(state.commands)
+        self._history.clear()
+        self._history_bytes = 0
+        self.applied = self._forgotten = snapshot.index
+        grown = self._grown
+        self._grown = asyncio.Event()
+        grown.set()

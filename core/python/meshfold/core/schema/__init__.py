@@ -1,7 +1,0 @@
-"""Schemas: the types of values on routes, and their encoding. Each kind of schema has its own module."""
-
-from meshfold.core.schema.base import Schema
-from meshfold.core.schema.codec import VALUE_BYTES_MAX
-from meshfold.core.schema.contract import rewrite_payloads
-
-__all__ = ("VALUE_BYTES_MAX", "Schema", "rewrite_payloads")

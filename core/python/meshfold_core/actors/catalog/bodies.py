@@ -1,0 +1,93 @@
+"""The bodies and headers of HTTP messages as values of events, and back."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import re
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote
+
+import msgspec
+
+from meshfold_native import check_json
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from email.message import Message
+
+    from meshfold_core.model.event import Event
+
+__all__ = ("JSON", "body_of", "fill_url", "headers_to_send", "read_body", "read_headers")
+
+JSON: Final = "application/json"
+_NAME: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
+_VALUE: Final = re.compile(r"[\t\x20-\x7e\xa0-\xff]*")
+#: Headers that say where a message ends or whom it is for. The templates set them.
+_OWN: Final = ("content-length", "transfer-encoding", "connection", "host")
+
+
+def body_of(event: Event[Any]) -> tuple[bytes, str]:
+    """Return the value of an event as bytes, and their content type. What is neither bytes nor a text is JSON."""
+    value = event.value
+    schema = event.route.schema
+    if isinstance(value, bytes):
+        return value, "application/octet-stream"
+    if isinstance(value, str):
+        return value.encode(), "text/plain; charset=utf-8"
+    return schema.encode(value) if schema.kind == "json" else msgspec.json.encode(schema.plain(value)), JSON
+
+
+def fill_url(url: str, event: Callable[[], Event[Any]]) -> str:
+    """Return a URL with the quoted fields of an event in place of each `{name}`.
+
+    :raises ValueError: if a field is missing, is no text, number or bool, or would lead to another path
+    """
+    query_at = url.find("?") if "?" in url else len(url)
+
+    def filled(place: re.Match[str]) -> str:
+        plain = event().route.schema.plain(event().value)
+        value = (plain if isinstance(plain, dict) else {"value": plain}).get(place[1])
+        if not isinstance(value, str | int | float):
+            raise ValueError(f"the URL needs the field {place[1]} as a text, a number or a bool")  # noqa: TRY004
+        text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+        # Some servers unquote a path before they resolve its dots.
+        if place.start() < query_at and {"", ".", ".."} & set(re.split(r"[/\\]", text)):
+            raise ValueError(f"{place[1]} cannot be {text!r:.100} in a path")
+        return quote(text, safe="")
+
+    return re.sub(r"{(\w+)}", filled, url)
+
+
+def read_body(data: bytes, headers: Message, *, strict: bool) -> Any:
+    """Return a body as JSON if its content type says so, or as a text, or else as `{"base64": ...}`.
+
+    :raises ValueError: with `strict`, if it should be JSON and is not
+    """
+    if data and headers.get_content_type().endswith(("/json", "+json")):
+        with contextlib.suppress(*(() if strict else (ValueError,))):
+            # As a field of an event, the body is one level deeper.
+            check_json(b"[%b]" % data)
+            return msgspec.json.decode(data)
+    charset = headers.get_content_charset("utf-8")
+    try:
+        return data.decode(charset if charset.startswith(("iso-8859", "windows-", "utf-16")) else "utf-8")
+    except (ValueError, LookupError):
+        return {"base64": base64.b64encode(data).decode()}
+
+
+def read_headers(headers: Message) -> dict[str, str]:
+    """Return headers by their names in lower case. Repeated ones are joined by commas."""
+    return {name.lower(): ", ".join(headers.get_all(name, ())) for name in headers}
+
+
+def headers_to_send(given: object) -> dict[str, str]:
+    """Return headers by their names in lower case, without those that the templates set.
+
+    :raises ValueError: if they are not an object of texts, or one could break the message
+    """
+    headers = msgspec.convert(msgspec.to_builtins(given), dict[str, str])
+    for name, value in headers.items():
+        if not _NAME.fullmatch(name) or not _VALUE.fullmatch(value):
+            raise ValueError(f"the header {name!r:.100} has a character that HTTP does not allow")
+    return {name.lower(): value for name, value in headers.items() if name.lower() not in _OWN}

@@ -1,0 +1,50 @@
+"""The certificate of `http_listen`. It is read again when its files change, so that a renewal needs no restart."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from meshfold_core.errors import EffectDenied
+
+if TYPE_CHECKING:
+    from meshfold_core.model.problems import Problems
+
+__all__ = ("Certificate",)
+
+
+class Certificate:
+    """Raises `OSError` if the files cannot be used at first. Later that is a problem, and the last certificate stays.
+
+    :param files: returns the paths of the certificate and of its key
+    """
+
+    def __init__(self, files: Callable[[], list[Path]], problems: Problems) -> None:
+        self._files = files
+        self._problems = problems
+        self._versions: list[tuple[Path, int]] = []
+        self._load()
+
+    def _load(self) -> None:
+        versions = [(path, path.stat().st_mtime_ns) for path in self._files()]
+        if versions != self._versions:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            # Without a password, OpenSSL would ask for one on the terminal.
+            context.load_cert_chain(versions[0][0], versions[1][0], password="")
+            self._context = context
+            self._versions = versions
+
+    def context(self) -> ssl.SSLContext:
+        """Return the context for a new connection."""
+        try:
+            self._load()
+        except (OSError, EffectDenied) as error:
+            text = f"the certificate cannot be read again: {error}"
+            self._problems.report(
+                "certificate", text, fix="write a certificate and a key that belong together"
+            )
+        else:
+            self._problems.clear("certificate")
+        return self._context

@@ -1,0 +1,319 @@
+"""Templates that are the stream operators of `Pipeline`. Each keeps a state for each key."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import math
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any, ClassVar, Final, Literal, NamedTuple, Self
+
+import msgspec
+
+from meshfold_core.actors.actor import Actor, Native, NativeActor
+from meshfold_core.actors.catalog.entry import Count, Entry, Expression, Number, Seconds, port_words
+from meshfold_core.actors.catalog.native import State, members_of
+from meshfold_core.actors.catalog.port_types import port_type
+from meshfold_core.actors.catalog.program import record, require
+from meshfold_core.actors.ports import In, Out, Var, schema_of
+from meshfold_core.durations import event_ns
+from meshfold_core.errors import SchemaMismatch
+from meshfold_core.graph import Graph
+from meshfold_core.model.route import Route, route
+from meshfold_core.operators import expressions
+from meshfold_core.operators.expressions import Aggregate, expression, field, value
+from meshfold_core.operators.pipeline import Pipeline
+from meshfold_core.operators.stage import Fold, Stage, computed
+from meshfold_core.schema import Schema
+
+__all__ = ()
+
+_AGGREGATES: Final[dict[str, Callable[..., Aggregate[Any]]]] = {
+    "count": lambda of: expressions.count(),
+    "sum": expressions.sum_,
+    "mean": expressions.mean,
+    "min": expressions.min_,
+    "max": expressions.max_,
+    "std": expressions.std,
+    "first": expressions.first,
+    "last": expressions.last,
+    "median": functools.partial(expressions.quantile, 0.5),
+}
+_Routes = Mapping[str, Route[Any]]
+
+
+class _Operator(NamedTuple):
+    """What a template is for its parameters.
+
+    :param build: appends its stages to a pipeline on the first input. It gets the route of each port
+    :param result: the type of `out`, unless a connection gives it another one. None: as the catalog says
+    """
+
+    build: Callable[[Pipeline[Any], _Routes], Pipeline[Any]]
+    result: Any = None
+
+
+class _Stages(Pipeline[Any]):
+    """A pipeline that is only asked for its stages."""
+
+    def take_stages(self) -> tuple[Stage, ...]:
+        """An actor continues with its state, so it must not get the latest events of its inputs again."""
+        self._is_used = True
+        return tuple(
+            replace(stage, ports=tuple(replace(port, replay=False) for port in stage.ports))
+            for stage in self._stages
+        )
+
+
+class _OperatorTemplate(NativeActor):
+    """The base of these templates."""
+
+    definition: ClassVar[tuple[Callable[..., _Operator], dict[str, str], dict[str, str]]]
+
+    def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
+        define, inputs, outputs = self.definition
+        self._operator = define(**msgspec.structs.asdict(self.config))
+        self._try_out()
+        return {
+            **{port: In(port_type(port, word)) for port, word in inputs.items()},
+            **{port: Out(port_type(port, word)) for port, word in outputs.items()},
+        }
+
+    def _try_out(self) -> None:
+        """Let the engine check the parameters."""
+        _, inputs, outputs = self.definition
+        routes = {
+            port: route("template", "port", port, schema=schema_of(Any)) for port in (*inputs, *outputs)
+        }
+        with Graph() as graph:
+            self._operator.build(graph.pipe(routes[next(iter(inputs))]), routes).into(routes["out"])
+
+    def infer(self, known: Mapping[str, Schema[Any]]) -> Mapping[str, Schema[Any] | Var]:
+        result = self._operator.result
+        if result is dict and known.get("out", schema_of(Any)).kind != "json":
+            raise SchemaMismatch(
+                f"{self.added_as}.out has records, so it cannot have the type {known['out'].name}",
+                fix="give what it is connected to the type json, or a type for each field",
+                route=f"{self.added_as}.out",
+                expected="json",
+                found=known["out"].name,
+            )
+        return {} if result is None else {"out": Var("out", default=Any if result is dict else result)}
+
+    def native(self) -> Native:
+        first = next(iter(self.definition[1]))
+        routes = self.wiring.routes
+        with Graph() as graph:
+            stages = self._operator.build(_Stages(graph, routes[first]), routes)
+        assert isinstance(stages, _Stages)
+        return Native(stages.take_stages(), first, "out")
+
+
+def _operator(
+    inputs: str, outputs: str, /, *, state: State, **example: Any
+) -> Callable[[Callable[..., _Operator]], Entry]:
+    """Make a template of a function, as `native` does."""
+
+    def entry(define: Callable[..., _Operator]) -> Entry:
+        @functools.cache
+        def kind() -> type[Actor]:
+            members = members_of(define, state)
+            definition = (define, port_words(inputs), port_words(outputs))
+            return type(define.__name__, (_OperatorTemplate,), {**members, "definition": definition})
+
+        return Entry(define.__name__, kind, inputs, outputs, example)
+
+    return entry
+
+
+def _aggregate(text: str) -> Aggregate[Any]:
+    match = re.fullmatch(r"(\w+)(?:\((.+)\))?", text)
+    fix = f"use one of {', '.join(_AGGREGATES)}, alone or as in sum(value.cents)"
+    require(match and match[1] in _AGGREGATES, f"there is no aggregate {text!r:.80}", fix)
+    assert match is not None
+    return _AGGREGATES[match[1]](of=expression(match[2]) if match[2] else None)
+
+
+def _same_duration(saved: str | None, present: str | None) -> bool:
+    return saved is not None and present is not None and event_ns(saved, "") == event_ns(present, "")
+
+
+def _same_aggregates(saved: str | dict[str, str], present: str | dict[str, str]) -> bool:
+    """The state has the aggregates of a table by their position, and not their names."""
+    return isinstance(saved, dict) and isinstance(present, dict) and [*saved.values()] == [*present.values()]
+
+
+#: A longer `grace` would open windows again whose values are forgotten.
+_WINDOW_STATE: Final[State] = {
+    "aggregate": _same_aggregates,
+    **dict.fromkeys(("width", "slide", "gap", "grace"), _same_duration),
+    **dict.fromkeys(("every", "zone", "size", "closed")),
+}
+
+
+@_operator("in T", "out value, late T", state=_WINDOW_STATE, width="1m", aggregate="mean")
+def window(
+    aggregate: str | dict[str, str],
+    width: str | None = None,
+    slide: str | None = None,
+    every: str | None = None,
+    zone: str = "UTC",
+    gap: str | None = None,
+    size: Count | None = None,
+    closed: Literal["end", "start"] = "end",
+    disorder: str = "0s",
+    grace: str = "0s",
+    idle: str | None = None,
+) -> _Operator:
+    """Emits an aggregate of each key's values, for windows of a `width`, of the calendar (`every`), of sessions (`gap`), or of a `size`.
+
+    `aggregate` is `count`, `sum`, `mean`, `min`, `max`, `std`, `median`, `first` or `last`, alone or as in `sum(value.cents)`. A table
+    of them gives a record. The other parameters are those of `Pipeline.window`. A window fires when a later value arrives, and its
+    result has the time of its end. Values that come too late go to `late`.
+    """
+    named = {"": aggregate} if isinstance(aggregate, str) else aggregate
+    require(named, "a window needs an aggregate", "name one")
+    aggregates = tuple(map(_aggregate, named.values()))
+    options: dict[str, Any] = {"width": width, "slide": slide, "every": every, "zone": zone, "gap": gap}
+    options |= {"closed": closed, "disorder": disorder, "grace": grace, "idle": idle}
+
+    def build(values: Pipeline[Any], routes: _Routes) -> Pipeline[Any]:
+        if isinstance(aggregate, str):
+            return values.window(size, aggregate=aggregates[0], late=routes["late"], **options)
+        results = values.window(size, aggregate=aggregates, late=routes["late"], **options)
+        return results.map(record({name: value[place] for place, name in enumerate(named)}))
+
+    if not isinstance(aggregate, str):
+        return _Operator(build, dict)
+    return _Operator(
+        build, int if aggregate == "count" else Any if aggregate.startswith(("first", "last")) else float
+    )
+
+
+@_operator(
+    "left value, right value", "out object", state={"within": _same_duration, "by_key": None}, within="2s"
+)
+def join(
+    within: str | None = None, by_key: bool = True, disorder: str = "0s", idle: str | None = None
+) -> _Operator:
+    """Emits `{left, right}` for values with the same key: for each pair whose times are at most `within` apart.
+
+    Without `within` it emits the latest value of both sides when one changes. `by_key = false` ignores keys, as for two
+    different tags or values without a key. `disorder` and `idle` are those of
+    `Pipeline.interval_join`.
+    """
+    pair = record({"left": value[0], "right": value[1]})
+
+    def build(left: Pipeline[Any], routes: _Routes) -> Pipeline[Any]:
+        if within is None:
+            return left.join_latest(routes["right"], combine=pair, partition_by=by_key)
+        return left.interval_join(
+            routes["right"], within, pair, unsafe_cross=not by_key, disorder=disorder, idle=idle
+        )
+
+    return _Operator(build, dict)
+
+
+@_operator("in T", "out T", state=(), seconds=5)
+def throttle(seconds: Seconds) -> _Operator:
+    """Passes a value, and then discards the values of its key for `seconds`."""
+    return _Operator(lambda values, _: values.throttle(seconds))
+
+
+@_operator("in T", "out T", state=(), seconds=0.5)
+def debounce(seconds: Seconds) -> _Operator:
+    """Emits the newest value of a key when that has had no other for `seconds`."""
+    return _Operator(lambda values, _: values.debounce(seconds))
+
+
+@_operator("in T", "out T", state=(), every=10)
+def resample(every: Seconds) -> _Operator:
+    """Emits the newest value of each key when the clock is at a multiple of `every`. It repeats none, so a silent key stays silent."""
+    return _Operator(lambda values, _: values.sample(every))
+
+
+@_operator("in T", "out T", state=(), seconds=30)
+def watchdog(seconds: Seconds) -> _Operator:
+    """Emits the last value of a key when that has had no other for `seconds`, once for each silence."""
+    return _Operator(lambda values, _: values.silent_for(seconds))
+
+
+@_operator("in value", "out bool", state=(), low=80, high=90)
+def hysteresis(low: Number, high: Number, of: Expression | None = None) -> _Operator:
+    """Emits true when a key's number reaches `high`, and false when it falls to `low`: the first state, and each change.
+
+    `of` is an expression for the number in a record.
+    """
+    number = None if of is None else expression(of)
+    return _Operator(lambda values, _: values.hysteresis(low, high, of=number))
+
+
+@_operator("in T", "out T", state=())
+def distinct() -> _Operator:
+    """Discards a value that equals the one before it with the same key."""
+    return _Operator(lambda values, _: values.distinct())
+
+
+class _KeyedFilter(Fold):
+    """Takes a key and a value. `step(state, value)` returns the next state of the key, or None if the value does not pass."""
+
+    def fresh(self) -> Self:
+        return type(self)(self._step, None)
+
+    def __call__(self, pair: tuple[str | None, Any]) -> bool:
+        if self._undo is not None and pair[0] not in self._undo and pair[0] in self._states:
+            # The step may change the state in place.
+            self._undo[pair[0]] = copy.copy(self._states[pair[0]])
+        state = self._step(self._states.get(pair[0]), pair[1])
+        if state is not None:
+            self._set(pair[0], state)
+        return state is not None
+
+    def behind(self, values: Pipeline[Any]) -> Pipeline[Any]:
+        return values.stage(
+            Stage("with_key"), computed("filter", self, "filter"), computed("map", field(1), "map")
+        )
+
+
+def _field_of(given: Any, name: str | None) -> Any:
+    return given if name is None else given[name] if isinstance(given, Mapping) else getattr(given, name)
+
+
+@_operator("in T", "out T", state=["field"], by=0.5)
+def deadband(by: Number, field: str | None = None) -> _Operator:
+    """Passes the first number of a key, and each that differs by at least `by` from the last one that has passed.
+
+    `field` names the number in a record. NaN never passes.
+    """
+    require(by > 0, f"a deadband cannot be {by}", "use more than 0, or the template distinct")
+
+    def deadband(last: float | None, given: Any) -> float | None:
+        number = float(_field_of(given, field))
+        passes = not math.isnan(number) if last is None else abs(number - last) >= by
+        return number if passes else None
+
+    return _Operator(lambda values, _: _KeyedFilter(deadband, None).behind(values))
+
+
+@_operator("in T", "out T", state=["field"], field="id")
+def dedupe(field: str | None = None, ids_max: Count = 4096) -> _Operator:
+    """Discards a record whose `field` equals that of one of the last `ids_max` with the same key.
+
+    Without `field` it passes each event once, by its own id.
+    """
+
+    def dedupe(seen: dict[Any, None] | None, given: Any) -> dict[Any, None] | None:
+        own = _field_of(given, field)
+        ids = seen or {}
+        if own in ids:
+            return None
+        ids[own] = None
+        while len(ids) > ids_max:
+            del ids[next(iter(ids))]
+        return ids
+
+    if field is None:
+        return _Operator(lambda values, _: values.dedupe(ids_max=ids_max))
+    return _Operator(lambda values, _: _KeyedFilter(dedupe, None).behind(values))

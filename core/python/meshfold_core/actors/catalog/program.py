@@ -1,0 +1,119 @@
+"""Programs: what a native template tells the engine, and the pieces that they are made of."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal
+
+from meshfold_core.errors import WiringError
+from meshfold_core.operators.expression_form import apply
+from meshfold_core.operators.expressions import Expr, form_of, value
+
+__all__ = ("Formula", "Program", "call", "data", "formulas", "named_outputs", "record", "require")
+
+#: The behaviors that keep nothing from one tick to the next.
+_STATELESS: Final = (
+    "delay",
+    "each",
+    "filter_items",
+    "formulas",
+    "match",
+    "now",
+    "query_items",
+    "sequence",
+    "to_stream",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Program:
+    """A behavior of the engine (`core/src/template`) with its settings.
+
+    :param settings: plain data and expressions
+    :param inputs: the type of each input, if the parameters change those of the catalog
+    :param wait: with `zip` and `latest`, the value of a tick is the list of the values of all inputs
+    :param window: results wait for credit, and so many events of an input may wait with them
+    :param on_floats: an expression that does the same from one float port to another, and cannot fail. The engine can
+        evaluate it for many events at once
+    :param gathers: its first output has the values of its inputs, whose types decide its own
+    :param unwired: further settings for the case that no input is connected
+    """
+
+    behavior: str
+    settings: Any = field(default_factory=dict[str, Any])
+    inputs: Mapping[str, str] | None = None
+    outputs: Mapping[str, str] | None = None
+    wait: Literal["any", "zip", "latest"] = "any"
+    window: int | None = None
+    on_floats: Expr | None = None
+    gathers: bool = False
+    unwired: Mapping[str, Any] | None = None
+
+    @property
+    def remembers(self) -> bool:
+        """Whether it has a state apart from the events that wait in it."""
+        return self.behavior not in _STATELESS or (self.behavior == "formulas" and "once" in self.settings)
+
+
+@dataclass(frozen=True, slots=True)
+class Formula:
+    """A value for the output with a number.
+
+    :param last: skip the formulas after this one if it applies
+    :param input: only for events of the input with this number
+    """
+
+    output: int
+    value: Expr | bool = field(default_factory=lambda: value)
+    when: Expr | bool = True
+    last: bool = False
+    input: int | None = None
+
+
+def formulas(*each: Formula | Expr, **options: Any) -> Program:
+    """Return the program that applies formulas in order. A plain expression is for the output at its position.
+
+    :param options: further fields of `Program`
+    """
+    made = [
+        formula if isinstance(formula, Formula) else Formula(number, formula)
+        for number, formula in enumerate(each)
+    ]
+    return Program("formulas", {"all": made, **options.pop("settings", {})}, **options)
+
+
+def call(function: str, *args: object) -> Expr:
+    """Return the call of a function of expressions."""
+    return Expr(apply(function, *map(form_of, args)))
+
+
+def record(fields: Mapping[str, object]) -> Expr:
+    """Return the expression for an object whose fields are expressions."""
+    return call("object", *(part for pair in fields.items() for part in pair))
+
+
+def data(constant: object) -> Expr:
+    """Return the expression for a constant, which may be bytes, a list or an object.
+
+    :raises ValueError: if a list or an object contains NaN or an infinity
+    """
+    if isinstance(constant, list | dict):
+        return call(
+            "from_json", json.dumps(constant, allow_nan=False, separators=(",", ":"), ensure_ascii=False)
+        )
+    return Expr({"bytes": [*constant]} if isinstance(constant, bytes) else form_of(constant))
+
+
+def named_outputs(first: Mapping[str, str], then: Mapping[str, str]) -> dict[str, str]:
+    """Return two sets of outputs as one. Raise `WiringError` if a name is in both."""
+    both = sorted(first.keys() & then.keys())
+    require(not both, f"the output {', '.join(both)} exists already", "use another name")
+    return {**first, **then}
+
+
+def require(holds: object, what: str, fix: str) -> None:
+    """Raise `WiringError` unless a condition on the parameters holds."""
+    if not holds:
+        raise WiringError(what, fix=fix, item="parameters")

@@ -1,0 +1,130 @@
+"""Templates that make and convert values: constants, texts and JSON."""
+
+from __future__ import annotations
+
+import functools
+import json
+import re
+import zlib
+from typing import Any, Final, Literal
+
+from meshfold_core.actors.catalog.native import native
+from meshfold_core.actors.catalog.program import (
+    Program,
+    call,
+    data,
+    formulas,
+    record,
+    require,
+)
+from meshfold_core.operators.expression_form import DEPTH_MAX
+from meshfold_core.operators.expression_text import select
+from meshfold_core.operators.expressions import (
+    Expr,
+    if_else,
+    value,
+)
+
+__all__ = ()
+
+#: A step of a path: `.name` or `[index]`.
+_STEP: Final = re.compile(r"\.([^.\[\]]+)|\[(-?[0-9]{1,18})\]")
+_PLACEHOLDER: Final = re.compile(r"\{value((?:[.\[][^{}]*)?)\}")
+_WORDS: Final[dict[type, str]] = {
+    bool: "bool",
+    int: "int",
+    float: "float",
+    str: "text",
+    bytes: "bytes",
+    list: "list",
+    dict: "object",
+}
+
+
+def _steps(path: str) -> list[str | int]:
+    """Return the names and indexes of a path such as `a.b[0].c`."""
+    dotted = path if path[:1] in ("", ".", "[") else f".{path}"
+    steps = _STEP.findall(dotted)
+    require(
+        not _STEP.sub("", dotted) and len(steps) < DEPTH_MAX, f"{path!r:.100} is not a path", "write a.b[0].c"
+    )
+    return [name or int(index) for name, index in steps]
+
+
+def _at(whole: Expr, steps: list[str | int]) -> Expr:
+    return Expr(functools.reduce(select, steps, whole.form))
+
+
+def _with_field(steps: list[str | int], new: Expr) -> Expr:
+    """Return the value with a field set. Objects on the way are made if they are missing."""
+    require(steps and all(isinstance(step, str) for step in steps), "set needs a path of names", "write a.b")
+    for depth, name in reversed([*enumerate(steps)]):
+        owner = _at(value, steps[:depth])
+        new = call("merge", if_else(owner.exists(), owner, record({})), record({str(name): new}))
+    return new
+
+
+def _filled(template: str) -> Expr:
+    parts = _PLACEHOLDER.split(template)
+    return call(
+        "concat",
+        call("list", *(_at(value, _steps(part)) if at % 2 else part for at, part in enumerate(parts))),
+    )
+
+
+@native("trigger pulse", "out value", state=(), value={"mode": "eco"})
+def constant(value_: Any, once: bool = True) -> Program:
+    """Emits a value for the first trigger, or without `once` for each. It can be bytes, a dataclass, or any value of JSON.
+
+    If nothing is connected to `trigger`, it emits at the start. A restart repeats that only with another value.
+    """
+    outputs = {"out": _WORDS.get(type(value_), "value")}
+    return formulas(
+        data(value_),
+        settings={
+            "once": once,
+            "version": zlib.crc32(json.dumps(value_, sort_keys=True, default=repr).encode()),
+        },
+        unwired={"at_start": True},
+        outputs=outputs,
+    )
+
+
+@native("in value or bytes", "out value", do="template", template="{value.name} has {value.temp} degrees")
+def convert(
+    do: Literal["upper", "lower", "to_json", "from_json", "field", "set", "template"],
+    path: str = "",
+    value_: Any = None,
+    template: str | None = None,
+) -> Program:
+    """Converts a value.
+
+    - `upper` and `lower` change the case of a text.
+    - `to_json` makes a text, and `from_json` reads one. Wrong JSON is a failure.
+    - `field` takes what is at `path`, and `set` puts `value` there.
+    - `template` fills `{value}` and `{value.name}` in the text `template`. Other braces stay.
+    """
+    if do == "set":
+        return formulas(_with_field(_steps(path), data(value_)), outputs={"out": "object"})
+    if do == "field":
+        require(path, "field needs a path", "write a.b[0].c")
+        return formulas(_at(value, _steps(path)))
+    require(do != "template" or template is not None, "the template is missing", "give it as template=")
+    result = _filled(template or "") if do == "template" else call(do, value)
+    return formulas(result, outputs={"out": "value" if do == "from_json" else "text"})
+
+
+@native("in text or bytes", "out value", path="readings[0].temp")
+def parse_json(path: str | None = None) -> Program:
+    """Reads JSON, and emits it or what is at `path`. Wrong JSON, duplicate keys and a path that is not there are failures."""
+    return formulas(_at(call("from_json", value), _steps(path or "")))
+
+
+@native("in text", "matched bool, matches list, groups object", pattern="(?P<code>E[0-9]+)")
+def match(pattern: str, all_: bool = False) -> Program:
+    """Searches a text for the first match of a regular expression, or for `all`, up to 65,536.
+
+    Each match is `{text, start, end, groups}`, with places in characters. `groups` has those of the first match, by name or
+    number. A search takes linear time, so patterns have no backreferences and no lookaround.
+    """
+    return Program("match", {"pattern": pattern, "all": all_})

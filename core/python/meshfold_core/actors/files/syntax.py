@@ -1,0 +1,164 @@
+"""Reads TOML and JSON from untrusted sources. Every error is a `WiringError` with a line or a path."""
+
+from __future__ import annotations
+
+import contextlib
+import difflib
+import json
+import os
+import re
+import stat
+import tomllib
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final, Literal, TypeAlias, TypeVar
+
+import msgspec
+
+from meshfold_core.errors import MeshfoldError, WiringError
+
+__all__ = ("FILE_BYTES_MAX", "Syntax", "convert", "located", "parse", "read_file", "syntax_of", "write_file")
+
+T = TypeVar("T")
+Syntax: TypeAlias = Literal["toml", "json"]
+
+FILE_BYTES_MAX: Final = 64 * 1024 * 1024
+DEPTH_MAX: Final = 64
+#: A dotted key with too many parts. The TOML parser needs quadratic time and memory for it.
+_LONG_KEY: Final = re.compile(
+    rf"""(?:^|[{{,\[])(?:[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.){{{DEPTH_MAX}}}""",
+    re.MULTILINE,
+)
+_SURROGATE: Final = re.compile("[\ud800-\udfff]")
+
+
+def syntax_of(path: str | Path) -> Syntax:
+    """Return the syntax of a file: JSON if its name ends with `.json`, else TOML."""
+    return "json" if Path(path).suffix.lower() == ".json" else "toml"
+
+
+def read_file(path: str | Path) -> bytes:
+    """Return the content of a file. Of a file that is too large, only enough is read for `parse` to refuse it."""
+    try:
+        with Path(path).open("rb") as file:
+            return file.read(FILE_BYTES_MAX + 1)
+    except (OSError, TypeError, ValueError) as error:
+        raise WiringError(
+            f"cannot read {path!s:.300}: {getattr(error, 'strerror', error)}", item=str(path)
+        ) from None
+
+
+def write_file(path: str | Path, data: bytes, *, follow_link: bool = False) -> None:
+    """Replace a file atomically. It keeps its permissions, and is on disk on return.
+
+    :param follow_link: if `path` is a symbolic link, replace the file that it leads to. Only for a name that the user gave.
+    """
+    target = Path(os.path.realpath(path) if follow_link else path)
+    fresh = target.parent / f".meshfold-{os.urandom(8).hex()}"
+    try:
+        if not follow_link and target.is_symlink():
+            raise WiringError(
+                f"cannot write {path}: it is a symbolic link",
+                fix="remove the link, or name another file",
+                item=str(path),
+            )
+        if target.exists() and not target.is_file():
+            raise WiringError(f"cannot write {path}: it is not a regular file", item=str(path))
+        with fresh.open("xb") as file:
+            if target.exists():
+                fresh.chmod(stat.S_IMODE(target.stat().st_mode))
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        fresh.replace(target)
+        folder = os.open(target.parent, os.O_RDONLY)
+        try:
+            os.fsync(folder)
+        finally:
+            os.close(folder)
+    except OSError as error:
+        with contextlib.suppress(OSError):
+            fresh.unlink()
+        raise WiringError(f"cannot write {path}: {error.strerror}", item=str(path)) from None
+
+
+def parse(data: bytes | str, syntax: Syntax, name: str) -> dict[str, Any]:
+    """Parse a document. It contains only what JSON can contain, with ints of 64 bits and no repeated keys.
+
+    :param name: the name of the file, for errors
+    """
+    if len(data) > FILE_BYTES_MAX:
+        raise WiringError(
+            f"{name} has more than {FILE_BYTES_MAX} bytes", fix="is it the right file?", item=name
+        )
+    try:
+        text = data if isinstance(data, str) else data.decode("utf-8-sig")
+        if syntax == "toml" and (long := _LONG_KEY.search(text)):
+            line = text.count("\n", 0, long.start()) + 1
+            raise ValueError(f"the key at line {line} is more than {DEPTH_MAX} levels deep")
+        document = tomllib.loads(text) if syntax == "toml" else json.loads(text, object_pairs_hook=_unique)
+        if not isinstance(document, dict):
+            raise WiringError(f"{name}: line 1 does not begin an object", item=name)
+        _check(document, [])
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise WiringError(f"{name}: line {line} is not UTF-8 text", item=name) from None
+    except RecursionError:
+        raise WiringError(f"{name} is more than {DEPTH_MAX} levels deep", item=name) from None
+    except ValueError as error:
+        raise WiringError(f"{name}: {error!s:.400}", item=name) from None
+    return document
+
+
+def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    table: dict[str, Any] = {}
+    for key, value in pairs:
+        if key in table:
+            raise ValueError(f"the key {key!r:.100} occurs twice")
+        table[key] = value
+    return table
+
+
+def _check(value: object, path: list[object]) -> None:
+    problem = ""
+    if len(path) > DEPTH_MAX:
+        problem = f"is more than {DEPTH_MAX} levels deep"
+    elif isinstance(value, (dict, list)):
+        items: Iterable[tuple[object, object]] = (
+            value.items() if isinstance(value, dict) else enumerate(value)
+        )
+        for key, item in items:
+            _check(key, path)
+            _check(item, [*path, key])
+    elif isinstance(value, str):
+        problem = "is not valid Unicode" if _SURROGATE.search(value) else ""
+    elif isinstance(value, int):
+        problem = "" if -(2**63) <= value < 2**64 else "has more than 64 bits"
+    elif value is not None and not isinstance(value, float):
+        problem = "is a date or time; put it in quotes"
+    if problem:
+        raise ValueError(f"{'.'.join(map(str, path)):.200} {problem}")
+
+
+def convert(document: object, kind: type[T], where: str) -> T:
+    """Convert a part of a document to its type.
+
+    :param where: the file and the path of the part, for errors
+    """
+    try:
+        return msgspec.convert(document, kind)
+    except MeshfoldError as error:
+        raise located(error, where) from None
+    except msgspec.ValidationError as error:
+        unknown = re.fullmatch(r"Object contains unknown field `(.{0,100})`", str(error))
+        if unknown is None:
+            raise WiringError(f"{where}: {error!s:.400}", item=where) from None
+        keys: list[str] = list(getattr(kind, "__struct_encode_fields__", ()))
+        near = difflib.get_close_matches(unknown[1], keys, n=1)
+        fix = f"did you mean {near[0]}?" if near else f"the keys are {', '.join(keys)}"
+        raise WiringError(f"{where}: unknown key {unknown[1]!r}", fix=fix, item=where) from None
+
+
+def located(error: MeshfoldError, where: str) -> MeshfoldError:
+    """Return the same error with a place in a file in front of its message."""
+    return type(error)(f"{where}: {error.what}", fix=error.fix, **error.fields)

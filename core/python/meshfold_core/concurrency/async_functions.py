@@ -1,0 +1,42 @@
+"""Recognises async functions, so that none is called and then thrown away."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from meshfold_core.errors import WiringError
+
+__all__ = ("is_async", "refuse_async", "require_plain")
+
+_OBSERVE_A_ROUTE: Final = (
+    "use a plain function, or end the pipeline with `into(route)` and give the async one to `graph.observe`"
+)
+
+
+def is_async(function: Callable[..., Any]) -> bool:
+    """Return whether a function is an `async def`, an object with an `async def __call__`, or a `partial` of these."""
+    while isinstance(function, partial):
+        function = function.func
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+
+
+def refuse_async(function: Callable[..., Any], user: str = "a pipeline", fix: str = _OBSERVE_A_ROUTE) -> None:
+    """Raise `WiringError` if a function is async.
+
+    :param user: what would call the function, for the error message
+    """
+    if is_async(function):
+        name = getattr(function, "__qualname__", type(function).__name__)
+        raise WiringError(f"{name} is async, and {user} cannot await it", fix=fix, item=name)
+
+
+def require_plain(user: str, *functions: object) -> None:
+    """Raise `WiringError` if one of the arguments is an async function. Those that are no functions are left out.
+
+    :param user: what would call them, for the error message
+    """
+    for function in filter(callable, functions):
+        refuse_async(function, user, "use a plain function")

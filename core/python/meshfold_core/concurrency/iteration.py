@@ -1,0 +1,150 @@
+"""Iterators over items that other threads produce, for `async for` and `for`.
+
+Leaving a loop, a timeout or a cancellation ends only the wait. No item is lost, and a later loop or call continues.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from abc import abstractmethod
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from meshfold_core.concurrency.closing import Closing
+from meshfold_core.durations import Duration, to_seconds
+from meshfold_core.errors import WiringError
+
+if TYPE_CHECKING:
+    import asyncio
+
+__all__ = ("Blocking", "Stream", "Wake")
+
+T = TypeVar("T")
+#: The result of a poll: one item, `()` at the end, or None if there is no item yet.
+Found = tuple[T] | tuple[()] | None
+
+
+class Wake:
+    """Wakes tasks that wait for a condition. May be called from any thread, signal handler or finalizer."""
+
+    def __init__(self) -> None:
+        # Each step is one atomic dict operation, so no lock is needed that a signal handler or finalizer could find held.
+        self._waiting: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
+
+    def __call__(self) -> None:
+        for event in list(self._waiting):
+            loop = self._waiting.pop(event, None)
+            if loop is not None:
+                # A closed loop has no waiting tasks.
+                with contextlib.suppress(RuntimeError):
+                    loop.call_soon_threadsafe(event.set)
+
+    async def until(self, look: Callable[[], T | None]) -> T:
+        """Call `look` until it returns something other than None, each time after this object was called. Return the result.
+
+        If the call is cancelled, nothing was taken.
+        """
+        import asyncio
+
+        while True:
+            event = asyncio.Event()
+            self._waiting[event] = asyncio.get_running_loop()
+            try:
+                # The event is registered already, so an item that arrives after this call sets it.
+                if (result := look()) is not None:
+                    return result
+                await event.wait()
+            finally:
+                self._waiting.pop(event, None)
+
+
+class Blocking(Iterator[T]):
+    """An iterator that blocks its thread until an item is available. It ends after the timeout, or at the end of the items.
+
+    :param poll: takes the next item
+    :param wait: sleeps until an item may be available, at most the given number of seconds (None: without limit)
+    :param timeout: seconds without an item. None: no limit
+    """
+
+    def __init__(
+        self, poll: Callable[[], Found[T]], wait: Callable[[float | None], object], timeout: float | None
+    ) -> None:
+        self._poll = poll
+        self._wait = wait
+        self._timeout = timeout
+        self._over = False
+
+    def __next__(self) -> T:
+        item = None if self._over else self._poll() or self._later()
+        if not item:
+            self._over = True
+            raise StopIteration
+        return item[0]
+
+    def _later(self) -> Found[T]:
+        """Wait for the next item until the timeout."""
+        end = None if self._timeout is None else time.monotonic() + self._timeout
+        while (item := self._poll()) is None:
+            left = None if end is None else end - time.monotonic()
+            if left is not None and left <= 0:
+                return None
+            self._wait(left)
+        return item
+
+
+class Stream(Closing, Generic[T]):
+    """The events of a route or the results of a pipeline, in order. Made by the methods `stream`.
+
+    Read it with `async for`, or outside an event loop with `for`. It is closed when nothing refers to it any more.
+    Any number of loops, tasks and threads may read it at the same time. Each item goes to one of them.
+    """
+
+    wake: Wake
+
+    @property
+    @abstractmethod
+    def dropped(self) -> int:
+        """The number of items that were dropped, as when the reader was too slow."""
+
+    @abstractmethod
+    def poll(self) -> Found[T]:
+        """Take the next item."""
+
+    @abstractmethod
+    def wait(self, timeout: float | None) -> object:
+        """Sleep until an item may be available, or the end."""
+
+    async def aclose(self) -> None:
+        """Call `close`. For `contextlib.aclosing`."""
+        self.close()
+
+    def __aiter__(self) -> AsyncIterator[T]:
+        return self
+
+    async def __anext__(self) -> T:
+        item = self.poll()
+        if item is None:
+            item = await self.wake.until(self.poll)
+        if not item:
+            raise StopAsyncIteration
+        return item[0]
+
+    def __iter__(self) -> Iterator[T]:
+        """Iterate as `blocking()` does. Raises `WiringError` in an event loop, which it would block."""
+        import asyncio
+
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            return self.blocking()
+        raise WiringError("`for` would block the event loop", fix="write `async for`", item="stream")
+
+    def blocking(self, timeout: Duration | None = None) -> Iterator[T]:
+        """Return a blocking iterator, for code without asyncio.
+
+        :param timeout: end after this many seconds without an item. None: wait without limit
+        :raises KeyboardInterrupt: if the wait is interrupted; the iterator can still be used
+        """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
+        return Blocking(self.poll, self.wait, timeout)

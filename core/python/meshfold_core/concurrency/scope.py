@@ -1,0 +1,428 @@
+"""`Scope`: the owner of tasks, callbacks and cleanups. It is structured concurrency, as in the nurseries of trio.
+
+Nouns
+- A **scope** belongs to one part of a program. It holds tasks, cleanups and child scopes, in the order in which they were added.
+- An **expected error** is a `MeshfoldError` or an `OSError`. Its cause is outside the program, and can pass.
+- A **problem** is a line that says what is wrong now. A scope reports it to a `ProblemSink`.
+- A **failure** is an error that nothing has handled. It goes to the **supervisor**: the nearest scope with `on_failure`.
+
+Verbs
+- `spawn` runs a task, and `call_soon` and its relatives run a callback. Each of their errors is a failure.
+- `attempt` does something once, `retrying` until it succeeds, `every` regularly, and `when` each time an event is set. An
+  expected error is a problem until the next success. Any other error is a failure.
+- `isolate` runs a task on what another process has sent. None of its errors is a failure.
+- `defer` adds a cleanup, and `child` a scope. `close` ends everything.
+
+Invariants
+- No error is lost. It is raised to a caller, reported as a problem, or logged. A failure is always logged.
+- Everything ends in the reverse order in which it was added. Tasks that follow each other are cancelled together.
+- Each cleanup runs exactly once, also if another one raises, or if the caller of `close` is cancelled.
+- A closed scope has no task, runs no callback, and has no problem.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable, Coroutine, Iterator
+from dataclasses import dataclass
+from typing import Any, Final, Protocol, Self, TypeVar
+
+from meshfold_core.concurrency.exception_log import ExceptionLog, Redact
+from meshfold_core.concurrency.tasks import Backoff, end_jobs, wait_despite_cancellation
+from meshfold_core.errors import MeshfoldError, WiringError
+from meshfold_core.logs import get_logger
+
+__all__ = ("OnFailure", "ProblemSink", "Scope", "error_text")
+
+T = TypeVar("T")
+
+EXPECTED: Final = (MeshfoldError, OSError)
+#: The pauses between two attempts, unless a part needs others.
+BACKOFF: Final = Backoff(0.25, 1.0)
+
+#: A function or a coroutine function without arguments.
+Step = Callable[[], object]
+#: Takes the name of the task or callback that has failed, and its error.
+OnFailure = Callable[[str, BaseException], None]
+Errors = tuple[type[Exception], ...]
+
+_log = get_logger("meshfold")
+
+
+class ProblemSink(Protocol):
+    """Keeps the problems of a program, one for each subject."""
+
+    def report(self, subject: str, text: str, /) -> None:
+        """Set the problem of a subject."""
+        ...
+
+    def clear(self, subject: str, /) -> None:
+        """Note that nothing is wrong with a subject."""
+        ...
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Cleanup:
+    step: Step
+
+
+def error_text(error: BaseException) -> str:
+    """Describe an error in one line, for people. What UTF-8 cannot hold, as in some file names, is escaped."""
+    if isinstance(error, MeshfoldError):
+        text = str(error)
+    elif isinstance(error, OSError) and error.strerror:
+        text = f"{error.strerror}: {error.filename}" if error.filename else f"{error.strerror}"
+    else:
+        text = f"{type(error).__name__}: {error}".removesuffix(": ")
+    return text.encode(errors="backslashreplace").decode()
+
+
+class Scope:
+    """Owns the tasks, callbacks and cleanups of one part. Create it in its event loop, and close it, or use `async with`.
+
+    Only `child`, `defer` and the methods named `threadsafe` may be called from other threads.
+
+    :param problems: gets the problems of this scope and its children. Without it they are logged
+    :param exceptions: gets what this scope and its children pass to `note_exception`
+    :param on_failure: makes this scope the supervisor of itself and its children. Without a supervisor, `close` raises the failure
+    """
+
+    def __init__(
+        self,
+        name: str,
+        problems: ProblemSink | None = None,
+        *,
+        exceptions: ExceptionLog | None = None,
+        on_failure: OnFailure | None = None,
+        parent: Scope | None = None,
+    ) -> None:
+        self.name = name
+        self.loop: asyncio.AbstractEventLoop = asyncio.get_running_loop() if parent is None else parent.loop
+        self._path: str = name if parent is None else f"{parent._path}/{name}"
+        self._parent = parent
+        self._problems = problems
+        self._exceptions = exceptions
+        self._on_failure = on_failure
+        #: an ordered set
+        self._held: dict[asyncio.Task[Any] | _Cleanup | Scope, None] = {}
+        self._reported: set[str] = set()
+        #: the classes of the errors of isolated tasks that were logged
+        self._logged: set[type[BaseException]] = set()
+        #: what `close` raises
+        self._error: BaseException | None = None
+        self._unwinding: asyncio.Task[None] | None = None
+        #: whether everything has ended
+        self.closed = False
+
+    @property
+    def closing(self) -> bool:
+        """Whether this scope has begun to close, or is closed."""
+        return self._unwinding is not None or self.closed
+
+    def tasks(self) -> Iterator[asyncio.Task[Any]]:
+        """Yield the tasks of this scope and its children. Each has the name `SCOPE/CHILD: TASK`."""
+        for entry in list(self._held):
+            if isinstance(entry, Scope):
+                yield from entry.tasks()
+            elif isinstance(entry, asyncio.Task):
+                yield entry
+
+    def child(self, name: str, *, on_failure: OnFailure | None = None) -> Scope:
+        """Return a scope that closes with this one, unless it is closed earlier. The child of a closed scope is closed."""
+        child = Scope(name, self._problems, exceptions=self._exceptions, on_failure=on_failure, parent=self)
+        if self.closed:
+            child.closed = True
+        else:
+            self._held[child] = None
+        return child
+
+    def defer(self, cleanup: Step) -> None:
+        """Call a function or coroutine function at the close: after what is added later has ended, before what was added earlier.
+
+        :raises WiringError: if the scope is closed
+        """
+        if self.closed:
+            raise WiringError(f"{self._path} is closed", item=self.name)
+        self._held[_Cleanup(cleanup)] = None
+
+    # Tasks
+
+    def spawn(self, name: str, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
+        """Run a task. Each error of it is a failure. It may be cancelled; a closed scope does that before it begins."""
+        return self._start(name, work, self._spawned_ended)
+
+    def spawn_threadsafe(self, name: str, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
+        """As `spawn`, soon, and from any thread."""
+        self.call_soon_threadsafe(lambda: self.spawn(name, work()))
+
+    def isolate(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run a task on what another process has sent, so that this process survives whatever it is.
+
+        An expected error is only logged. Any other one is a problem until a task with this name succeeds. Its traceback is
+        logged once for each class, so that the sender cannot fill the log.
+        """
+        return self._start(name, work, self._isolated_ended)
+
+    def _start(
+        self, name: str, work: Coroutine[Any, Any, T], ended: Callable[[str, asyncio.Task[object]], None]
+    ) -> asyncio.Task[T]:
+        task = self.loop.create_task(work, name=f"{self._path}: {name}")
+        self._held[task] = None
+        task.add_done_callback(lambda task: ended(name, task))
+        if self.closed:
+            task.cancel()
+        return task
+
+    def _spawned_ended(self, name: str, task: asyncio.Task[object]) -> None:
+        self._held.pop(task, None)
+        if not task.cancelled():
+            if (error := task.exception()) is not None:
+                self.fail(name, error)
+        elif not task.cancelling() and not self._is_ending():
+            self.fail(name, RuntimeError("it has waited for something that was cancelled"))
+
+    def _isolated_ended(self, name: str, task: asyncio.Task[object]) -> None:
+        self._held.pop(task, None)
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is None:
+            self.clear(name)
+        elif isinstance(error, EXPECTED):
+            _log.info("%s: %s: %s", self._path, name, error)
+        else:
+            self.report(name, f"{name} has failed: {error_text(error)}")
+            self.note_exception(name, error)
+            if type(error) not in self._logged:
+                self._logged.add(type(error))
+                _log.error("%s: %s has failed", self._path, name, exc_info=error)
+
+    # Repeated work
+
+    async def attempt(
+        self, name: str, step: Step, *, problem: str = "", quiet: Errors = ()
+    ) -> MeshfoldError | OSError | None:
+        """Do something once. Return its expected error, which is the problem `name` until the next success. Others are raised.
+
+        :param problem: the text of the problem before that of the error; by default the name
+        :param quiet: expected errors that pass too quickly to be a problem, such as those during an election
+        """
+        try:
+            await _do(step)
+        except EXPECTED as error:
+            if not isinstance(error, quiet):
+                self.report(name, f"{problem or name}: {error_text(error)}")
+            return error
+        self.clear(name)
+        return None
+
+    def retrying(
+        self, name: str, step: Step, backoff: Backoff = BACKOFF, *, problem: str = "", quiet: Errors = ()
+    ) -> asyncio.Task[object]:
+        """Run a task that repeats an `attempt` until it succeeds."""
+        return self.spawn(name, self._retry(name, step, backoff, problem, quiet))
+
+    async def _retry(self, name: str, step: Step, backoff: Backoff, problem: str, quiet: Errors) -> None:
+        for pause_s in backoff.pauses():
+            if await self.attempt(name, step, problem=problem, quiet=quiet) is None:
+                return
+            await asyncio.sleep(pause_s)
+
+    def every(
+        self,
+        name: str,
+        seconds: float,
+        step: Step,
+        *,
+        at_once: bool = True,
+        problem: str = "",
+        quiet: Errors = (),
+    ) -> asyncio.Task[object]:
+        """Run a task that makes an `attempt` again and again, with a pause of `seconds` after each.
+
+        :param at_once: False begins with a pause
+        """
+
+        async def repeat() -> None:
+            if not at_once:
+                await asyncio.sleep(seconds)
+            while True:
+                await self.attempt(name, step, problem=problem, quiet=quiet)
+                await asyncio.sleep(seconds)
+
+        return self.spawn(name, repeat())
+
+    def when(
+        self,
+        name: str,
+        event: asyncio.Event,
+        step: Step,
+        *,
+        backoff: Backoff | None = BACKOFF,
+        problem: str = "",
+        quiet: Errors = (),
+    ) -> asyncio.Task[object]:
+        """Run a task that clears an event each time it is set, and then repeats an `attempt` until it succeeds.
+
+        :param backoff: None makes only one attempt each time
+        """
+
+        async def repeat() -> None:
+            while True:
+                await event.wait()
+                event.clear()
+                if backoff is None:
+                    await self.attempt(name, step, problem=problem, quiet=quiet)
+                else:
+                    await self._retry(name, step, backoff, problem, quiet)
+
+        return self.spawn(name, repeat())
+
+    # Callbacks
+
+    def call_soon(self, callback: Step) -> asyncio.Handle:
+        """As the method of the event loop. An error of the callback is a failure. A closed scope does not call it."""
+        return self.loop.call_soon(self._call, callback)
+
+    def call_later(self, seconds: float, callback: Step) -> asyncio.TimerHandle:
+        """As `call_soon`, after some time."""
+        return self.loop.call_later(seconds, self._call, callback)
+
+    def call_at(self, when_s: float, callback: Step) -> asyncio.TimerHandle:
+        """As `call_soon`, at a time of the event loop."""
+        return self.loop.call_at(when_s, self._call, callback)
+
+    def call_soon_threadsafe(self, callback: Step) -> None:
+        """As `call_soon`, from any thread. It does nothing if the event loop is closed."""
+        try:
+            self.loop.call_soon_threadsafe(self._call, callback)
+        except RuntimeError:
+            if not self.loop.is_closed():
+                raise
+
+    def _call(self, callback: Step) -> None:
+        if not self.closed:
+            try:
+                callback()
+            except Exception as error:  # noqa: BLE001 - the supervisor gets it
+                self.fail(_name_of(callback), error)
+
+    # Problems and failures
+
+    def report(self, name: str, text: str) -> None:
+        """Set a problem. It lasts until `clear`, or until this scope is closed."""
+        if self.closed:
+            return
+        if self._problems is not None:
+            self._problems.report(f"{self._path}: {name}", text)
+        elif name not in self._reported:
+            _log.warning("%s: %s", self._path, text)
+        self._reported.add(name)
+
+    def clear(self, name: str) -> None:
+        """End a problem, if there is one with this name."""
+        if name in self._reported:
+            self._reported.remove(name)
+            if self._problems is not None:
+                self._problems.clear(f"{self._path}: {name}")
+
+    def note_exception(self, source: str, error: BaseException, redact: Redact = str) -> None:
+        """Keep the traceback of an exception that the program survives. See `ExceptionLog.note`."""
+        if self._exceptions is not None:
+            self._exceptions.note(source, error, self.loop.time(), redact)
+
+    def fail(self, name: str, error: BaseException) -> None:
+        """Log that something has failed, and tell the supervisor. During a close, an expected error is only logged."""
+        if isinstance(error, EXPECTED) and self._is_ending():
+            _log.info("%s: %s: %s", self._path, name, error)
+            return
+        # The message of our own errors says all that a reader needs.
+        traceback = None if isinstance(error, MeshfoldError) else error
+        _log.error("%s: %s has failed: %s", self._path, name, error_text(error), exc_info=traceback)
+        scope = self
+        while scope._on_failure is None and scope._parent is not None:
+            scope = scope._parent
+        if scope._on_failure is not None:
+            scope._on_failure(name, error)
+        elif scope._error is None:
+            scope._error = error
+
+    def _is_ending(self) -> bool:
+        return self.closing or (self._parent is not None and self._parent._is_ending())
+
+    # The end
+
+    def close_soon(self) -> None:
+        """Begin to close, without waiting. Errors are logged, and a later `close` raises the first."""
+        if not self.closing:
+            self._unwinding = self.loop.create_task(self._unwind(), name=f"{self._path}: closing")
+
+    async def close(self) -> None:
+        """End everything, in reverse order. Idempotent.
+
+        A caller that is cancelled still waits for the end. If it is cancelled again, the scope goes on closing without it.
+
+        :raises Exception: the first error of a cleanup, or a failure without a supervisor; once. All of them are logged
+        """
+        self.close_soon()
+        if self._unwinding is not None:
+            await wait_despite_cancellation(self._unwinding)
+        error = self._error
+        self._error = None
+        if error is not None:
+            raise error
+
+    async def _unwind(self) -> None:
+        while self._held:
+            try:
+                await self._end_newest()
+            except asyncio.CancelledError:
+                # Only the end of the event loop cancels this task. It interrupts one step, and the others still run.
+                _log.warning("%s: a cleanup was cancelled", self._path)
+            except Exception as error:  # noqa: BLE001 - `close` raises it
+                self._error = self._error or error
+        for name in sorted(self._reported):
+            self.clear(name)
+        self.closed = True
+        if self._parent is not None:
+            self._parent._held.pop(self, None)
+
+    async def _end_newest(self) -> None:
+        entry, _ = self._held.popitem()
+        if isinstance(entry, Scope):
+            await entry.close()
+        elif isinstance(entry, _Cleanup):
+            try:
+                await _do(entry.step)
+            except Exception:
+                _log.exception("%s: the cleanup %s has failed", self._path, _name_of(entry.step))
+                raise
+        else:
+            await end_jobs([entry, *self._pop_tasks()])
+
+    def _pop_tasks(self) -> Iterator[asyncio.Task[Any]]:
+        """Remove the tasks that were added last."""
+        while self._held:
+            entry, _ = self._held.popitem()
+            if not isinstance(entry, asyncio.Task):
+                self._held[entry] = None
+                return
+            yield entry
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        await self.close()
+
+
+async def _do(step: Step) -> None:
+    result = step()
+    if inspect.isawaitable(result):
+        await result
+
+
+def _name_of(step: Step) -> str:
+    function = getattr(step, "func", step)
+    return str(getattr(function, "__qualname__", function))

@@ -1,0 +1,135 @@
+"""Durations and instants as users write them: a `timedelta`, or a text such as `"5s"`. Most calls also take a number of seconds.
+
+Durations of event time take no bare number. Events are dated in ns, so `width=5` could mean either unit.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from numbers import Integral, Real
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from meshfold_core.errors import WiringError
+
+__all__ = (
+    "Duration",
+    "DurationField",
+    "EventDuration",
+    "Instant",
+    "as_text",
+    "event_ns",
+    "fields_to_seconds",
+    "instant_ns",
+    "positive_ns",
+    "text_ns",
+    "to_seconds",
+)
+
+#: A `timedelta`, or a number and one of the units ns, us, ms, s, m, h and d, such as `"1.5s"`.
+EventDuration: TypeAlias = timedelta | str
+#: The same, or a number of seconds.
+Duration: TypeAlias = timedelta | str | float
+if TYPE_CHECKING:
+    #: A `Duration` in a struct that is also read from files. msgspec allows only one type of text in a union.
+    DurationField: TypeAlias = Duration
+else:
+    DurationField = str | float
+#: A `datetime` with a time zone, or int ns since 1970 UTC.
+Instant: TypeAlias = datetime | int
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_UNIT_NS: Final = {
+    "ns": 1,
+    "us": 10**3,
+    "ms": 10**6,
+    "s": 10**9,
+    "m": 60 * 10**9,
+    "h": 3600 * 10**9,
+    "d": 86_400 * 10**9,
+}
+_TEXT: Final = re.compile(rf"([0-9]{{1,19}}(?:\.[0-9]{{1,9}})?)({'|'.join(_UNIT_NS)})")
+
+
+def text_ns(text: str) -> int | None:
+    """Return the ns of a text such as `"5s"`. None if it is not a duration."""
+    match = _TEXT.fullmatch(text)
+    return None if match is None else round(Decimal(match[1]) * _UNIT_NS[match[2]])
+
+
+def _exact_ns(duration: object) -> int | None:
+    if isinstance(duration, timedelta):
+        return duration // timedelta(microseconds=1) * 1000
+    return text_ns(duration) if isinstance(duration, str) else None
+
+
+def _refusal(duration: object, name: str, fix: str) -> WiringError:
+    return WiringError(f"{name} cannot be {duration!r:.80}", fix=fix, item=name)
+
+
+def to_seconds(duration: Duration, name: str) -> float:
+    """Return a duration in seconds. The caller checks its range.
+
+    :param name: of the argument, for the error
+    :raises WiringError: if it is not a duration
+    """
+    if type(duration) is float:
+        return duration
+    if not isinstance(duration, bool) and isinstance(duration, Real):
+        return float(duration)
+    if (ns := _exact_ns(duration)) is None:
+        raise _refusal(duration, name, 'use a text such as "5s", a timedelta, or a number of seconds')
+    return ns / 1e9
+
+
+def as_text(duration: Duration, name: str) -> str:
+    """Return a duration as a text. A text is not checked."""
+    return (
+        duration
+        if isinstance(duration, str)
+        else f"{to_seconds(duration, name):.9f}".rstrip("0").rstrip(".") + "s"
+    )
+
+
+def fields_to_seconds(options: object, *names: str) -> None:
+    """Turn the durations in a frozen dataclass into seconds, so that equal options compare equal. None stays."""
+    for name in names:
+        if (duration := getattr(options, name)) is not None:
+            object.__setattr__(options, name, to_seconds(duration, name))
+
+
+def positive_ns(duration: Duration, name: str) -> int:
+    """Return a duration in ns.
+
+    :raises WiringError: if it is not a duration above 0 and below 10^9 s
+    """
+    seconds = to_seconds(duration, name)
+    ns = round(seconds * 1e9) if math.isfinite(seconds) and abs(seconds) < 1e9 else 0
+    if ns <= 0:
+        raise _refusal(duration, name, "use a time above 0 and below 10^9 s")
+    return ns
+
+
+def event_ns(duration: EventDuration, name: str) -> int:
+    """Return a duration of event time in ns, exactly.
+
+    :raises WiringError: if it is a bare number, not a duration, negative, or longer than 2^63 - 1 ns
+    """
+    ns = _exact_ns(duration)
+    if ns is None or not 0 <= ns < 1 << 63:
+        raise _refusal(duration, name, f'use a text with a unit, such as {name}="5s", or a timedelta')
+    return ns
+
+
+def instant_ns(instant: Instant, name: str) -> int:
+    """Return an instant in ns since 1970 UTC, exactly.
+
+    :raises WiringError: if it is neither an int nor a `datetime` with a time zone
+    """
+    if isinstance(instant, datetime) and instant.utcoffset() is not None:
+        return (instant - _EPOCH) // timedelta(microseconds=1) * 1000
+    if isinstance(instant, bool) or not isinstance(instant, Integral):
+        raise _refusal(instant, name, "use a datetime with a time zone, such as datetime.now(UTC), or int ns")
+    return int(instant)

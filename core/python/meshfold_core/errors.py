@@ -1,0 +1,330 @@
+"""The exceptions of all packages. Programs import them from `meshfold.core.errors`."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+__all__ = (
+    "CallFailed",
+    "ClockSkew",
+    "ConfigError",
+    "ConsensusError",
+    "CoreError",
+    "Deadlock",
+    "DecodeError",
+    "EffectDenied",
+    "EncodeError",
+    "Fenced",
+    "FrameRejected",
+    "GrantDenied",
+    "GrantExpired",
+    "GrantRevoked",
+    "KeyMissing",
+    "LeaseExpired",
+    "MeshError",
+    "MeshfoldError",
+    "NewerFormat",
+    "NoQuorum",
+    "NotLeader",
+    "PackRefused",
+    "PayloadDamaged",
+    "PayloadGone",
+    "QueueFull",
+    "Rejected",
+    "SchemaMismatch",
+    "SecurityError",
+    "StoreDamaged",
+    "StoreUnavailable",
+    "StreamClosed",
+    "StreamFailed",
+    "TaintExceeded",
+    "TooLarge",
+    "TransportClosed",
+    "TransportTimeout",
+    "VersionConflict",
+    "WiringError",
+    "WouldBlock",
+)
+
+
+class MeshfoldError(Exception):
+    """The base class of all errors of Meshfold.
+
+    :param what: what happened, and to which route, file or setting
+    :param fix: what the reader can do next
+    :param fields: further facts, readable as attributes of the same names
+    """
+
+    code: ClassVar[str] = "meshfold"
+    retryable: ClassVar[bool] = False
+
+    def __init__(self, what: str, *, fix: str = "", **fields: object) -> None:
+        super().__init__(f"{what}; {fix}" if fix else what)
+        self.what = what
+        self.fix = fix
+        self.fields = fields
+
+    def __getattr__(self, name: str) -> object:
+        fields = self.__dict__.get("fields", {})
+        if name in fields:
+            return fields[name]
+        raise AttributeError(name)
+
+
+class CoreError(MeshfoldError):
+    """The base class of errors of the local graph, its routes, schemas and stores."""
+
+    code = "core"
+
+
+class SecurityError(MeshfoldError):
+    """The base class of errors about grants, keys, certificates and frames."""
+
+    code = "security"
+
+
+class ConsensusError(MeshfoldError):
+    """The base class of errors about reading or changing the control state."""
+
+    code = "consensus"
+
+
+class MeshError(MeshfoldError):
+    """The base class of errors about the network, the broker and the configuration."""
+
+    code = "mesh"
+
+
+class SchemaMismatch(CoreError):
+    """Two schemas do not match, or a schema cannot be made as declared. Fields: `route`, `expected`, `found`."""
+
+    code = "core.schema_mismatch"
+
+
+class EncodeError(CoreError):
+    """A value does not fit the schema of its route. Nothing was stored, and no event number was used.
+
+    Fields: `route`, `schema`.
+    """
+
+    code = "core.encode"
+
+
+class DecodeError(CoreError):
+    """Bytes are not a valid value of the schema, or not a valid batch. Fields: `reason` (one of REJECT_REASONS), `schema`."""
+
+    code = "core.decode"
+
+
+class WouldBlock(CoreError):
+    """The call would have to wait for room. Fields: `route`."""
+
+    code = "core.would_block"
+    retryable = True
+
+
+class QueueFull(CoreError):
+    """A queue is full and rejects further events. Fields: `route`, `capacity`."""
+
+    code = "core.queue_full"
+    retryable = True
+
+
+class Rejected(CoreError):
+    """A function raises this for an event that no further attempt can fix. The event becomes a dead letter at once."""
+
+    code = "core.rejected"
+
+
+class Deadlock(CoreError):
+    """Waiting for room would never end, because the code that would make room waits, too. Fields: `route`, `queues`."""
+
+    code = "core.deadlock"
+
+
+class WiringError(CoreError):
+    """A route, edge or operator cannot be made as requested. Fields: `item`."""
+
+    code = "core.wiring"
+
+
+class TaintExceeded(CoreError):
+    """An event has a taint that the declared bound of its route does not allow. Fields: `route`, `taints`."""
+
+    code = "core.taint_exceeded"
+
+
+class EffectDenied(CoreError):
+    """An actor asked for a path, host or program that the `Effects` of its network do not list. Fields: `effect`, `target`."""
+
+    code = "core.effect_denied"
+
+
+class PayloadGone(CoreError):
+    """The payload was evicted, or was never sent to this reader. Fields: `event`, `route`."""
+
+    code = "core.payload_gone"
+
+
+class PayloadDamaged(CoreError):
+    """A fetched payload does not match the digest of the published one. Fields: `route`, `digest`."""
+
+    code = "core.payload_damaged"
+
+
+class StreamClosed(CoreError):
+    """A byte stream takes no more data: all its readers have left, or it has ended. Fields: `route`."""
+
+    code = "core.stream_closed"
+
+
+class StreamFailed(CoreError):
+    """A byte stream is incomplete. Fields: `route`, `because` (`writer`, `gap`, `timeout`, `overflow`, `stopped`)."""
+
+    code = "core.stream_failed"
+
+
+class StoreDamaged(CoreError):
+    """A file of a durable store is damaged in a part that was already acknowledged. Fields: `path`, `offset`."""
+
+    code = "core.store_damaged"
+
+
+class NewerFormat(CoreError):
+    """A newer version of Meshfold has written a file or folder. It was not changed. Fields: `path`, `version`, `supported`."""
+
+    code = "core.newer_format"
+
+
+class StoreUnavailable(CoreError):
+    """A durable store cannot be used. Nothing of the call was stored, unless `because` is `unsure`.
+
+    Fields: `path`, `because` (`full`, `locked`, `unreadable`, `unsure`, `closed`, `files`).
+    """
+
+    code = "core.store_unavailable"
+    retryable = True
+
+
+class LeaseExpired(CoreError):
+    """A delivery was acknowledged after its lease had expired. Its entry was leased to another consumer, or waits again.
+
+    Fields: `event`, `ticket`, `current` (the ticket of the present lease, or None).
+    """
+
+    code = "core.lease_expired"
+
+
+class VersionConflict(CoreError):
+    """Another writer changed the key first. Nothing of the transaction was stored. Fields: `key`, `expected`, `found`."""
+
+    code = "core.version_conflict"
+    retryable = True
+
+
+class GrantDenied(SecurityError):
+    """No grant allows the action. Fields: `principal`, `action`, `route`, `because`."""
+
+    code = "security.grant_denied"
+
+
+class GrantExpired(GrantDenied):
+    """The grant that allowed the action has expired. Fields: `principal`, `action`, `route`, `not_after_ms`."""
+
+    code = "security.grant_expired"
+
+
+class GrantRevoked(GrantDenied):
+    """The grant that allowed the action, or a grant that it was delegated from, was revoked.
+
+    Fields: `principal`, `action`, `route`.
+    """
+
+    code = "security.grant_revoked"
+
+
+class KeyMissing(SecurityError):
+    """This node does not have the key that is needed to seal or open a frame. Fields: `route`, `key_class`, `because`."""
+
+    code = "security.key_missing"
+    retryable = True
+
+
+class FrameRejected(SecurityError):
+    """A frame, grant or key packet was rejected. Fields: `reason` (one of REJECT_REASONS), `detail`."""
+
+    code = "security.frame_rejected"
+
+    def __init__(self, reason: str, detail: str = "", **fields: object) -> None:
+        super().__init__(f"refused ({reason})" + (f": {detail}" if detail else ""))
+        self.fields = {"reason": reason, "detail": detail, **fields}
+        self.reason = reason
+        self.detail = detail
+
+
+class PackRefused(SecurityError):
+    """A pack cannot be loaded or used.
+
+    Fields: `reason` (`missing`, `format`, `size`, `path`, `abi`, `digest`, `signature`, `key`, `version`, `code`).
+    """
+
+    code = "security.pack_refused"
+
+
+class ClockSkew(SecurityError):
+    """The clock of a peer differs too much from the clock of this node. Fields: `skew_ms`, `limit_ms`, `peer`."""
+
+    code = "security.clock_skew"
+    retryable = True
+
+
+class NotLeader(ConsensusError):
+    """This node is not the leader of the group. Send the request to `leader`. Fields: `group`, `leader`."""
+
+    code = "consensus.not_leader"
+    retryable = True
+
+
+class Fenced(ConsensusError):
+    """The fencing token is outdated: another holder has a newer one. Fields: `name`, `token`, `highest`."""
+
+    code = "consensus.fenced"
+
+
+class NoQuorum(ConsensusError):
+    """A majority of the voters cannot be reached. Fields: `group`."""
+
+    code = "consensus.no_quorum"
+    retryable = True
+
+
+class TransportClosed(MeshError):
+    """The connection to the broker is closed. Fields: `address`, `because`."""
+
+    code = "mesh.transport_closed"
+    retryable = True
+
+
+class TransportTimeout(MeshError):
+    """No answer arrived before the timeout. Fields: `subject`, `timeout_s`."""
+
+    code = "mesh.transport_timeout"
+    retryable = True
+
+
+class CallFailed(MeshError):
+    """The function that serves a call has raised an error whose class the caller does not have. Fields: `kind`, `node`."""
+
+    code = "mesh.call_failed"
+
+
+class TooLarge(MeshError):
+    """A message or value exceeds its size limit. Fields: `size_bytes`, `limit_bytes`, `item`."""
+
+    code = "mesh.too_large"
+
+
+class ConfigError(MeshError):
+    """The configuration or a command-line argument is not valid. Fields: `item`."""
+
+    code = "mesh.config"

@@ -1,0 +1,56 @@
+"""Data that a graph stores with its edges, in addition to what the engine knows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, TypeVar
+
+from meshfold_core.kernel.edge import EdgeNote
+from meshfold_native import notes
+
+if TYPE_CHECKING:
+    from meshfold_core.model.policy import FlowPolicy
+    from meshfold_native import GraphBase
+
+__all__ = ("FlowNote", "RemoteReader", "TapNote", "notes_of")
+
+N = TypeVar("N")
+
+
+@dataclass(slots=True)
+class FlowNote(EdgeNote):
+    """The flow policy of an edge. None: the policy follows from how the edge was made."""
+
+    policy: FlowPolicy | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RemoteReader:
+    """A reader on another node, according to its last report.
+
+    :param window: events it had room for when it reported
+    :param granted: the event number up to which events may be sent
+    :param on_the_way: events that were sent but not reported yet
+    :param waits: how often a sender had to wait for this reader
+    """
+
+    name: str
+    window: int
+    granted: int
+    on_the_way: int
+    available: int
+    available_bytes: int | None
+    waits: int
+
+
+@dataclass(slots=True, kw_only=True)
+class TapNote(FlowNote):
+    """The note of a tap. `readers` returns the credit of its readers on other nodes."""
+
+    readers: Callable[[], Iterable[RemoteReader]] | None = None
+
+
+def notes_of(graph: GraphBase, kind: type[N]) -> dict[int, N]:
+    """Return the notes of one type by the number of their edge, in the order the edges were made."""
+    return {number: note for number, note in notes(graph).items() if isinstance(note, kind)}

@@ -1,0 +1,602 @@
+"""`Graph`: publish and read events, derive routes from other routes, and inspect all of it.
+
+`Kernel` delivers the events. `Graph` adds operators, connections and mailboxes, and one attribute for each further feature:
+`flow`, `shapes`, `writes`, `payloads`, `access`, `links`. Modules of these features take a `Kernel` and do not import
+`Graph`. They are imported on first use.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
+
+from meshfold_core.access.access import Access
+from meshfold_core.access.sight import OwnerSight, PrincipalSight
+from meshfold_core.durations import Duration
+from meshfold_core.errors import WiringError
+from meshfold_core.flow.settings import FlowSettings
+from meshfold_core.kernel.kernel import Kernel
+from meshfold_core.kernel.part import Part
+from meshfold_core.model.ids import parse_event_id
+from meshfold_core.model.policy import OverflowRule
+from meshfold_core.model.route import require_same_schema
+from meshfold_core.operators.pipeline import Pipeline
+from meshfold_native import OperatorInfo, end_input, find_event, now_ns, operators, wall_ns
+
+if TYPE_CHECKING:
+    from meshfold_core.access.access import Principal
+    from meshfold_core.access.sight import Sight
+    from meshfold_core.features import Features
+    from meshfold_core.flow.flow import Flow
+    from meshfold_core.flow.mailbox import Mailbox, MailboxDescriptor
+    from meshfold_core.kernel.edge import Edge
+    from meshfold_core.links.link import Link
+    from meshfold_core.links.links import Links
+    from meshfold_core.manifest.document import Manifest
+    from meshfold_core.manifest.plan import Plan
+    from meshfold_core.model.lineage import Lineage
+    from meshfold_core.model.policy import FlowPolicy
+    from meshfold_core.model.route import Route
+    from meshfold_core.operators.operator import Operator
+    from meshfold_core.payloads.payloads import Payloads
+    from meshfold_core.ports.clock import Clock
+    from meshfold_core.query.commands import Command
+    from meshfold_core.query.route_audit import RouteAudit
+    from meshfold_core.query.rows import Answer
+    from meshfold_core.query.service import QueryService
+    from meshfold_core.schema import Schema
+    from meshfold_core.shapes.shapes import Shapes
+    from meshfold_core.view import GraphView
+    from meshfold_core.writes.writes import Writes
+
+__all__ = ("Graph",)
+
+T = TypeVar("T")
+
+
+class Graph(Kernel):
+    """A graph of typed routes, operators and observers in this process.
+
+    Use it as a context manager, or call `close()`. A graph that is garbage-collected closes itself.
+
+    >>> celsius = route("kiln-7", "thermal", "celsius", schema=Schema.float())
+    >>> with Graph(name="kiln") as graph:
+    ...     event = graph.publish(celsius, 21.5)
+    ...     graph.latest(celsius).value
+    21.5
+
+    :param name: the name in listings. It also identifies the producer: a graph with the same name counts as the same producer
+        after a restart, and its events replace those of the earlier run. None: a random producer id, or one derived from
+        `seed`
+    :param clock: the source of time. None or `SystemClock()`: the clocks of this machine. With any other clock, call
+        `advance()` after you move it, so that operators that wait for time can act. Events are dated by the wall clock.
+        Durations are measured by the monotonic clock, so setting the time of day does not change them
+    :param seed: makes the incarnation reproducible, and with it event ids and traces. With `seed` and `clock`, a run is
+        deterministic
+    :param producer: 8 bytes that identify this graph in event ids. None: derived from `name` or `seed`, else random
+    :param incarnation: 8 bytes that identify this run of the graph. None: random, or derived from `seed`. A forked child gets
+        a new incarnation, and its event numbers begin at 1 again. Fork while no other thread uses the graph: the child has
+        none of the parent's threads
+    :raises ValueError: if `producer` or `incarnation` does not have 8 bytes
+    """
+
+    _access: Access
+    _settings: FlowSettings
+    _links: dict[str, Link]
+    _states: dict[type, Any]
+
+    def __new__(
+        cls,
+        *,
+        name: str | None = None,
+        clock: Clock | None = None,
+        seed: int | None = None,
+        producer: bytes | None = None,
+        incarnation: bytes | None = None,
+    ) -> Self:
+        self = super().__new__(
+            cls, name=name, clock=clock, seed=seed, producer=producer, incarnation=incarnation
+        )
+        # The graph holds the state of its features. The feature objects are made on access: they refer to the graph, and
+        # storing them would make a reference cycle.
+        self._settings = FlowSettings()
+        self._links = {}
+        self._states = {}
+        held: weakref.ref[Graph] = weakref.ref(self)
+        self._access = Access(partial(_read, held, now_ns), partial(_read, held, wall_ns))
+        return self
+
+    # Features
+
+    @property
+    def flow(self) -> Flow:
+        """Flow policies, credit, retention and limits of routes and edges."""
+        from meshfold_core.flow.flow import Flow
+
+        return Flow(self, self._settings)
+
+    @property
+    def shapes(self) -> Shapes:
+        """Broadcast, scatter, merge and replicate events of several routes; plan joins."""
+        from meshfold_core.shapes.join_plan import Joins
+        from meshfold_core.shapes.shapes import Shapes
+
+        return Shapes(self, self._settings, self._state_of(Joins))
+
+    @property
+    def writes(self) -> Writes:
+        """Write bindings of devices, guarded writes and control loops."""
+        from meshfold_core.writes.writes import Writes, WriteState
+
+        return Writes(self, self._state_of(WriteState))
+
+    @property
+    def payloads(self) -> Payloads:
+        """Lazy payloads: fetched when a reader opens them."""
+        from meshfold_core.payloads.payloads import Payloads, PayloadState
+
+        return Payloads(self, self._state_of(PayloadState))
+
+    @property
+    def access(self) -> Access:
+        """Principals, their grants, and the audit log of their actions."""
+        return self._access
+
+    @property
+    def links(self) -> Links:
+        """Links, taps and inlets: how events leave this graph and enter it."""
+        from meshfold_core.links.links import Links
+
+        return Links(self, self._links)
+
+    # Routes from routes
+
+    def pipe(self, r: Route[T], *, replay_latest: bool = False) -> Pipeline[T, Operator]:
+        """Begin a pipeline on a route.
+
+        Add stages such as `.map(f)`, and end it with `.into(route)`, `.observe(fn)` or `.stream()`.
+
+        >>> operator = graph.pipe(celsius).map(lambda value: value * 1.8 + 32).into(fahrenheit)
+        >>> event = graph.publish(celsius, 100.0)
+        >>> graph.latest(fahrenheit).value
+        212.0
+
+
+        :param replay_latest: whether the latest event of the route is an input when the pipeline is installed
+        """
+        return Pipeline(self, r, replay=replay_latest)
+
+    def connect(
+        self, source: Route[T] | Mailbox[T], sink: Route[T] | Mailbox[T], *, flow: FlowPolicy | None = None
+    ) -> Edge:
+        """Forward every event of `source` to `sink`. Each forwarded event is a new event with the source event as its parent.
+
+        >>> edge = graph.connect(celsius, mirror)
+        >>> event = graph.publish(celsius, 21.5)
+        >>> graph.latest(mirror).parents == [event.id]
+        True
+
+
+        :param flow: what happens when the reader is slow. Fields that are None come from the policies of the sink, the
+            source, the mailboxes and the graph (`graph.flow.configure`), in this order, and then from the built-in policy
+        :raises SchemaMismatch: if the schemas differ
+        :raises WiringError: if the connection would close a cycle without a mailbox or epoch step, or a mailbox takes no
+            further consumer
+        """
+        from meshfold_core.flow.connections import connect
+
+        return connect(self, self._settings, source, sink, flow)
+
+    def finish(self) -> None:
+        """Say that the input has ended, as after the last event of a history or of a test.
+
+        Open windows fire, timers on event time fire, and values that wait for time are emitted. Their results pass through all
+        later operators before those finish. Interval joins forget their values. States of `scan` and `process` stay. Event time
+        starts again with the next event, which may open a window that has fired.
+
+        >>> operator = graph.pipe(celsius).window(width="1d", aggregate=mean()).into(mirror)
+        >>> numbers = graph.publish_many(celsius, [20.0, 22.0])
+        >>> graph.finish()
+        >>> graph.latest(mirror).value
+        21.0
+
+
+        :raises WiringError: inside an observer or a function of a pipeline
+        """
+        end_input(self)
+
+    def capacitor(
+        self,
+        source: Route[T],
+        sink: Route[T],
+        *,
+        capacity: int = 1,
+        demand: Route[Any] | None = None,
+        immediate: bool = False,
+        overflow: OverflowRule = "latest",
+        upstream: Route[int] | None = None,
+        rejected: Route[T] | None = None,
+        replay_latest: bool = True,
+        name: str | None = None,
+    ) -> Operator:
+        """Hold up to `capacity` events of `source`. Each event of `demand` releases the oldest one to `sink`.
+
+        Demand that arrives while nothing is held is remembered, up to `capacity`. A released event keeps its epoch and trace
+        and has the held event as its parent. After a loss, the next released event is tainted DELIVERY_DROPPED or
+        DELIVERY_COALESCED.
+
+        >>> operator = graph.capacitor(celsius, mirror, demand=ask)
+        >>> events = graph.publish(celsius, 21.0), graph.publish(celsius, 21.5), graph.publish(ask, True)
+        >>> graph.latest(mirror).value
+        21.5
+
+
+        :param immediate: release every event at once, without `demand`
+        :param overflow: what happens to a new event when the capacitor is full. `latest` replaces the newest held event with
+            it, `drop_oldest` the oldest. `drop_newest` and `reject` lose the new event. `block` is not allowed, because a
+            capacitor never makes publishers wait
+        :param upstream: a route that receives the number of events there is room for, whenever it changes
+        :param rejected: a route that receives the events refused by `reject`, so that the producer can react
+        :param replay_latest: whether the latest event of `source` is an input when the operator is installed
+        :raises SchemaMismatch: if the schemas of `source` and `sink` differ
+        :raises WiringError: with both or neither of `demand` and `immediate`; for an unknown overflow rule; for a capacity
+            outside 1 to 1048576; if it would close a cycle
+        """
+        from meshfold_core.operators import elements
+
+        require_same_schema(source, sink, "use one schema on both sides")
+        pipe = self.pipe(source, replay_latest=replay_latest)
+        stage = elements.capacitor(
+            capacity, overflow, demand, immediate, upstream=upstream, rejected=rejected
+        )
+        return pipe.stage(stage, label="capacitor").into(sink, name=name)
+
+    def resistor(
+        self,
+        source: Route[T],
+        sink: Route[T],
+        *,
+        gate: Callable[[T], bool] | Route[bool] | None = None,
+        release: Route[Any] | None = None,
+        repeat: Literal["once", "hold"] = "once",
+        replay_latest: bool = True,
+        name: str | None = None,
+    ) -> Operator:
+        """Forward values of `source` to `sink` if a gate admits them.
+
+        With `release`, forward only when an event of `release` arrives.
+
+        The operator holds the newest admitted value. Values that it replaces are counted as `sampled`, and the next result is
+        tainted. An event of `release` has no effect while nothing is held. If the gate function raises, the value is
+        discarded and the failure counted.
+
+        >>> operator = graph.resistor(celsius, mirror, gate=lambda value: value < 100.0)
+        >>> events = graph.publish(celsius, 21.0), graph.publish(celsius, 900.0)
+        >>> graph.latest(mirror).value
+        21.0
+
+
+        :param gate: a function of the value that returns a bool, or a route whose latest bool opens or closes the gate
+        :param repeat: what a further event of `release` does when there is no newer value. `once`: nothing. `hold`: it
+            publishes the same value again, tainted DELIVERY_DUPLICATED
+        :param replay_latest: whether the latest event of `source` is an input when the operator is installed
+        :raises SchemaMismatch: if the schemas of `source` and `sink` differ
+        :raises WiringError: for an unknown `repeat`, or if it would close a cycle
+        """
+        from meshfold_core.operators import elements
+
+        require_same_schema(source, sink, "use one schema on both sides")
+        pipe = self.pipe(source, replay_latest=replay_latest)
+        return pipe.stage(*elements.resistor(gate, release, repeat), label="resistor").into(sink, name=name)
+
+    def watchdog(
+        self,
+        reset_by: Route[Any],
+        output: Route[T],
+        *,
+        after: Duration,
+        clock: Route[Any] | None = None,
+        progress: Literal["auto", "epoch", "seq", "time", "value"] = "auto",
+        pulse: T | None = None,
+        name: str | None = None,
+    ) -> Operator:
+        """Publish `pulse` on `output` once, when `clock` has advanced by `after` since the last event of `reset_by`.
+
+        The wait begins at the first event of `clock`. Each event of `reset_by` starts it again. Without `clock`, `after` is
+        a duration on the graph's clock, and the wait begins now.
+
+        >>> operator = graph.watchdog(celsius, alarm, after=3, clock=ticks, progress="value")
+        >>> events = [graph.publish(ticks, tick) for tick in range(4)]
+        >>> graph.latest(alarm).value
+        'timeout'
+
+
+        :param after: in units of the clock's progress, or a duration for device time and without `clock`
+        :param progress: which field of a clock event measures progress: its control epoch, its number, its device time (ns)
+            or its integer value. `auto` is the epoch if the first event has one, else the number
+        :param pulse: a bool, number, text or bytes that fits the schema of `output`. None: `timeout`
+        :raises WiringError: for an unknown `progress`, or if `after` is not above 0
+        :raises EncodeError: if the pulse does not fit the schema of `output`
+        """
+        from meshfold_core.operators import elements
+
+        stage = elements.watchdog(self, output, after, clock, progress, pulse)
+        return self.pipe(reset_by).stage(stage, label="watchdog").into(output, name=name)
+
+    def mailbox(
+        self,
+        name: str,
+        descriptor: MailboxDescriptor | None = None,
+        *,
+        schema: Schema[T],
+        poison: Route[T] | None = None,
+    ) -> Mailbox[T]:
+        """Install a mailbox: a bounded queue whose consumers acknowledge each entry after they have processed it.
+
+        >>> jobs = graph.mailbox("jobs", schema=Schema.str())
+        >>> event = jobs.publish("bake")
+        >>> with jobs.consumer() as worker, worker.receive(timeout=1.0) as job:
+        ...     job.value
+        'bake'
+
+
+        :param descriptor: capacity, retries, overflow and other settings. None: 128 entries, one consumer, and producers wait
+            when it is full
+        :param poison: the route for entries that no consumer could process. None: a route made for this mailbox
+        :raises WiringError: if a mailbox of that name is installed, or the settings contradict each other
+        :raises StoreUnavailable: if its directory cannot be used
+        """
+        from meshfold_core.flow.mailbox import install_mailbox
+
+        return install_mailbox(self, name, descriptor, schema, poison)
+
+    def part(self, name: str) -> Part:
+        """Begin a named part. Everything that is installed inside its `with` block can be listed and closed together.
+
+        >>> with graph.part("alarms") as part:
+        ...     operator = graph.pipe(celsius).filter(lambda value: value > 90.0).into(mirror)
+        >>> part.input_routes, part.output_routes
+        ((<Route kiln-7/thermal/celsius of float>,), (<Route kiln-7/thermal/mirror of float>,))
+        >>> part.close()
+
+
+        :raises WiringError: if the name is empty or contains `/`
+        """
+        return Part(self, name)
+
+    # Inspection
+
+    def operators(self) -> list[OperatorInfo]:
+        """Return every installed operator with its stages, routes and counters, in the order of installation.
+
+        >>> operator = graph.pipe(celsius).map(lambda value: value + 0.5).into(mirror, name="adjust")
+        >>> graph.operators()[0].name
+        'adjust'
+        """
+        return operators(self)
+
+    def lineage(self, event_id: str) -> Lineage | None:
+        """Return the origin of a retained event: its parents, operator, trace and taints.
+
+        None if this graph does not retain the event.
+
+        >>> edge = graph.connect(celsius, mirror)
+        >>> event = graph.publish(celsius, 21.5)
+        >>> graph.lineage(graph.latest(mirror).id).operator
+        'connect'
+
+
+        :raises WiringError: if `event_id` is not an event id
+        """
+        from meshfold_core.model.lineage import lineage_of
+
+        event = find_event(self, *parse_event_id(event_id))
+        return None if event is None else lineage_of(event)
+
+    def find_lineage(
+        self,
+        *,
+        route: Route[Any] | str | None = None,
+        trace: bytes | str | None = None,
+        correlation: str | None = None,
+    ) -> list[Lineage]:
+        """Return the origins of the retained events that fit all that is given, in the order of their times.
+
+        >>> edge = graph.connect(celsius, mirror)
+        >>> event = graph.publish(celsius, 21.5, correlation="batch-7")
+        >>> [lineage.route for lineage in graph.find_lineage(correlation="batch-7")]
+        ['kiln-7/thermal/celsius', 'kiln-7/thermal/mirror']
+
+
+        :param trace: a trace id, as 16 bytes or 32 hex digits
+        :raises WiringError: if nothing is given, or a route or trace id is not valid
+        """
+        from meshfold_core.kernel.lineage_search import EventFilter, retained_events
+        from meshfold_core.model.lineage import lineage_of
+
+        return list(map(lineage_of, retained_events(self, EventFilter.of(route, trace, correlation))))
+
+    def effects(self, event_id: str) -> list[Lineage]:
+        """Return the retained events that an event has caused, directly or not, the nearest first.
+
+        >>> edge = graph.connect(celsius, mirror)
+        >>> event = graph.publish(celsius, 21.5)
+        >>> [lineage.route for lineage in graph.effects(event.id)]
+        ['kiln-7/thermal/mirror']
+
+
+        :raises WiringError: if `event_id` is not an event id
+        """
+        from meshfold_core.kernel.lineage_search import EventFilter, effects_of, retained_events
+        from meshfold_core.model.lineage import lineage_of
+
+        return list(map(lineage_of, effects_of(retained_events(self, EventFilter()), event_id)))
+
+    def query(
+        self,
+        command: Command | str,
+        *,
+        limit: int = 100,
+        after: str = "",
+        sight: Sight | None = None,
+        **fields: Any,
+    ) -> Answer:
+        """Run a query on this graph and return one page of rows. `docs/recipes/queries.md` lists the queries.
+
+        >>> event = graph.publish(celsius, 21.5)
+        >>> graph.query("latest", route="kiln-7/thermal/celsius").rows[0].event["value"]
+        21.5
+
+        :param command: the name of the query, with its fields as keyword arguments, or what `command_of` returns
+        :param limit: the largest number of rows in the page
+        :param after: `next` of the previous page
+        :param sight: the rights that filter the answer. None: those of the owner
+        :raises WiringError: for an unknown command, field, route or event
+        :raises GrantDenied: if `sight` does not allow this query
+        """
+        from meshfold_core.query.asking import ask
+
+        return ask(self._features(), sight or OwnerSight(), command, limit, after, fields)
+
+    def serve_queries(self, owner: str, *, as_: Principal | None = None) -> QueryService:
+        """Answer queries that are published on the request route of `owner`.
+
+        :param as_: the principal whose rights filter the answers. None: the owner's rights
+        :raises GrantDenied: if `as_` is not a principal of `graph.access`
+        :raises WiringError: if `owner` is not a valid route token
+        """
+        from meshfold_core.query.service import QueryService
+
+        sight = OwnerSight() if as_ is None else PrincipalSight(self._access, as_)
+        return QueryService(self._features(), owner, sight)
+
+    def route_audit(self, r: Route[Any]) -> RouteAudit:
+        """Return who writes and reads a route, its write bindings, taints and repairs, and its entries in the audit log."""
+        from meshfold_core.query.route_audit import audit_of
+
+        return audit_of(self._features(), r)
+
+    def view(self, principal: Principal) -> GraphView:
+        """Return a view of the graph that is limited to the rights of one principal.
+
+        Pass the view, not the graph, to code of that principal.
+
+        >>> dashboard = graph.access.principal("dashboard")
+        >>> grant = graph.access.grant(dashboard, celsius, Action.META_READ | Action.PAYLOAD_OPEN)
+        >>> event = graph.publish(celsius, 21.5)
+        >>> graph.view(dashboard).latest(celsius).value
+        21.5
+
+
+        :raises GrantDenied: if the object is not a principal of `graph.access`
+        """
+        from meshfold_core.view import GraphView
+
+        return GraphView(self._features(), principal)
+
+    # Manifests
+
+    def manifest(self) -> Manifest:
+        """Return the wiring as a typed document: routes, operators, connections and write bindings.
+
+        Graphs with equal wiring give equal bytes of `manifest().encode()`, in whatever order they were built.
+
+        >>> edge = graph.connect(celsius, mirror)
+        >>> graph.manifest().connections[0].sink
+        'read.logical.kiln-7.thermal.mirror.meta'
+        """
+        from meshfold_core.manifest.writer import write_manifest
+
+        return write_manifest(self._features())
+
+    def plan(
+        self,
+        manifest: Manifest | bytes | str | dict[str, Any],
+        *,
+        functions: Mapping[str, Callable[..., Any]] | None = None,
+        prune: bool = False,
+    ) -> Plan:
+        """Compare the graph with a manifest. `print(plan)` shows the changes, `plan.apply()` makes them.
+
+        >>> wanted = Graph(name="kiln")
+        >>> edge = wanted.connect(celsius, mirror)
+        >>> plan = graph.plan(wanted.manifest())
+        >>> print(plan.changes[-1].kind)
+        connection
+        >>> plan.apply()
+
+
+        :param functions: Python functions by the names that the manifest gives them
+        :param prune: also remove what the manifest does not contain. Routes stay, because they may hold events
+        :raises WiringError: if the document is not a manifest, or needs a function that is missing; nothing was changed
+        :raises SchemaMismatch: if the graph has a route with another schema
+        """
+        from meshfold_core.manifest.document import read_manifest
+        from meshfold_core.manifest.plan import make_plan
+
+        return make_plan(self._features(), read_manifest(manifest), functions or {}, prune)
+
+    @classmethod
+    def load(
+        cls,
+        manifest: Manifest | bytes | str | dict[str, Any],
+        *,
+        functions: Mapping[str, Callable[..., Any]] | None = None,
+        **options: Any,
+    ) -> Self:
+        """Make a graph from a manifest.
+
+        :param functions: Python functions by the names that the manifest gives them
+        :param options: keyword arguments of `Graph`
+        :raises WiringError: if the document is not a manifest, or its wiring is not valid; or if it has actors. Start their
+            network in a new graph, and use `plan` for the rest
+        """
+        from meshfold_core.manifest.document import read_manifest
+
+        document = read_manifest(manifest)
+        chosen: dict[str, Any] = {"name": document.name, **options}
+        graph = cls(**chosen)
+        graph.plan(document, functions=functions).apply()
+        return graph
+
+    def diagram(self, kind: Literal["mermaid", "svg"] = "mermaid") -> str:
+        """Return a diagram of the graph: Mermaid text, or an SVG document without external references.
+
+        :raises WiringError: for an unknown `kind`
+        """
+        from meshfold_core.manifest.diagram import draw
+
+        return draw(self._features(), kind)
+
+    def _repr_mimebundle_(self, include: Any = None, exclude: Any = None) -> dict[str, str]:
+        """Return the formats that notebooks can display."""
+        mermaid = f"```mermaid\n{self.diagram()}```\n"
+        return {"image/svg+xml": self.diagram("svg"), "text/markdown": mermaid, "text/plain": repr(self)}
+
+    def _state_of(self, kind: type[T]) -> T:
+        """Return the state of a feature. It is created on first use, once for all threads."""
+        state: T = self._states[kind] if kind in self._states else self._states.setdefault(kind, kind())
+        return state
+
+    def _features(self) -> Features:
+        from meshfold_core.features import Features
+        from meshfold_core.shapes.join_plan import Joins
+
+        return Features(self, self._settings, self.writes, self.links, self._state_of(Joins), self._access)
+
+
+def _read(held: weakref.ref[Graph], clock: Callable[[Graph], int]) -> int:
+    """Read a clock of a graph, in ns.
+
+    :raises WiringError: if the graph no longer exists
+    """
+    graph = held()
+    if graph is None:
+        raise WiringError(
+            "the graph of this access object no longer exists",
+            fix="keep a reference to the graph",
+            item="access",
+        )
+    return clock(graph)

@@ -1,0 +1,148 @@
+"""`Layout`: the columns of a route's events, and the rows of each event. It needs no Arrow.
+
+The columns are `time`, `key`, and one for each field of a record. A value that is no record is in the column `value`. A field
+keeps its name, so if a record has its own `time`, that of the event is `event_time`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import msgspec
+
+from meshfold_core.model.event import Event
+from meshfold_core.schema import Schema
+from meshfold_core.schema.json_codec import JsonCodec
+from meshfold_core.schema.json_shape import Shape, alternatives
+
+__all__ = ("Layout", "choices", "record_fields")
+
+_NUMBER: Final[Shape] = {"type": "number"}
+_DATETIME: Final[Shape] = {"type": "string", "format": "date-time"}
+_INTEGER: Final[Shape] = {"type": "integer"}
+_SCALARS: Final[dict[str, Shape]] = {
+    "float": _NUMBER,
+    "int": _INTEGER,
+    "bool": {"type": "boolean"},
+    "str": {"type": "string"},
+    "bytes": {"type": "bytes"},
+}
+_NUMPY_KINDS: Final = {"f": _NUMBER, "i": _INTEGER, "u": _INTEGER, "b": _SCALARS["bool"]}
+#: By the number of a protobuf type. Messages and enums are not here.
+_PROTOBUF_TYPES: Final[dict[int, Shape]] = {
+    **dict.fromkeys((1, 2), _NUMBER),
+    **dict.fromkeys((3, 4, 5, 6, 7, 13, 15, 16, 17, 18), _INTEGER),
+    8: _SCALARS["bool"],
+    9: _SCALARS["str"],
+    12: _SCALARS["bytes"],
+}
+_PROTOBUF_ENUM: Final = 14
+
+
+def choices(shape: Shape, root: Shape) -> list[Shape]:
+    """Return the types that a value of a shape can have, besides null."""
+    return [member for member in alternatives(shape, root) if member.get("type") != "null"]
+
+
+def record_fields(members: Sequence[Shape], root: Shape) -> dict[str, Shape]:
+    """Return the fields of all members of a union of records. Empty if one of them is no record."""
+    if not all("properties" in member for member in members):
+        return {}
+    fields: dict[str, list[Shape]] = {}
+    for member in members:
+        for name, field in member["properties"].items():
+            known = fields.setdefault(name, [])
+            known += [choice for choice in choices(field, root) if choice not in known]
+    return {name: {"anyOf": known} for name, known in fields.items()}
+
+
+class Layout:
+    """The columns for a schema.
+
+    :param sample: an event, whose fields give the columns their order
+    """
+
+    def __init__(self, schema: Schema[Any], sample: Event[Any] | None) -> None:
+        self.schema = schema
+        self.root: Shape = {} if schema.codec is None else schema.codec.shape
+        fields = self._record_fields()
+        self._is_record = bool(fields)
+        #: the shape of each column of the value, in the normal form of JSON types
+        self.fields = fields or {"value": self._value_shape()}
+        if sample is not None and schema.kind == "json":
+            order = [name for name in self.rows(sample)[0] if name in self.fields]
+            self.fields = {name: self.fields[name] for name in (*order, *self.fields)}
+        self.time = self.free_name("time")
+        self.key = self.free_name("key")
+
+    def free_name(self, name: str) -> str:
+        """Return the name for a column that is no field."""
+        while name in self.fields:
+            name = f"event_{name}"
+        return name
+
+    def _record_fields(self) -> dict[str, Shape]:
+        match self.schema.kind:
+            case "json":
+                codec = self.schema.codec
+                times = codec.datetime_fields() if isinstance(codec, JsonCodec) else []
+                fields = record_fields(choices(self.root, self.root), self.root)
+                return {name: _DATETIME if name in times else shape for name, shape in fields.items()}
+            case "arrow":
+                return {field["name"]: {} for field in self.root["fields"]}
+            case "protobuf":
+                message = self.root["types"][self.root["message"]]
+                return {field["name"]: _protobuf_shape(field) for field in message["fields"]}
+            case _:
+                return {}
+
+    def _value_shape(self) -> Shape:
+        if self.schema.kind != "numpy":
+            return _SCALARS.get(self.schema.kind, self.root if self.schema.kind == "json" else {})
+        dtype = getattr(self.schema.codec, "dtype", None)
+        shape = _NUMPY_KINDS.get(getattr(dtype, "kind", ""), {})
+        for _ in self.root["shape"] if shape else ():
+            shape = {"type": "array", "items": shape}
+        return shape
+
+    def rows(self, event: Event[Any]) -> list[dict[str, Any]]:
+        """Return the fields of an event as plain data. Only a value of an Arrow schema has several rows.
+
+        An event without a value has one row without fields.
+        """
+        if (payload := event.payload) is None:
+            return [{}]
+        match self.schema.kind:
+            case "json":
+                plain = msgspec.json.decode(payload)
+            case "arrow":
+                return self.schema.plain(event.value) or [{}]
+            case "protobuf":
+                plain = self._protobuf_row(event.value)
+            case "numpy":
+                plain = event.value.tolist() if self.fields["value"] else self.schema.plain(event.value)
+            case "tensor":
+                plain = self.schema.plain(event.value)
+            case _:
+                plain = event.value
+        return [(plain or {}) if self._is_record else {"value": plain}]
+
+    def _protobuf_row(self, message: Any) -> dict[str, Any]:
+        plain = self.schema.plain(message)
+        row: dict[str, Any] = plain if isinstance(plain, dict) else {}
+        # JSON leaves out defaults, and has large integers as text.
+        for field in message.DESCRIPTOR.fields:
+            if field.is_repeated or (field.has_presence and not message.HasField(field.name)):
+                continue
+            if field.type in _PROTOBUF_TYPES:
+                row[field.name] = getattr(message, field.name)
+            elif field.type == _PROTOBUF_ENUM:
+                row[field.name] = str(row.get(field.name, field.enum_type.values[0].name))
+        return row
+
+
+def _protobuf_shape(field: dict[str, Any]) -> Shape:
+    if field.get("repeated"):
+        return {}
+    return _SCALARS["str"] if field["type"] == _PROTOBUF_ENUM else _PROTOBUF_TYPES.get(field["type"], {})

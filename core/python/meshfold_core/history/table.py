@@ -1,0 +1,155 @@
+"""Makes Arrow tables of events. The types of the columns follow from the schema alone, so all tables of a route fit together."""
+
+from __future__ import annotations
+
+import base64
+import decimal
+import json
+from collections.abc import Callable, Sequence
+from datetime import date, datetime, timedelta
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from meshfold_core.errors import DecodeError
+from meshfold_core.history.layout import Layout, choices, record_fields
+from meshfold_core.model.event import Event
+from meshfold_core.schema.codec import UNFIT, missing, said
+from meshfold_core.schema.json_shape import Shape
+
+try:
+    import pyarrow as pa
+except ImportError:
+    raise missing("pyarrow", "a table of events") from None
+
+__all__ = ("row_counts", "table_of")
+
+#: What is nested deeper becomes JSON text. So does the rest of a type that contains itself.
+DEPTH_MAX: Final = 6
+#: The digits of a decimal column, and how many of them are behind the point.
+DECIMAL_DIGITS: Final = 38
+DECIMAL_PLACES: Final = 18
+
+
+class _Column(NamedTuple):
+    """An Arrow type, and what turns plain data into its values. None: Arrow takes the data as it is."""
+
+    type: Any
+    convert: Callable[[Any], Any] | None = None
+
+    def value(self, plain: Any) -> Any:
+        return plain if plain is None or self.convert is None else self.convert(plain)
+
+
+def _decimal(text: str) -> decimal.Decimal:
+    context = decimal.Context(prec=DECIMAL_DIGITS)
+    return decimal.Decimal(text).quantize(decimal.Decimal(1).scaleb(-DECIMAL_PLACES), context=context)
+
+
+_JSON_TEXT: Final = _Column(pa.string(), partial(json.dumps, ensure_ascii=False))
+_PLAIN: Final = {
+    "integer": _Column(pa.int64()),
+    "number": _Column(pa.float64(), float),
+    "boolean": _Column(pa.bool_()),
+    "string": _Column(pa.string()),
+    "bytes": _Column(pa.binary()),
+}
+_FORMATS: Final = {
+    "date-time": _Column(pa.timestamp("us", "UTC"), datetime.fromisoformat),
+    "date": _Column(pa.date32(), date.fromisoformat),
+    "duration": _Column(pa.duration("us"), partial(msgspec.convert, type=timedelta)),
+    "decimal": _Column(pa.decimal128(DECIMAL_DIGITS, DECIMAL_PLACES), _decimal),
+    "base64": _Column(pa.binary(), base64.b64decode),
+}
+_ENUM_TYPES: Final[dict[type, str]] = {str: "string", int: "integer", float: "number", bool: "boolean"}
+
+
+def _column(shape: Shape, root: Shape, depth: int) -> _Column:
+    members = choices(shape, root)
+    if depth >= DEPTH_MAX:
+        return _JSON_TEXT
+    if fields := record_fields(members, root):
+        return _struct({name: _column(field, root, depth + 1) for name, field in fields.items()})
+    match members:
+        case [{"type": "array", "items": items}]:
+            item = _column(items, root, depth + 1)
+            return _Column(pa.list_(item.type), item.convert and (lambda plain: list(map(item.value, plain))))
+        case [{"type": "object", "additionalProperties": values}]:
+            item = _column(values, root, depth + 1)
+            return _Column(
+                pa.map_(pa.string(), item.type),
+                lambda plain: [(name, item.value(value)) for name, value in plain.items()],
+            )
+        case [{"type": "string", "format": form}] if form in _FORMATS:
+            return _FORMATS[form]
+        case _:
+            return _scalar(members)
+
+
+def _struct(fields: dict[str, _Column]) -> _Column:
+    return _Column(
+        pa.struct([(name, column.type) for name, column in fields.items()]),
+        lambda plain: {name: column.value(plain.get(name)) for name, column in fields.items()},
+    )
+
+
+def _scalar(members: Sequence[Shape]) -> _Column:
+    kinds = {member.get("type", "") for member in members if "enum" not in member}
+    values = (value for member in members for value in member.get("enum", ()) if value is not None)
+    kinds.update(_ENUM_TYPES.get(type(value), "") for value in values)
+    if kinds == {"integer", "number"}:
+        return _PLAIN["number"]
+    return _PLAIN.get(kinds.pop(), _JSON_TEXT) if len(kinds) == 1 else _JSON_TEXT
+
+
+def row_counts(layout: Layout, events: Sequence[Event[Any]]) -> list[int]:
+    """Return how many rows each event has in its table."""
+    if layout.schema.kind != "arrow":
+        return [1] * len(events)
+    return [1 if event.payload is None else max(1, event.value.num_rows) for event in events]
+
+
+def table_of(layout: Layout, events: Sequence[Event[Any]]) -> Any:
+    """Return events as a `pyarrow.Table`.
+
+    :raises DecodeError: if a value does not fit its column
+    """
+    of_rows = [
+        event for event, count in zip(events, row_counts(layout, events), strict=True) for _ in range(count)
+    ]
+    columns = {
+        layout.time: pa.array([event.time for event in of_rows], pa.timestamp("ns", "UTC")),
+        layout.key: pa.array([event.key for event in of_rows], pa.string()),
+    }
+    fields = _arrow_fields if layout.schema.kind == "arrow" else _plain_fields
+    return pa.table(columns | fields(layout, events))
+
+
+def _plain_fields(layout: Layout, events: Sequence[Event[Any]]) -> dict[str, Any]:
+    rows = [layout.rows(event)[0] for event in events]
+    arrays: dict[str, Any] = {}
+    for name, shape in layout.fields.items():
+        try:
+            column = _column(shape, layout.root, 0)
+            arrays[name] = pa.array([column.value(row.get(name)) for row in rows], column.type)
+        except UNFIT as error:
+            raise DecodeError(
+                f"a value of the field {name!r} does not fit its column: {said(error)}",
+                fix="use the events themselves, or a file of JSON lines",
+                reason="schema",
+                schema=layout.schema.name,
+            ) from None
+    return arrays
+
+
+def _arrow_fields(layout: Layout, events: Sequence[Event[Any]]) -> dict[str, Any]:
+    from meshfold_core.schema.arrow_types import field_of
+
+    empty = {field.name: pa.nulls(1, field.type) for field in map(field_of, layout.root["fields"])}
+    values = [
+        event.value if event.payload is not None and event.value.num_rows else empty for event in events
+    ]
+    return {
+        name: pa.chunked_array([value[name] for value in values], null.type) for name, null in empty.items()
+    }

@@ -1,0 +1,70 @@
+"""Runs past events through operators, in a graph of its own whose clock shows when each event was published."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Sequence
+from itertools import groupby
+from operator import attrgetter
+from typing import Any
+
+from meshfold_core.concurrency.async_functions import require_plain
+from meshfold_core.errors import WiringError
+from meshfold_core.graph import Graph
+from meshfold_core.kernel.determinism import LogClock
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_native import declare, push_events
+
+__all__ = ("run_trial",)
+
+Events = list[Event[Any]]
+
+
+def run_trial(
+    build: Callable[[Graph], object], inputs: Sequence[tuple[Route[Any], Events]]
+) -> dict[Route[Any], Events]:
+    """Return the events of each route that the operators write. See `History.through`."""
+    require_plain("a history", build)
+    arrivals = list(heapq.merge(*(events for _, events in inputs), key=attrgetter("ingest_time")))
+    clock = LogClock()
+    clock.wall_ns = arrivals[0].ingest_time if arrivals else 0
+    with Graph(name="history", clock=clock, seed=0) as graph:
+        with graph.part("pipeline") as part:
+            build(graph)
+        for route, _ in inputs:
+            _require_read(route, part.input_routes)
+            declare(graph, route)
+        outputs: dict[Route[Any], Events] = {route: [] for route in part.output_routes}
+        for route, events in outputs.items():
+            graph.observe(route, events.append)
+        _feed(graph, clock, arrivals)
+        graph.finish()
+        count, failures = graph.failures()
+    if count:
+        name, error = failures[0]
+        raise WiringError(f"the pipeline has failed {count} times, as in {name}: {error}", item=name)
+    return outputs
+
+
+def _require_read(route: Route[Any], read: Sequence[Route[Any]]) -> None:
+    if not any(other.addr.covers(route.addr) or route.addr.covers(other.addr) for other in read):
+        reads = ", ".join(other.text for other in read) or "nothing"
+        raise WiringError(
+            f"the pipeline does not read {route.text}, but {reads}",
+            fix="install the operators on the graph that the function gets",
+            item=route.text,
+        )
+
+
+def _feed(graph: Graph, clock: LogClock, arrivals: Events) -> None:
+    due_ns = graph.advance()
+    for (route, published_ns), events in groupby(arrivals, attrgetter("route", "ingest_time")):
+        # Each timer fires at its own time.
+        while due_ns is not None and clock.wall_ns < due_ns < published_ns:
+            clock.wall_ns = due_ns
+            due_ns = graph.advance()
+        clock.wall_ns = max(clock.wall_ns, published_ns)
+        if push_events(graph, route, list(events)):
+            raise WiringError(f"{route.text} does not allow the taints of its events", item=route.text)
+        due_ns = graph.advance()

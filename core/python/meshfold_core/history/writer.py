@@ -1,0 +1,120 @@
+"""`HistoryWriter`: writes events to a file, in the format that its name says.
+
+Invariant: the file has its name only when it is complete.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import tempfile
+from collections.abc import Callable, Generator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import IO, Any, Protocol, Self
+
+from meshfold_core.errors import ConfigError
+from meshfold_core.history.gap import Gap
+from meshfold_core.history.layout import Layout
+from meshfold_core.history.text_files import CsvFile, JsonLinesFile
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+
+__all__ = ("HistoryWriter",)
+
+
+class RowFile(Protocol):
+    """A file of one format."""
+
+    def write(self, events: Sequence[Event[Any]]) -> None:
+        """Add events."""
+        ...
+
+    def finish(self, gaps: Sequence[Gap]) -> None:
+        """Write the end of the file."""
+        ...
+
+
+def _format_of(path: Path, route: Route[Any]) -> Callable[[IO[bytes], Layout], RowFile]:
+    match path.suffix.lower():
+        case ".csv":
+            return CsvFile
+        case ".jsonl":
+            return JsonLinesFile
+        case ".parquet":
+            from meshfold_core.history.arrow_files import ParquetFile
+
+            return ParquetFile
+        case ".arrow":
+            from meshfold_core.history.arrow_files import ArrowFile
+
+            return partial(ArrowFile, route=route)
+        case _:
+            raise ConfigError(
+                f"the name of {path} does not say its format",
+                fix="end it with .arrow, .parquet, .csv or .jsonl",
+                item=str(path),
+            )
+
+
+class HistoryWriter:
+    """Use it in a `with` block, which removes all that was written unless `finish` was called. Only its owner can read the file.
+
+    :raises ConfigError: from every method, if the format is unknown or the file cannot be written
+    :raises SchemaMismatch: if the format needs pyarrow, and that is not installed
+    """
+
+    def __init__(self, path: Path, route: Route[Any]) -> None:
+        self._path = path
+        self._route = route
+        self._format = _format_of(path, route)
+        self._rows: RowFile | None = None
+        self._is_finished = False
+        with self._writing():
+            descriptor, self._temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+        self._file = os.fdopen(descriptor, "wb")
+
+    @contextlib.contextmanager
+    def _writing(self) -> Generator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise ConfigError(
+                f"cannot write {self._path}: {error.strerror or error}", item=str(self._path)
+            ) from None
+
+    def _begin(self, sample: Event[Any] | None) -> RowFile:
+        if self._rows is None:
+            self._rows = self._format(self._file, Layout(self._route.schema, sample))
+        return self._rows
+
+    def write(self, events: Sequence[Event[Any]]) -> None:
+        """Add events.
+
+        :raises DecodeError: if a value does not fit its column
+        """
+        if events:
+            with self._writing():
+                self._begin(events[0]).write(events)
+
+    def finish(self, gaps: Sequence[Gap]) -> None:
+        """Complete the file, and give it its name. That replaces an earlier one."""
+        with self._writing():
+            rows = self._begin(None)
+            self._rows = None
+            rows.finish(gaps)
+            self._file.flush()
+            os.fsync(self._file.fileno())
+            os.replace(self._temporary, self._path)
+        self._is_finished = True
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        with contextlib.suppress(OSError), self._file:
+            if self._rows is not None:
+                # Or Arrow would try that later, when the file is closed.
+                self._rows.finish(())
+        if not self._is_finished:
+            Path(self._temporary).unlink(missing_ok=True)

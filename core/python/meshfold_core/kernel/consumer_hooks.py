@@ -1,0 +1,77 @@
+"""`ConsumerHooks`: what the networks of actors in a graph leave to the consumer that runs it.
+
+The consumer owns the checkpoint, the default retry policy and the dead letters. It starts the actors after it has restored their
+states. So a graph that is only inspected starts no thread and no process.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+if TYPE_CHECKING:
+    from meshfold_core.model.event import Event
+    from meshfold_core.model.failure_policy import Retry
+    from meshfold_core.model.route import Route
+
+__all__ = ("ConsumerHooks", "FailedTick", "RemotePort")
+
+
+class FailedTick(NamedTuple):
+    """A tick that its actor has given up."""
+
+    #: the number of the actor's operator
+    actor: int
+    #: its events, in the order of the ports. Empty if it cannot be repeated
+    events: tuple[Event[Any], ...]
+    reason: str
+    attempts: int
+
+
+class RemotePort(NamedTuple):
+    """The route of a port that is connected to another node. It is an input or an output of the consumer."""
+
+    #: with the options of its storage
+    route: Route[Any]
+    is_output: bool
+    #: of an output: the node that it waits for, and how many events that node may lack
+    window: tuple[str, int] | None = None
+
+
+class ConsumerHooks:
+    """Those of one graph. Set them before anything is installed.
+
+    :param retry: the policy of actors that have none
+    """
+
+    def __init__(self, retry: Retry) -> None:
+        self.retry = retry
+        #: start the actors of a network, and fail its byte streams so that their ticks end
+        self.starts: list[Callable[[], None]] = []
+        self.interrupts: list[Callable[[], None]] = []
+        #: the initial events of each input, encoded
+        self.initial: dict[Route[Any], list[bytes]] = {}
+        #: the routes and the queues that byte streams need, by their edges
+        self.stream_routes: set[Route[Any]] = set()
+        self.stream_queues: set[int] = set()
+        #: added by the placements of the networks
+        self.remote_ports: list[RemotePort] = []
+        #: the dead letters that the consumer has not taken yet. They are added between turns, or in one
+        self.failed_ticks = deque[FailedTick]()
+        #: the operators of the actors that wait to repeat a tick
+        self.retrying: dict[int, Callable[[], None]] = {}
+        #: of the present step: the exception of each tick that has failed in it, by its message, and what a rollback must call
+        self.raised: dict[str, BaseException | None] = {}
+        self.undo: list[Callable[[], object]] = []
+        #: called in any thread: with the source of an exception, and when an actor has done something outside of a step
+        self.on_exception: Callable[[str, BaseException], object] = _ignore
+        self.on_change: Callable[[], object] = _ignore
+
+    def announce_change(self) -> None:
+        """Call `on_change`."""
+        self.on_change()
+
+
+def _ignore(*_: object) -> None:
+    pass

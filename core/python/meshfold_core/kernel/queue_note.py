@@ -1,0 +1,94 @@
+"""`QueueNote`: how full a queue is. A source that can wait, such as a store, looks at it."""
+
+from __future__ import annotations
+
+import weakref
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from meshfold_core.kernel.edge import EdgeNote
+from meshfold_core.model.registry import Overflow
+from meshfold_native import keep_arrivals, queue_levels
+
+if TYPE_CHECKING:
+    from meshfold_native import GraphBase
+
+__all__ = ("EdgeQueueNote", "Levels", "QueueNote")
+
+
+class Levels(NamedTuple):
+    """The events of a queue.
+
+    :param taken: events that have left it for its reader so far
+    :param waiting: events that are in it
+    :param kept: the waiting events up to the last one that arrived during `keep_arrivals`
+    """
+
+    taken: int
+    waiting: int
+    kept: int
+
+
+class QueueNote(EdgeNote, ABC):
+    """The queue of a stream or an observer.
+
+    :param overflow: the rule that the user chose. None: the default, which drops the oldest event unless that is kept
+    """
+
+    def __init__(
+        self, name: str, kind: Literal["observer", "stream"], capacity: int, overflow: Overflow | None
+    ) -> None:
+        self.name = name
+        self.kind = kind
+        self.capacity = capacity
+        self.overflow = overflow
+        #: whether no further event will be taken. `levels` brings it up to date
+        self.closed = False
+
+    @abstractmethod
+    def levels(self) -> Levels:
+        """Return the levels. After the queue was closed, return the last ones."""
+
+    @abstractmethod
+    def keep_arrivals(self, on: bool) -> None:
+        """Begin or stop to keep arriving events, also beyond the capacity. Only for the default rule. Calls can be nested.
+
+        Kept events are never dropped, so the caller must wait while there are as many as the capacity.
+        """
+
+
+class EdgeQueueNote(QueueNote):
+    """The note of a queue in the engine."""
+
+    def __init__(
+        self,
+        graph: GraphBase,
+        edge: int,
+        name: str,
+        kind: Literal["observer", "stream"],
+        capacity: int,
+        overflow: Overflow | None,
+    ) -> None:
+        super().__init__(name, kind, capacity, overflow)
+        # The graph holds this note.
+        self._graph = weakref.ref(graph)
+        self._edge = edge
+        self._levels = Levels(0, 0, 0)
+
+    def levels(self) -> Levels:
+        graph = self._graph()
+        levels = None if graph is None else queue_levels(graph, self._edge)
+        if levels is None:
+            self.closed = True
+        else:
+            self._levels = Levels(*levels)
+        return self._levels
+
+    def keep_arrivals(self, on: bool) -> None:
+        graph = self._graph()
+        if graph is not None:
+            keep_arrivals(graph, self._edge, on)
+
+    def close(self) -> None:
+        """Remember the levels, because the queue is about to be detached."""
+        self.levels()

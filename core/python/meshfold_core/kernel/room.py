@@ -1,0 +1,46 @@
+"""Waits for room on a route without blocking the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from meshfold_native import task_goes_on, task_waits, when_room
+
+if TYPE_CHECKING:
+    from meshfold_core.model.route import Route
+    from meshfold_native import GraphBase
+
+__all__ = ("room_on",)
+
+#: How often a waiting task checks for a deadlock, in seconds.
+_LOOK_S: Final = 1.0
+
+
+async def room_on(graph: GraphBase, r: Route[Any], since: float) -> None:
+    """Wait until there may be room for an event on a route.
+
+    :param since: when the task began to wait, by `time.monotonic`
+    :raises Deadlock: if the wait could never end, because the code that would make room waits for room, too
+    :raises QueueFull: if the full queue does not let producers wait this long
+    """
+    loop = asyncio.get_running_loop()
+    room = asyncio.Event()
+    when_room(graph, partial(_set, loop, room), r)
+    try:
+        while not room.is_set():
+            task_waits(graph, r, time.monotonic() - since)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_LOOK_S):
+                    await room.wait()
+    finally:
+        task_goes_on(graph)
+
+
+def _set(loop: asyncio.AbstractEventLoop, event: asyncio.Event) -> None:
+    """Set an event from any thread. Does nothing if its loop is closed."""
+    with contextlib.suppress(RuntimeError):
+        loop.call_soon_threadsafe(event.set)

@@ -1,0 +1,88 @@
+"""Streams: read the events of a route in a loop."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from meshfold_core.concurrency.iteration import Blocking, Stream, Wake
+from meshfold_core.durations import Duration, to_seconds
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.kernel.columns import Columns, check_columnar, take_columns
+from meshfold_core.kernel.edge import Subscription
+from meshfold_core.model.event import Event
+
+if TYPE_CHECKING:
+    from meshfold_core.kernel.queue_note import QueueNote
+    from meshfold_core.model.route import Route
+    from meshfold_native import GraphBase, Queue
+
+__all__ = ("EventStream",)
+
+T = TypeVar("T")
+
+
+class EventStream(Subscription, Stream[Event[T]], Generic[T]):
+    """The `Stream` of a route. It also has counters, and columns.
+
+    Read it with `async for event in stream` or `for event in stream.blocking(timeout)`. It is closed when nothing refers
+    to it any more.
+    """
+
+    def __init__(self, graph: GraphBase, queue: Queue, wake: Wake, r: Route[T], note: QueueNote) -> None:
+        super().__init__(graph, queue.edge, note)
+        self._queue = queue
+        self._route = r
+        self.wake = wake
+        self._is_unwanted: Callable[[Event[T]], bool] | None = None
+
+    @property
+    def dropped(self) -> int:
+        return sum(self.counters.dropped.values())
+
+    def leave_out(self, is_unwanted: Callable[[Event[T]], bool]) -> None:
+        """Skip the events for which a function is true. They count as delivered, and `columns` still has them."""
+        self._is_unwanted = is_unwanted
+
+    def __del__(self) -> None:
+        # After a fork the graph of a node refuses every call.
+        with contextlib.suppress(MeshfoldError):
+            self.close()
+
+    def poll(self) -> tuple[Event[T]] | tuple[()] | None:
+        # One at a time, so that a reader that stops leaves the rest in the queue.
+        event = self._queue.pop()
+        while self._is_unwanted is not None and event is not None and self._is_unwanted(event):
+            event = self._queue.pop()
+        if event is not None:
+            return (event,)
+        return None if self._queue.open else ()
+
+    def wait(self, timeout: float | None) -> bool:
+        return self._queue.wait(timeout)
+
+    def blocking(self, timeout: Duration | None = None) -> Iterator[Event[T]]:
+        """Return a blocking iterator, for code without asyncio.
+
+        :param timeout: end after this many seconds without an event. None: wait without limit
+        :raises KeyboardInterrupt: if the wait is interrupted; the iterator can still be used
+        """
+        events = super().blocking(timeout)
+        return self._queue.iterate(events) if self._is_unwanted is None else events
+
+    def columns(self, timeout: Duration | None = None) -> Iterator[Columns]:
+        """Iterate like `blocking`, but over `Columns` of all waiting events, without a Python object for each event.
+
+        :param timeout: end after this many seconds without an event. None: wait without limit
+        :raises WiringError: if the values of the route have no columns
+        """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
+        check_columnar(self._route)
+        return Blocking(self._poll_columns, self.wait, timeout)
+
+    def _poll_columns(self) -> tuple[Columns] | tuple[()] | None:
+        columns = take_columns(self._queue, self._route)
+        if columns is not None:
+            return (columns,)
+        return None if self._queue.open else ()

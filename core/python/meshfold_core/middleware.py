@@ -1,0 +1,115 @@
+"""Middleware: code that runs around every publish and delivery of a `Layer`.
+
+A layer has the methods `publish` and `observe` of its graph. Calls on the graph itself do not pass through the layer. The
+first hook is the outermost. If a hook raises, the call stops and the caller gets the error. For a delivery, the error counts
+as a failure of the observer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
+
+from meshfold_core.concurrency.async_functions import refuse_async, require_plain
+from meshfold_core.errors import WiringError
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_native import refuse_coroutine
+
+if TYPE_CHECKING:
+    from meshfold_core.kernel.edge import Subscription
+    from meshfold_core.kernel.kernel import Kernel
+    from meshfold_core.model.envelope import Envelope
+
+__all__ = ("Layer", "Middleware")
+
+T = TypeVar("T")
+HOOKS_MAX = 32
+
+
+class Middleware:
+    """The base class of hooks. Override one or both methods.
+
+    Call `go` to continue, or leave it out to stop the event. A hook may change the value and the envelope.
+    """
+
+    def publish(
+        self, r: Route[Any], value: Any, envelope: dict[str, Any], go: Callable[..., Event[Any]]
+    ) -> Event[Any]:
+        """Called instead of a publish. `go(value, envelope)` publishes the value and returns its event."""
+        return go(value, envelope)
+
+    def deliver(self, event: Event[Any], go: Callable[[Event[Any]], Any]) -> Any:
+        """Called instead of an observer. `go(event)` calls the observer."""
+        return go(event)
+
+
+class Layer:
+    """A graph behind middleware. Events published and observed through it pass every hook; the first hook is the outermost.
+
+    :raises WiringError: for no hook, more than 32, or an object that is not a `Middleware`
+    """
+
+    def __init__(self, graph: Kernel, *hooks: object) -> None:
+        self.graph = graph
+        for hook in hooks:
+            if not isinstance(hook, Middleware):
+                raise WiringError(
+                    f"{type(hook).__name__} is not a Middleware",
+                    fix="derive it from Middleware",
+                    item="middleware",
+                )
+            require_plain("a layer", hook.publish, hook.deliver)
+        if not hooks or len(hooks) > HOOKS_MAX:
+            raise WiringError(
+                f"a layer cannot have {len(hooks)} hooks", fix=f"use 1 to {HOOKS_MAX}", item="middleware"
+            )
+        self.hooks = cast("tuple[Middleware, ...]", hooks)
+
+    def publish(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
+        """Publish like `Graph.publish`, through every hook.
+
+        Raises the errors of `Graph.publish` and of the hooks. A hook may also suppress the event.
+        """
+
+        def last(value: Any, envelope: dict[str, Any]) -> Event[Any]:
+            return self.graph.publish(r, value, **envelope)
+
+        go: Callable[..., Event[Any]] = last
+        for hook in reversed(self.hooks):
+            go = partial(_publish, hook, r, go)
+        return go(value, dict(envelope))
+
+    def observe(self, r: Route[T], fn: Callable[[Event[T]], Any], **options: Any) -> Subscription:
+        """Observe a route like `Graph.observe`. Each event passes every hook before `fn` is called.
+
+        :raises WiringError: if `fn` is async, because hooks cannot await it
+        """
+        refuse_async(fn, "middleware", "use a plain function, or give it to `graph.observe`")
+
+        def last(event: Event[T]) -> Any:
+            result = fn(event)
+            refuse_coroutine(result)
+            return result
+
+        go: Callable[[Event[Any]], Any] = last
+        for hook in reversed(self.hooks):
+            go = partial(_deliver, hook, go)
+
+        def delivered(event: Event[T]) -> None:
+            go(event)
+
+        hooks = ", ".join(type(hook).__name__ for hook in self.hooks)
+        delivered.__qualname__ = f"{getattr(fn, '__qualname__', 'observer')} behind {hooks}"
+        return self.graph.observe(r, delivered, **options)
+
+
+def _publish(
+    hook: Middleware, r: Route[Any], go: Callable[..., Event[Any]], value: Any, envelope: dict[str, Any]
+) -> Event[Any]:
+    return hook.publish(r, value, dict(envelope), go)
+
+
+def _deliver(hook: Middleware, go: Callable[[Event[Any]], Any], event: Event[Any]) -> Any:
+    return hook.deliver(event, go)

@@ -1,0 +1,45 @@
+"""Checks of arguments that many calls share."""
+
+from collections.abc import Collection, Iterable
+
+from meshfold_core.errors import TooLarge, WiringError
+
+__all__ = ("check_capacity", "check_choice", "check_size", "choices_text", "suggestion")
+
+
+def suggestion(name: object, known: Iterable[str]) -> str:
+    """Return what to tell somebody who gave an unknown name: the nearest known one, or else some of them."""
+    import difflib
+
+    names = list(dict.fromkeys(known))
+    near = difflib.get_close_matches(str(name), names, n=1)
+    return f"did you mean {near[0]}?" if near else f"use one of {', '.join(names[:10])}"
+
+
+def choices_text(name: object, choices: Collection[str]) -> str:
+    """Return all of a few choices, after the nearest one if there is one."""
+    listed = f"use one of {', '.join(choices)}"
+    nearest = suggestion(name, map(str, choices))
+    return f"{nearest} Otherwise {listed}" if nearest.endswith("?") else listed
+
+
+def check_choice(name: str, value: object, choices: Collection[str]) -> None:
+    """Raise WiringError unless `value`, the argument called `name`, is one of `choices`."""
+    if value not in choices:
+        raise WiringError(f"unknown {name} {value!r:.80}", fix=choices_text(value, choices), item=name)
+
+
+def check_capacity(capacity: int, of: str = "queue") -> int:
+    """Return `capacity`. Raises WiringError unless it is a number of at least 1."""
+    if isinstance(capacity, bool) or capacity < 1:
+        raise WiringError(
+            f"a {of} cannot have a capacity of {capacity}", fix="use at least 1", item="capacity"
+        )
+    return capacity
+
+
+def check_size(what: str, size: int, limit: int, fix: str, item: str = "") -> None:
+    """Raise TooLarge if `what`, which has `size` bytes, is above `limit`."""
+    if size > limit:
+        text = f"{what} has {size} bytes, above the limit of {limit}"
+        raise TooLarge(text, fix=fix, item=item, size_bytes=size, limit_bytes=limit)

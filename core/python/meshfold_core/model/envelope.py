@@ -1,0 +1,41 @@
+"""The optional fields of an event besides its value."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Any, TypedDict
+
+from meshfold_core.durations import Instant
+
+if TYPE_CHECKING:
+    from uuid import UUID
+
+    from meshfold_core.model.event import Event
+
+__all__ = ("Envelope",)
+
+
+class Envelope(TypedDict, total=False):
+    """Keyword arguments of `publish` and similar methods. All are optional."""
+
+    #: device time: a `datetime` with a time zone, or ns since 1970 UTC; the default is the wall clock's time
+    time: Instant | None
+    #: partition key; operators keep separate state for each key
+    key: str | UUID | None
+    #: events that caused this one, or their ids; the event continues their trace and inherits their taints
+    parents: Iterable[Event[Any] | str] | None
+    #: an application id that is shared by related events
+    correlation: str | None
+    #: names of `Taint`
+    taints: Iterable[str] | None
+    labels: Iterable[str] | None
+    guards: Iterable[str] | None
+    #: quality-of-service class; mailboxes can order by it
+    qos: int | None
+    #: control epoch
+    epoch: int | None
+    #: clock domain of `time`; the default is `system`
+    clock: str | None
+    logical_time: int | None
+    #: a W3C `traceparent` header; cannot be combined with `parents`
+    traceparent: str | None

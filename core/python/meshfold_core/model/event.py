@@ -1,0 +1,64 @@
+"""`Event`: a published value with its envelope."""
+
+from __future__ import annotations
+
+from typing import Any, Final, TypeVar
+
+from meshfold_native import Event
+
+__all__ = ("Event", "EventsByKey", "event_document", "queried_event")
+
+T = TypeVar("T")
+
+#: A query decodes no larger payload, so that it costs about the same on every route.
+QUERIED_BYTES_MAX: Final = 64 * 1024
+
+
+class EventsByKey(dict[str | None, Event[T]]):
+    """A dictionary of events that notebooks show as a table."""
+
+    def _repr_html_(self) -> str:
+        return _html(*self.values())
+
+
+def _html(*events: Event[Any]) -> str:
+    from meshfold_core.model.display import events_table
+
+    return events_table(events)
+
+
+Event._repr_html_ = _html  # type: ignore[attr-defined]  # only notebooks look for it
+
+
+def event_document(event: Event[Any]) -> dict[str, Any]:
+    """Return the envelope and value as plain JSON data. Bytes are hex text; NaN and infinities are their names."""
+    return _document(event, event.route.schema.plain(event.value))
+
+
+def queried_event(event: Event[Any]) -> dict[str, Any]:
+    """Return an event as queries show it. The `value` of a large one is None, and `omitted_bytes` has the size of its payload."""
+    size_bytes = event.payload_size
+    if size_bytes > QUERIED_BYTES_MAX:
+        return _document(event, None) | {"omitted_bytes": size_bytes}
+    return event_document(event)
+
+
+def _document(event: Event[Any], value: object) -> dict[str, Any]:
+    return {
+        "id": event.id,
+        "route": event.route.text,
+        "value": value,
+        "seq": event.seq,
+        "seq_link": event.seq_link,
+        "producer": event.producer.hex(),
+        "incarnation": event.incarnation.hex(),
+        "time": event.time,
+        "ingest_time": event.ingest_time,
+        "key": event.key,
+        "correlation": event.correlation,
+        "causality": event.causality,
+        "trace": event.trace.hex(),
+        "parents": event.parents,
+        "taints": event.taints,
+        "operator": event.operator,
+    }

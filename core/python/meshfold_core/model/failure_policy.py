@@ -1,0 +1,221 @@
+"""Policies: what happens after a failure. Actors take all of them. Mailboxes, writes and sensors take `Retry`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Callable
+from typing import Protocol, TypeAlias, TypeVar
+
+import msgspec
+
+from meshfold_core.concurrency.async_functions import require_plain
+from meshfold_core.durations import DurationField, to_seconds
+from meshfold_core.errors import WiringError
+from meshfold_core.model.clocks import SystemClock
+
+__all__ = (
+    "DeadLetter",
+    "Escalation",
+    "Policy",
+    "Restart",
+    "Retry",
+    "Skip",
+    "Sleeping",
+    "Stop",
+    "chain",
+    "plain_retry",
+)
+
+T = TypeVar("T")
+
+
+class Sleeping(Protocol):
+    """A clock that can sleep: `SystemClock`, or `ManualClock`, which returns at once."""
+
+    def sleep(self, seconds: float) -> None:
+        """Sleep for `seconds`."""
+        ...
+
+
+class _Policy(msgspec.Struct, frozen=True, tag_field="kind", forbid_unknown_fields=True, omit_defaults=True):
+    def _to_seconds(self, *names: str) -> None:
+        for name in names:
+            msgspec.structs.force_setattr(self, name, to_seconds(getattr(self, name), name))
+
+    def _at_least(self, **lowest: float) -> None:
+        for name, least in lowest.items():
+            if not least <= getattr(self, name) < 1e9:
+                raise WiringError(
+                    f"{type(self).__name__} cannot have {name}={getattr(self, name)}",
+                    fix=f"use at least {least}, and less than 10^9",
+                    item=name,
+                )
+
+
+class Skip(_Policy, frozen=True, tag="skip"):
+    """Give the tick up and continue with the next one. This is the default."""
+
+
+class Stop(_Policy, frozen=True, tag="stop"):
+    """Stop the actor and keep the tick. `Network.resume` and `Network.replace` continue with it.
+
+    When its inputs are full, producers wait or their events are dropped, as their connections declare.
+    """
+
+
+class DeadLetter(_Policy, frozen=True, tag="dead_letter"):
+    """Put the tick aside, publish the reason on the output `dead_letters`, and continue. `Network.redrive` repeats it.
+
+    :param capacity: how many ticks are kept. When there are as many, the next failure stops the actor. With 0, the reason
+        is published, nothing is kept, and the actor never stops
+    :raises WiringError: if the capacity is negative
+    """
+
+    capacity: int = 1024
+
+    def __post_init__(self) -> None:
+        self._at_least(capacity=0)
+
+
+class Retry(_Policy, frozen=True, tag="retry"):
+    """Try again after growing pauses. Actors, mailboxes, queues, guarded writes and sensors all take it.
+
+    `Retry(3)` makes up to four attempts, with pauses of 0.1, 0.2 and 0.4 seconds by the graph's clock. While an actor waits to
+    repeat a tick, the results of its later ticks wait too, so the order stays.
+
+    :param times: how often it is repeated after the first attempt
+    :param backoff: the first pause
+    :param factor: each pause is this much longer than the one before
+    :param backoff_max: the longest pause
+    :param then: what an actor does when the last attempt has failed, too. The others refuse it
+    :raises WiringError: if `factor` is below 1, or `times` or a pause is negative
+    """
+
+    times: int = 3
+    backoff: DurationField = 0.1
+    factor: float = 2.0
+    backoff_max: DurationField = 60.0
+    then: Policy = DeadLetter()
+
+    def __post_init__(self) -> None:
+        self._to_seconds("backoff", "backoff_max")
+        self._at_least(times=0, backoff=0, factor=1, backoff_max=0)
+
+    def pause(self, attempt: int) -> float:
+        """Return the seconds to wait after a failed attempt. Attempts count from 1."""
+        first = to_seconds(self.backoff, "backoff")
+        longest = to_seconds(self.backoff_max, "backoff_max")
+        try:
+            return min(first * float(self.factor) ** (attempt - 1), longest)
+        except OverflowError:
+            return longest if first else 0.0
+
+    def call(self, work: Callable[[], T], clock: Sleeping | None = None) -> T:
+        """Call `work` until it succeeds, and return its result. The thread sleeps between the attempts.
+
+        :param clock: None: the clock of this machine
+        :raises Exception: the error of the last attempt. KeyboardInterrupt and similar exceptions are not retried
+        :raises WiringError: if `work` is async, or the policy has a `then`
+        """
+        require_plain("Retry.call", work)
+        for attempt in range(1, plain_retry(self).times + 1):
+            with contextlib.suppress(Exception):
+                return work()
+            (clock or SystemClock()).sleep(self.pause(attempt))
+        return work()
+
+
+def plain_retry(retry: object) -> Retry:
+    """Return the `retry` of something that is not an actor.
+
+    :raises WiringError: if it is not a `Retry`, or has a `then`
+    """
+    if not isinstance(retry, Retry):
+        raise WiringError(f"{retry!r:.100} is not a Retry", fix="pass, for example, Retry(3)", item="retry")
+    if retry.then != DeadLetter():
+        raise WiringError("only actors can use Retry(then=...)", fix="leave out `then`", item="retry")
+    return retry
+
+
+class Restart(_Policy, frozen=True, tag="restart"):
+    """Call `stop` and `start` of the actor, then repeat the tick with the state of the last complete one.
+
+    An actor that was added as a class gets a new instance, and one that runs in a process gets a new process. A native
+    template only repeats the tick.
+
+    :param times: the most restarts during `within`
+    :param then: what happens instead of one more
+    :raises WiringError: if `times` is below 1, or `within` is below 1 ms
+    """
+
+    times: int = 3
+    within: DurationField = 60.0
+    then: Policy = Stop()
+
+    def __post_init__(self) -> None:
+        self._to_seconds("within")
+        self._at_least(times=1, within=0.001)
+
+
+#: What `Network.add` takes as `on_failure`.
+Policy: TypeAlias = Skip | Stop | DeadLetter | Retry | Restart
+
+
+def chain(policy: object) -> list[Policy]:
+    """Return a policy and those that follow it.
+
+    :raises WiringError: if one of them is not a policy
+    """
+    if isinstance(policy, Retry | Restart):
+        return [policy, *chain(policy.then)]
+    if isinstance(policy, Skip | Stop | DeadLetter):
+        return [policy]
+    raise WiringError(
+        f"{policy!r:.100} is not a policy",
+        fix="use Skip(), Retry(), Restart(), DeadLetter() or Stop()",
+        item="on_failure",
+    )
+
+
+class Escalation:
+    """Chooses among the policy of an actor and those that follow it."""
+
+    __slots__ = ("_restarts", "policies")
+
+    def __init__(self, policies: list[Policy]) -> None:
+        self.policies = policies
+        #: the times of the latest restarts in ns, by the position of their policy
+        self._restarts: dict[int, deque[int]] = {}
+
+    def choose(self, attempt: int, dead: int, now: int, *, is_rejected: bool = False) -> tuple[Policy, float]:
+        """Return the first policy that is not used up, and the seconds until the next attempt.
+
+        :param dead: how many dead letters the actor has
+        :param now: the steady time in ns
+        :param is_rejected: the tick has raised `Rejected`, so it is not repeated
+        """
+        for position, policy in enumerate(self.policies):
+            match policy:
+                case Retry() | Restart() if is_rejected:
+                    pass
+                case Retry() if attempt <= policy.times:
+                    return policy, policy.pause(attempt)
+                case Restart() if attempt <= policy.times and self._may_restart(position, policy, now):
+                    return policy, 0.0
+                case Retry() | Restart():
+                    attempt = max(attempt - policy.times, 1)
+                case DeadLetter() if dead >= policy.capacity > 0:
+                    break
+                case _:
+                    return policy, 0.0
+        return Stop(), 0.0
+
+    def _may_restart(self, position: int, policy: Restart, now: int) -> bool:
+        times = self._restarts.setdefault(position, deque())
+        while times and now - times[0] >= to_seconds(policy.within, "within") * 1e9:
+            times.popleft()
+        if len(times) >= policy.times:
+            return False
+        times.append(now)
+        return True

@@ -1,0 +1,50 @@
+"""The origin of an event."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from meshfold_core.model.event import Event
+
+__all__ = ("Lineage", "ParentRange", "lineage_of")
+
+
+class ParentRange(NamedTuple):
+    """Consecutive events of one route and incarnation, from number `first` to `last` inclusive."""
+
+    producer: bytes
+    incarnation: bytes
+    route_tag: bytes
+    first: int
+    last: int
+
+
+@dataclass(frozen=True, slots=True)
+class Lineage:
+    """The origin of an event, as returned by `Graph.lineage`: its parents, trace, operator and taints."""
+
+    event: str
+    route: str
+    parents: tuple[ParentRange, ...]
+    trace: bytes
+    causality: str
+    correlation: str | None
+    taints: tuple[str, ...]
+    time: int
+    operator: str | None
+
+
+def lineage_of(event: Event[Any]) -> Lineage:
+    """Return the origin of an event."""
+    return Lineage(
+        event=event.id,
+        route=event.route.text,
+        parents=tuple(ParentRange(*row) for row in event.parent_ranges),
+        trace=event.trace,
+        causality=event.causality,
+        correlation=event.correlation,
+        taints=tuple(event.taints),
+        time=event.time,
+        operator=event.operator,
+    )

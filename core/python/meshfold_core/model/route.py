@@ -1,0 +1,457 @@
+"""Routes: an address and the schema of the values published there."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cached_property
+from types import UnionType
+from typing import Any, Final, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack, get_args, overload
+
+from meshfold_core.durations import Duration, to_seconds
+from meshfold_core.errors import SchemaMismatch, WiringError
+from meshfold_core.model.address import Address, escape_token, is_placeholder, unescape_token
+from meshfold_core.model.arguments import check_choice
+from meshfold_core.schema import Schema
+from meshfold_native import RouteBase
+
+__all__ = (
+    "Route",
+    "Secrecy",
+    "as_schema",
+    "check_route",
+    "path_parts",
+    "require_same_schema",
+    "route",
+)
+
+T = TypeVar("T")
+U = TypeVar("U")
+Secrecy = Literal["sealed", "group", "none"]
+_KEEP_S_MAX: Final = 366 * 86_400
+_DELAY_S_MAX: Final = 3600
+_KEEP_BYTES: Final = range(2**20, 2**50 + 1)
+_KEEP_EVENTS: Final = range(1, 2**63)
+
+
+class _Declared(NamedTuple):
+    """The validated options that say how the mesh stores and sends a route."""
+
+    keep: str | None = None
+    keep_bytes: int | None = None
+    keep_events: int | None = None
+    latest: bool = False
+    delay: str | None = None
+    compress: bool = False
+
+
+_LIVE: Final = _Declared()
+
+
+class _StorageOptions(TypedDict, total=False):
+    keep: Duration | None
+    keep_bytes: int | None
+    keep_events: int | None
+    latest: bool
+    delay: Duration | None
+    compress: bool
+
+
+class Route(RouteBase, Generic[T]):
+    """An address and a schema. Values are published on a route and read from it. Make one with `route()`.
+
+    Two routes are equal if their addresses and schemas are equal. Immutable.
+    """
+
+    addr: Address
+    schema: Schema[T]
+    secrecy: Secrecy
+    shreddable: bool
+    _declared: _Declared
+
+    def __new__(
+        cls,
+        addr: Address,
+        schema: Schema[T],
+        secrecy: Secrecy = "sealed",
+        shreddable: bool = False,
+        declared: _Declared = _LIVE,
+    ) -> Route[T]:
+        if secrecy == "group" and addr.placeholders:
+            raise WiringError(
+                f"the events of {addr.short} are not signed, so nothing would prove their key",
+                fix='use secrecy="sealed"',
+                item="secrecy",
+            )
+        self = super().__new__(cls, addr.tag, schema.kind, schema, addr.short)
+        self.addr = addr
+        self.schema = schema
+        self.secrecy = secrecy
+        self.shreddable = shreddable
+        self._declared = declared
+        return self
+
+    @property
+    def keep(self) -> str | None:
+        """How long the mesh stores its events. A graph alone ignores this and the other options for storing; see `route`."""
+        return self._declared.keep
+
+    @property
+    def keep_bytes(self) -> int | None:
+        """How many bytes of its events the mesh stores; None is the default."""
+        return self._declared.keep_bytes
+
+    @property
+    def keep_events(self) -> int | None:
+        """How many of its events the mesh stores; None is no limit."""
+        return self._declared.keep_events
+
+    @property
+    def latest(self) -> bool:
+        """Whether the mesh stores only the newest value of each key."""
+        return self._declared.latest
+
+    @property
+    def delay(self) -> str | None:
+        """How long a producer may collect events before it stores them."""
+        return self._declared.delay
+
+    @property
+    def compress(self) -> bool:
+        """Whether a producer compresses its batches."""
+        return self._declared.compress
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether the mesh stores it: it has `keep` or `latest`, or belongs to another site."""
+        return self.keep is not None or self.latest or self.addr.site is not None
+
+    @property
+    def has_history(self) -> bool:
+        """Whether the mesh stores every event, and not only the latest values."""
+        return self.is_durable and not self.latest
+
+    @cached_property
+    def address(self) -> str:
+        """The full address, such as `read.logical.kiln-7.thermal.temperature.meta`."""
+        return self.addr.text
+
+    @property
+    def text(self) -> str:
+        """The short form `kiln-7/thermal/temperature` if plane, layer and variant are the defaults, else the full address."""
+        return self.addr.short
+
+    @property
+    def tag(self) -> bytes:
+        """The 8 bytes that identify the address in event ids."""
+        return self.addr.tag
+
+    @property
+    def placeholders(self) -> tuple[str, ...]:
+        """The names of its placeholders, in order: `("vehicle",)` for `{vehicle}/gps/position`.
+
+        A route with placeholders has the events of all routes that match it. Their key is the name in the place of the
+        placeholder. Several names are joined by `/`.
+        """
+        return tuple(unescape_token(token)[1:-1] for token in self.addr.placeholders)
+
+    def of(self, *names: str) -> Route[T]:
+        """Return the route that has these names in the places of the placeholders. Publish on that one.
+
+        >>> kilns = route("{kiln}", "thermal", "celsius", schema=Schema.float())
+        >>> event = graph.publish(kilns.of("kiln-7"), 21.5)
+        >>> event.route
+        <Route kiln-7/thermal/celsius of float>
+
+        :param names: plain text, one for each placeholder
+        :raises WiringError: if there are more or fewer, or one cannot be a part of a route
+        """
+        placeholders = self.addr.placeholders
+        if len(names) != len(placeholders) or not all(isinstance(name, str) for name in names):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise WiringError(
+                f"{self.text} has {len(placeholders)} placeholders, which {names!r} do not fill",
+                fix="pass one text for each",
+                item=self.text,
+            )
+        if any(map(is_placeholder, names)):
+            raise WiringError(f"a placeholder cannot fill one of {self.text}", item=self.text)
+        tokens = map(escape_token, names)
+        return self.at(
+            Address(*(next(tokens) if part in placeholders else part for part in self.addr.tokens))
+        )
+
+    def at_site(self, site: str) -> Route[T]:
+        """Return this route of another site. It is read like any durable route, and `Event.site` names the site.
+
+        >>> fuel = route("engine/fuel/used", float, keep="30d")
+        >>> fuel.at_site("oslo")
+        <Route engine/fuel/used@oslo of float>
+        >>> fuel.at_site("*")
+        <Route engine/fuel/used@{site} of float>
+
+        :param site: its name, or `*` for all other sites. Then the key of an event is the name of its site, followed by `/` and
+            its own key if it has one
+        :raises WiringError: if the name is invalid
+        """
+        return Route(self.addr.at_site(site), self.schema, self.secrecy, False, _Declared(latest=self.latest))
+
+    def at(self, address: Address) -> Route[T]:
+        """Return a route like this one, with another address."""
+        return Route(address, self.schema, self.secrecy, self.shreddable, self._declared)
+
+    def with_options(self, **options: Unpack[_StorageOptions]) -> Route[T]:
+        """Return this route with other values for `keep`, `keep_bytes`, `keep_events`, `latest`, `delay` or `compress`.
+
+        >>> Route.parse("shop/sales/cents", Schema.int()).with_options(keep="7d").is_durable
+        True
+
+        :raises WiringError: as `route`
+        """
+        merged: dict[str, Any] = {**self._declared._asdict(), **options}
+        return Route(self.addr, self.schema, self.secrecy, self.shreddable, _validate(**merged))
+
+    @classmethod
+    def parse(cls, text: str, schema: Schema[T]) -> Route[T]:
+        """Make a route from its full address or its short form.
+
+        >>> Route.parse("kiln-7/thermal/celsius", Schema.float())
+        <Route kiln-7/thermal/celsius of float>
+
+
+        :raises WiringError: if `text` is not a valid address
+        """
+        return cls(Address.parse(text), schema)
+
+    def derivative_route(self, stream: str, *, schema: Schema[U]) -> Route[U]:
+        """Return a route for another stream with the same owner, family, plane, layer, variant and secrecy.
+
+        >>> celsius.derivative_route("peak", schema=Schema.float())
+        <Route kiln-7/thermal/peak of float>
+
+
+        :param stream: plain text; it is escaped
+        :raises WiringError: if the stream is empty, reserved or too long
+        """
+        addr = replace(self.addr.at_home, stream=escape_token(stream))
+        return Route(addr, schema, self.secrecy, self.shreddable)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (self.addr, self.schema, self.secrecy, self.shreddable, self._declared)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Route) and other.addr == self.addr and other.schema.id == self.schema.id
+
+    def __hash__(self) -> int:
+        return hash((self.addr.text, self.schema.id))
+
+    def __repr__(self) -> str:
+        return f"<Route {self.text} of {self.schema.name}>"
+
+
+class _Options(_StorageOptions, total=False):
+    plane: str
+    layer: str
+    variant: str
+    secrecy: Secrecy
+    shreddable: bool
+    site: str | None
+
+
+@overload
+def route(path: str, /, schema: Schema[T] | type[T], **options: Unpack[_Options]) -> Route[T]: ...
+
+
+@overload
+def route(path: str, /, schema: UnionType, **options: Unpack[_Options]) -> Route[Any]: ...
+
+
+@overload
+def route(
+    owner: str, family: str, stream: str, /, schema: Schema[T] | type[T], **options: Unpack[_Options]
+) -> Route[T]: ...
+
+
+@overload
+def route(
+    owner: str, family: str, stream: str, /, schema: UnionType, **options: Unpack[_Options]
+) -> Route[Any]: ...
+
+
+def route(  # pyright: ignore[reportInconsistentOverload]
+    *path: Any,
+    schema: Any = None,
+    keep: Duration | None = None,
+    keep_bytes: int | None = None,
+    keep_events: int | None = None,
+    latest: bool = False,
+    delay: Duration | None = None,
+    compress: bool = False,
+    plane: str = "read",
+    layer: str = "logical",
+    variant: str = "meta",
+    secrecy: Secrecy = "sealed",
+    shreddable: bool = False,
+    site: str | None = None,
+) -> Route[Any]:
+    """Return a route: a typed address for events. Processes that declare equal routes can exchange events.
+
+    >>> route("kiln-7/thermal/celsius", float)
+    <Route kiln-7/thermal/celsius of float>
+    >>> route("shop/sales/cents", int, keep="7d").is_durable
+    True
+    >>> route("kiln-7", "thermal", "celsius", schema=Schema.float("°C")).address
+    'read.logical.kiln-7.thermal.celsius.meta'
+
+
+    :param path: `OWNER/FAMILY/STREAM`, or these three parts singly. The owner is the device or service that publishes, and
+        the family a group of its streams. A part may be a placeholder. Each is plain text: it is escaped, and may then have 48 bytes
+    :param schema: the type of the values, or a `Schema`. It may also follow the path without its name
+    :param keep: makes the route durable: how long the mesh stores its events, such as `"7d"` or `"forever"`
+    :param keep_bytes: the size of the stored events, at least 1 MiB and by default 256 MiB. Beyond it the oldest are removed
+    :param keep_events: how many events are stored; by default there is no limit. A later run can raise each of these three limits,
+        but only `meshfold route keep` lowers one
+    :param latest: makes the route durable, but stores only the newest value of each key, without an age limit
+    :param delay: how long the producer of a durable route may collect events, at most an hour. They then share one frame, which
+        saves bytes on the disk and between sites. They wait in memory, so a crash loses them; closing the node and waiting for
+        `reached` store them at once
+    :param compress: compress each batch of events before it is encrypted. Do not use it if an attacker can choose text in
+        events that may share a batch with secrets, because the compressed size would reveal them. Only the producer needs it
+    :param plane: `read`, `write`, `state`, `query` or `debug`
+    :param layer: `logical`, `raw`, `bulk`, `internal`, `shadow` or `ephemeral`
+    :param variant: the role of the route on its plane, such as `meta`, `event`, `request` or `state`
+    :param secrecy: how the mesh protects frames. `sealed` encrypts and signs each frame. `group` encrypts without signing: it
+        is cheaper, but every reader of the route can forge frames, so owner and reader must both declare it. `none` sends
+        plaintext and taints events TRUST_PLAINTEXT
+    :param shreddable: use random keys instead of derived ones, so that `meshfold key shred` can make an epoch unreadable
+    :param site: the route is that of another site, or with `*` of all; see `Route.at_site`
+    :raises WiringError: if a part is missing, empty, reserved or too long, or an option is unknown or does not fit
+    :raises SchemaMismatch: if the type is not supported
+    """
+    if schema is None and len(path) in (2, 4):
+        schema = path[-1]
+        path = path[:-1]
+    check_choice("secrecy", secrecy, get_args(Secrecy))
+    address = Address.of(*path_parts(path), plane=plane, layer=layer, variant=variant)
+    declared = _validate(keep, keep_bytes, keep_events, latest, delay, compress)
+    made = Route(address, as_schema(schema), secrecy, shreddable, declared)
+    return made if site is None else made.at_site(site)
+
+
+def _validate(
+    keep: Duration | None,
+    keep_bytes: int | None,
+    keep_events: int | None,
+    latest: bool,
+    delay: Duration | None,
+    compress: bool,
+) -> _Declared:
+    for name, flag in (("latest", latest), ("compress", compress)):
+        if type(flag) is not bool:
+            raise WiringError(f"{name} cannot be {flag!r:.80}", fix="use True or False", item=name)
+    for name, limit, valid in (
+        ("keep_bytes", keep_bytes, _KEEP_BYTES),
+        ("keep_events", keep_events, _KEEP_EVENTS),
+    ):
+        if limit is not None and (type(limit) is not int or limit not in valid):
+            fix = f"use a whole number from {valid.start} to {valid[-1]}"
+            raise WiringError(f"{name} cannot be {limit!r:.80}", fix=fix, item=name)
+    if latest and (keep, keep_events) != (None, None):
+        raise WiringError(
+            "latest=True stores one value of each key, so keep= and keep_events= do not apply",
+            fix="leave them out; keep_bytes= limits its size",
+            item="keep",
+        )
+    if keep is None and not latest:
+        for name, option in (("keep_bytes", keep_bytes), ("keep_events", keep_events), ("delay", delay)):
+            if option is not None:
+                raise WiringError(f"{name}= does not apply to a live route", fix='add keep="7d"', item=name)
+    return _Declared(_keep_text(keep), keep_bytes, keep_events, latest, _delay_text(delay), compress)
+
+
+def _delay_text(delay: Duration | None) -> str | None:
+    if delay is None:
+        return None
+    seconds = to_seconds(delay, "delay")
+    if not 0 < seconds <= _DELAY_S_MAX:
+        raise WiringError(f"delay cannot be {delay!r}", fix="use a time of at most an hour", item="delay")
+    return delay if isinstance(delay, str) else f"{math.ceil(seconds * 1000)}ms"
+
+
+def path_parts(path: Sequence[object]) -> tuple[str, str, str]:
+    """Return owner, family and stream. They are given in one text, or singly.
+
+    :raises WiringError: if they are not three texts
+    """
+    parts = path
+    if len(path) == 1 and isinstance(path[0], str):
+        parts = path[0].split("/")
+        if any(set(part) & set("{}*>") and not is_placeholder(part) for part in path[0].split("/")):
+            raise WiringError(
+                f"{path[0]!r:.80} is not a route",
+                fix="name each part, or write a placeholder such as {vehicle} for a whole part",
+                item="route",
+            )
+    match parts:
+        case (str(owner), str(family), str(stream)):
+            return owner, family, stream
+        case _:
+            raise WiringError(
+                f"{', '.join(map(repr, path)):.120} is not the path of a route",
+                fix='write it as in route("OWNER/FAMILY/STREAM", float)',
+                item="route",
+            )
+
+
+def as_schema(schema: Any) -> Schema[Any]:
+    """Return a schema as it is, or the schema of a type.
+
+    :raises WiringError: for None or a text
+    :raises SchemaMismatch: if the type is not supported
+    """
+    if schema is None or isinstance(schema, str):
+        raise WiringError(
+            f"{schema!r:.80} is not a schema",
+            fix='name the type of the values, as in route("OWNER/FAMILY/STREAM", float)',
+            item="schema",
+        )
+    known: Any = schema
+    return known if isinstance(schema, Schema) else Schema.of(known)
+
+
+def _keep_text(keep: Duration | None) -> str | None:
+    if keep is None:
+        return None
+    if keep == "forever":
+        return "forever"
+    seconds = to_seconds(keep, "keep")
+    if not 0 < seconds <= _KEEP_S_MAX:
+        raise WiringError(
+            f"keep cannot be {keep!r}", fix='use a time of at most 366 days, or "forever"', item="keep"
+        )
+    return keep if isinstance(keep, str) else f"{math.ceil(seconds)}s"
+
+
+def check_route(given: Route[T]) -> Route[T]:
+    """Return an argument that should be a route. Raises `WiringError` if it is none."""
+    if not isinstance(given, Route):  # pyright: ignore[reportUnnecessaryIsInstance]
+        name = given if isinstance(given, str) else "owner/family/stream"
+        fix = f'declare it with its type: mf.route("{name:.100}", float)'
+        raise WiringError(f"{given!r:.100} is not a route", fix=fix, item="route")
+    return given
+
+
+def require_same_schema(source: Route[Any], sink: Route[Any], fix: str) -> None:
+    """Check that two routes have the same schema.
+
+    :param fix: the advice in the error message
+    :raises SchemaMismatch: if the schemas differ
+    """
+    if source.schema.id != sink.schema.id:
+        raise SchemaMismatch(
+            f"the schemas of two routes differ: {source.text} has {source.schema}, {sink.text} has {sink.schema}",
+            fix=fix,
+            route=sink.text,
+            expected=sink.schema.name,
+            found=source.schema.name,
+        )

@@ -1,0 +1,54 @@
+"""`RouteFinder`: finds the route of an address among some routes, which may have placeholders."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final
+
+from meshfold_core.errors import WiringError
+from meshfold_core.model.address import Address
+from meshfold_core.model.route import Route
+
+__all__ = ("RouteFinder",)
+
+#: Routes that placeholders have matched, and that are kept. Beyond that the oldest is made again when it is needed.
+MATCHED_MAX: Final = 16_384
+
+
+class RouteFinder:
+    """Some routes, and all that their placeholders match. An address is always the full form."""
+
+    def __init__(self, routes: Iterable[Route[Any]]) -> None:
+        self._given = {route.address: route for route in routes}
+        self._patterns = [route for route in self._given.values() if route.placeholders]
+        self._matched: dict[str, Route[Any]] = {}
+
+    def get(self, address: str) -> Route[Any] | None:
+        """Return the route with an address, or None. The text may come from anybody."""
+        known = self._given.get(address) or self._matched.get(address)
+        return known if known is not None or not self._patterns else self._match(address)
+
+    def __getitem__(self, address: str) -> Route[Any]:
+        route = self.get(address)
+        if route is None:
+            raise KeyError(address)
+        return route
+
+    def _match(self, text: str) -> Route[Any] | None:
+        try:
+            address = Address.parse(text)
+        except WiringError:
+            return None
+        pattern = next((route for route in self._patterns if route.addr.covers(address)), None)
+        if pattern is None or address.text != text:
+            return None
+        if len(self._matched) >= MATCHED_MAX:
+            del self._matched[next(iter(self._matched))]
+        route = self._matched[text] = pattern.at(address)
+        return route
+
+    def given(self, route: Route[Any]) -> Route[Any]:
+        """Return the route that was given for one that `get` has returned: itself, or the one with placeholders."""
+        if route.address in self._given:
+            return self._given[route.address]
+        return next((pattern for pattern in self._patterns if pattern.addr.covers(route.addr)), route)

@@ -1,0 +1,62 @@
+"""`PipelineEnds`: what runs a finished pipeline, brings its inputs and takes its outputs away. A node does that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypedDict
+
+if TYPE_CHECKING:
+    from meshfold_core.durations import Duration
+    from meshfold_core.model.failure_policy import Retry
+    from meshfold_core.model.route import Route
+    from meshfold_core.operators.expressions import Expr
+    from meshfold_core.operators.operator import Operator
+    from meshfold_native import GraphBase
+
+__all__ = ("ConsumerArguments", "FinishedPipeline", "PipelineEnds")
+
+
+class ConsumerArguments(TypedDict, total=False):
+    """The options of a pipeline that is a consumer. `Node.pipeline` describes them."""
+
+    retry: Retry | None
+    since: Literal["first", "last"] | int | datetime | None
+    failover: bool
+    partitions: int | None
+    by: (
+        Expr
+        | Callable[[Any], str | int]
+        | Mapping[Route[Any], Expr | Callable[[Any], str | int] | None]
+        | None
+    )
+    lease: Duration
+    state_bytes: int | None
+    reset_state: bool
+
+
+@dataclass(frozen=True, slots=True)
+class FinishedPipeline:
+    """A pipeline with its end, which can be installed any number of times."""
+
+    #: the name of its operator, and the name that the user has given
+    label: str
+    name: str | None
+    inputs: tuple[Route[Any], ...]
+    #: its sink first, if it has one, and then its side outputs
+    outputs: tuple[Route[Any], ...]
+    #: installs it with an empty state
+    install: Callable[[GraphBase], Operator]
+
+
+class PipelineEnds(Protocol):
+    """Runs the pipelines that were begun with it."""
+
+    def publish(self, pipeline: FinishedPipeline, options: ConsumerArguments) -> Any:
+        """Run a pipeline whose results go to routes. Return its handle."""
+        ...
+
+    def observe(self, pipeline: FinishedPipeline, *, is_stream: bool) -> Operator:
+        """Run a pipeline whose results go to a function, or to a stream."""
+        ...

@@ -1,0 +1,290 @@
+"""A state for each key that functions of the user keep, with timers on event time and an expiry.
+
+The states and timers are in Python. The engine has the watermark and the lineage of each key (`core/src/operator/user_state.rs`).
+
+Invariants
+- Timers fire in the order of their times, then of their keys, and before any value that is later than the watermark.
+- A call works on a copy of its key's value. If it raises, it has changed no value and no timer, and emits nothing.
+- A timer that has failed stays, and is tried again. The later timers of its key wait for it; other keys and values do not.
+  After a savepoint it is removed instead, because the consumer repeats the whole step.
+- A key with a timer does not expire.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterable
+from typing import Any, Final, Generic, Self, TypeAlias, TypeVar
+
+from meshfold_core.concurrency.async_functions import refuse_async
+from meshfold_core.durations import Instant, instant_ns
+from meshfold_core.errors import WiringError
+from meshfold_core.operators.stage import Fold, working_copy
+from meshfold_native import refuse_coroutine
+
+__all__ = ("KeyState", "Process")
+
+S = TypeVar("S")
+
+#: The kinds of rows, as in `user_state.rs`.
+_TAKEN: Final = 0
+_RESULT: Final = 1
+_FORGOTTEN: Final = 2
+_FAILED: Final = 3
+_TIMER_FAILED: Final = 4
+#: The least event time before a timer that has failed is tried again.
+_PAUSE_MIN_NS: Final = 10**9
+#: The watermark at the end of the input.
+_END: Final = (1 << 63) - 1
+
+#: A kind, a key, an event time and a value.
+_Row: TypeAlias = tuple[int, str | None, int, Any]
+#: The value of a key, the time of its latest event, and its timers in order.
+_Entry: TypeAlias = tuple[Any, int, tuple[int, ...]]
+
+
+class KeyState(Generic[S]):
+    """The state of one key, as the functions of `Pipeline.process` get it. It is valid only during that call.
+
+    >>> def changes(state: KeyState[float], value: float):
+    ...     yield value - state.value
+    ...     state.value = value
+    >>> with graph.pipe(celsius).process(changes, 0.0).stream() as results:
+    ...     numbers = graph.publish_many(celsius, [20.0, 5.0, 21.5], keys=["north", "south", "north"])
+    ...     list(results.blocking(timeout=0))
+    [20.0, 5.0, 1.5]
+    """
+
+    __slots__ = ("_earliest", "_is_cleared", "_timers", "key", "time", "value", "watermark")
+
+    def __init__(
+        self,
+        key: str | None,
+        value: S,
+        time: int,
+        watermark: int | None,
+        timers: tuple[int, ...],
+        earliest: int,
+    ) -> None:
+        #: the key. None for events without one
+        self.key = key
+        #: what is kept for the key. Assign it, or change it in place
+        self.value = value
+        #: the time of the event or of the timer, in ns
+        self.time = time
+        #: how far event time has come, in ns. An event at or before it is late. None if that is not known yet
+        self.watermark = watermark
+        self._timers = timers
+        self._earliest = earliest
+        self._is_cleared = False
+
+    @property
+    def timers(self) -> tuple[int, ...]:
+        """The times of the key's timers in ns, earliest first."""
+        return self._timers
+
+    def set_timer(self, time: Instant) -> None:
+        """Have `on_timer` called when the watermark reaches this event time. A key has one timer for each time.
+
+        :raises WiringError: if there is no `on_timer`, or if a timer sets one that is not later than itself
+        """
+        time = instant_ns(time, "timer")
+        if not self._earliest <= time < _END:
+            fix = (
+                "give `on_timer` to process()" if self._earliest == _END else "use a time after `state.time`"
+            )
+            raise WiringError(f"a timer cannot be set for {time!r}", fix=fix, item="timer")
+        if time not in self._timers:
+            self._timers = tuple(sorted((*self._timers, time)))
+
+    def cancel_timer(self, time: Instant | None = None) -> None:
+        """Remove the timer for this time, if there is one. None: remove all timers of the key."""
+        ns = None if time is None else instant_ns(time, "timer")
+        self._timers = tuple(timer for timer in self._timers if ns not in (None, timer))
+
+    def clear(self) -> None:
+        """Forget the key when the function has returned, with its value and its timers."""
+        self._is_cleared = True
+
+
+class Process(Fold):
+    """Calls the functions of `Pipeline.process`.
+
+    :param expire_ns: None: states do not expire
+    """
+
+    def __init__(
+        self,
+        on_value: Callable[[KeyState[Any], Any], Iterable[Any] | None],
+        initial: Any,
+        on_timer: Callable[[KeyState[Any]], Iterable[Any] | None] | None,
+        expire_ns: int | None,
+    ) -> None:
+        super().__init__(on_value, initial)
+        if on_timer is not None:
+            refuse_async(on_timer)
+        self._on_timer = on_timer
+        self._expire_ns = expire_ns
+        #: when to look at each key next. It may be too early
+        self._due: dict[str | None, int] = {}
+        #: the same as a heap, with entries that no longer count. A tuple of the key sorts also without one
+        self._heap: list[tuple[int, tuple[str, ...]]] = []
+        #: for a key and a timer that has failed: the watermark of the next try. A restart tries at once
+        self._retries: dict[str | None, tuple[int, int]] = {}
+        self._raised: dict[str, BaseException | None] = {}
+
+    def fresh(self) -> Self:
+        """Return the same functions without states."""
+        return type(self)(self._step, self._initial, self._on_timer, self._expire_ns)
+
+    def load(self, data: bytes) -> None:
+        """See `Fold.load`."""
+        super().load(data)
+        self._retries.clear()
+        self._schedule_all()
+
+    def savepoint(self, raised: dict[str, BaseException | None]) -> None:
+        """See `Fold.savepoint`."""
+        super().savepoint(raised)
+        self._raised = raised
+
+    def roll_back(self) -> None:
+        """See `Fold.roll_back`."""
+        changed = self._undo or {}
+        super().roll_back()
+        for key in changed:
+            self._due.pop(key, None)
+            self._schedule(key)
+
+    def __call__(
+        self, key: str | None, value: Any, time: int | None, watermark: int | None
+    ) -> tuple[int | None, tuple[_Row, ...]]:
+        """Act on a watermark, and on a value if there is a `time`. Return the watermark to pass on, and the rows."""
+        rows: list[_Row] = []
+        if watermark == _END:
+            self._end(rows)
+            return None, tuple(rows)
+        self._advance(watermark, rows)
+        if time is not None:
+            self._take(key, value, time, watermark, rows)
+            self._advance(watermark, rows)
+        return watermark, tuple(rows)
+
+    def _take(self, key: str | None, value: Any, time: int, watermark: int | None, rows: list[_Row]) -> None:
+        entry: _Entry | None = self._states.get(key)
+        # The watermark may be held back, but that must not decide whether a state has expired.
+        if entry is not None and not entry[2] and self._due_of(key) < time:
+            self._forget(key, rows)
+            entry = None
+        kept, latest, timers = entry or (self._initial, time, ())
+        state = KeyState(key, kept, time, watermark, timers, -_END if self._on_timer else _END)
+        try:
+            results = _results(self._step, state, value)
+        except Exception as error:  # noqa: BLE001 - counted as a failure; the other keys go on
+            rows.append((_FAILED, key, time, self._reason(error)))
+        else:
+            rows.append((_TAKEN, key, time, None))
+            self._keep(key, state, max(latest, time), results, rows)
+
+    def _fire(self, key: str | None, time: int, watermark: int, rows: list[_Row]) -> None:
+        kept, latest, timers = self._states[key]
+        others = tuple(timer for timer in timers if timer != time)
+        state = KeyState(key, kept, time, watermark, others, time + 1)
+        try:
+            # An earlier version of the program may have set the timer.
+            results = [] if self._on_timer is None else _results(self._on_timer, state)
+        except Exception as error:  # noqa: BLE001 - counted as a failure; the other keys go on
+            why = self._reason(error)
+            if self._undo is None:
+                why += f" (in the timer of key {key!r} for time {time})"
+                self._retries[key] = time, watermark + max(watermark - time, _PAUSE_MIN_NS)
+            else:
+                self._set(key, (kept, latest, others))
+            rows.append((_TIMER_FAILED, key, time, why))
+            self._schedule(key)
+        else:
+            self._retries.pop(key, None)
+            self._keep(key, state, latest, results, rows)
+
+    def _reason(self, error: Exception) -> str:
+        why = f"{type(error).__name__}: {error}".encode(errors="replace").decode()
+        if self._undo is not None:
+            self._raised.setdefault(why, error)
+        return why
+
+    def _keep(
+        self, key: str | None, state: KeyState[Any], latest: int, results: list[Any], rows: list[_Row]
+    ) -> None:
+        rows += [(_RESULT, key, state.time, result) for result in results]
+        if state._is_cleared:  # pyright: ignore[reportPrivateUsage]
+            self._forget(key, rows)
+        else:
+            self._set(key, (state.value, latest, state.timers))
+            self._schedule(key)
+
+    def _forget(self, key: str | None, rows: list[_Row]) -> None:
+        self._remove(key)
+        self._due.pop(key, None)
+        self._retries.pop(key, None)
+        rows.append((_FORGOTTEN, key, 0, None))
+
+    def _due_of(self, key: str | None) -> int:
+        """Return when a key's first timer is due, or else its expiry."""
+        entry: _Entry = self._states[key]
+        _, latest, timers = entry
+        if timers:
+            failed, next_try = self._retries.get(key, (None, 0))
+            return next_try if failed == timers[0] else timers[0]
+        return _END if self._expire_ns is None else latest + self._expire_ns
+
+    def _schedule(self, key: str | None) -> None:
+        if key in self._states and (due := self._due_of(key)) < self._due.get(key, _END):
+            self._due[key] = due
+            heapq.heappush(self._heap, (due, () if key is None else (key,)))
+
+    def _schedule_all(self) -> None:
+        self._due.clear()
+        self._heap.clear()
+        for key in self._states:
+            self._schedule(key)
+
+    def _advance(self, watermark: int | None, rows: list[_Row]) -> None:
+        while watermark is not None and self._heap and self._heap[0][0] <= watermark:
+            due, keys = heapq.heappop(self._heap)
+            key = keys[0] if keys else None
+            if self._due.get(key) != due:
+                continue
+            del self._due[key]
+            _, _, timers = self._states[key]
+            if self._due_of(key) > due:
+                self._schedule(key)
+            elif timers:
+                self._fire(key, timers[0], watermark, rows)
+            else:
+                self._forget(key, rows)
+        if len(self._heap) > 2 * len(self._due) + 1024:
+            self._schedule_all()
+
+    def _end(self, rows: list[_Row]) -> None:
+        """Fire the timers that are set now. Those that they set or that fail are dropped: they might go on for ever."""
+        timers = [(time, key) for key, (_, _, times) in self._states.items() for time in times]
+        for time, key in sorted(timers, key=lambda timer: (timer[0], timer[1] or "")):
+            if key in self._states and time in self._states[key][2]:
+                self._fire(key, time, time, rows)
+        for key, (kept, latest, _) in self._states.items():
+            self._set(key, (kept, latest, ()))
+        self._changed = None
+        self._retries.clear()
+        self._schedule_all()
+
+
+def _results(function: Callable[..., Any], state: KeyState[Any], *arguments: Any) -> list[Any]:
+    """Call a function with a copy of the state's value, and return what it returns or yields."""
+    state.value = working_copy(state.value)
+    results = function(state, *arguments)
+    if results is None:
+        return []
+    refuse_coroutine(results)
+    if isinstance(results, str | bytes | dict):
+        raise TypeError(f"yield the results, or return a list of them, not a {type(results).__name__}")
+    return list(results)

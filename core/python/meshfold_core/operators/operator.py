@@ -1,0 +1,232 @@
+"""Operators: installed pipelines with their description, counters and state."""
+
+from __future__ import annotations
+
+import json
+from abc import abstractmethod
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from meshfold_core.concurrency.async_functions import refuse_async
+from meshfold_core.concurrency.closing import Closing
+from meshfold_core.errors import MeshfoldError, WiringError
+from meshfold_core.kernel.edge import Edge, EdgeNote, sum_counters
+from meshfold_core.operators.stage import Fold
+from meshfold_native import (
+    EdgeCounters,
+    OperatorInfo,
+    begin,
+    edges,
+    install_operator,
+    load_operator,
+    newest,
+    notes,
+    operators,
+    save_operator,
+    set_note,
+)
+
+if TYPE_CHECKING:
+    from meshfold_core.kernel.queue_note import QueueNote
+    from meshfold_core.model.route import Route
+    from meshfold_core.operators.actor_shape import ActorShape
+    from meshfold_native import GraphBase
+
+__all__ = (
+    "Background",
+    "Installed",
+    "Operator",
+    "folds_of",
+    "install",
+    "restore_operator",
+    "saved_routes_of",
+)
+
+#: For each stage of Python functions, the functions and how each is called.
+Functions = Sequence[Sequence[tuple[str, Callable[..., Any]]]]
+
+
+class Background(Closing):
+    """The `reader` of an operator that may work after the turn of its events has ended: an actor."""
+
+    __slots__ = ()
+
+    name: str
+    #: of its operator
+    number: int
+
+    @abstractmethod
+    def state_shape(self, *, is_final: bool) -> ActorShape:
+        """Describe the present state. Call it between two turns.
+
+        :param is_final: no layers will be appended to the saved state, so one that is empty now stays empty
+        """
+
+    @abstractmethod
+    def check_state(self, name: str, saved: ActorShape) -> None:
+        """Raise `WiringError` unless it can continue with a state of this shape."""
+
+
+@dataclass(frozen=True, slots=True)
+class Installed(EdgeNote):
+    """The description, routes and functions of an installed operator. Manifests are written from it.
+
+    :param text: the description as JSON, which takes a tenth of the memory of `spec`
+    :param reader: the reader of the results, if it must be closed with the graph
+    :param queue: the queue in which the results wait for that reader
+    """
+
+    text: str
+    routes: tuple[Route[Any], ...]
+    functions: Functions
+    observer: Callable[[Any], Any] | None
+    reader: Closing | None = None
+    queue: QueueNote | None = None
+
+    @property
+    def spec(self) -> dict[str, Any]:
+        """The description."""
+        return dict(json.loads(self.text))
+
+    def close(self) -> None:
+        """Close the reader."""
+        if self.reader is not None:
+            self.reader.close()
+
+
+def install(graph: GraphBase, installed: Installed) -> int:
+    """Install an operator from its description and return its number.
+
+    :raises WiringError: if it would close a cycle, a stage has invalid settings, a function is async, or an expression does not
+        fit the type that it reads
+    """
+    for run in installed.functions:
+        for _, function in run:
+            refuse_async(function)
+    if installed.observer is not None:
+        refuse_async(installed.observer)
+    spec = installed.text
+    functions = installed.functions
+    routes = list(installed.routes)
+    if any(word in spec for word in ('"field"', '"value"', '"distinct"')):
+        from meshfold_core.operators.value_flow import prepared
+
+        spec, functions = prepared(spec, routes, functions)
+    number = install_operator(graph, spec, routes, functions, installed.observer)
+    set_note(graph, number, installed)
+    return number
+
+
+class Operator(Edge):
+    """An installed operator. A context manager; closing it removes the operator and all its inputs. Closing is idempotent.
+
+    >>> operator = graph.pipe(celsius).map(lambda value: value + 0.5).into(mirror, name="adjust")
+    >>> event = graph.publish(celsius, 21.0)
+    >>> operator.describe().name, operator.counters.delivered
+    ('adjust', 1)
+    >>> operator.close()
+    """
+
+    @property
+    def id(self) -> int:
+        """The number of the operator in its graph."""
+        return self._edge
+
+    def describe(self) -> OperatorInfo:
+        """Return the stages, routes and counters of the operator.
+
+        :raises WiringError: if the operator was closed
+        """
+        for info in operators(self._graph):
+            if info.id == self._edge:
+                return info
+        raise WiringError("this operator was closed", fix="install it again", item="operator")
+
+    @property
+    def counters(self) -> EdgeCounters:
+        """The sum of the counters of all its inputs. All zero after it is closed."""
+        inputs = [row for row in edges(self._graph) if row.operator == self._edge]
+        return sum_counters([row.counters for row in inputs])
+
+    def _repr_html_(self) -> str:
+        """Show the stages and the latest results in a notebook."""
+        from meshfold_core.model.display import events_table, table
+
+        try:
+            info = self.describe()
+        except WiringError:
+            return "a closed operator"
+        caption = (
+            f"{info.name}: {info.emitted} emitted, {sum(info.dropped.values())} dropped, {info.failed} failed"
+        )
+        rows = [(stage.kind, stage.config, stage.gauges) for stage in info.stages]
+        results = "" if info.sink is None else events_table(newest(self._graph, info.sink))
+        return table(caption, ("stage", "settings", "now"), rows, len(rows)) + results
+
+    def begin(self) -> None:
+        """Emit the values that need no input event, such as those of `start_with`, now."""
+        begin(self._graph)
+
+    def checkpoint(self) -> list[bytes]:
+        """Return the state of all stages. `restore` of an operator with the same stages accepts it.
+
+        :raises WiringError: if the operator was closed, or its state contains values that cannot be saved
+        """
+        return [
+            *save_operator(self._graph, self._edge),
+            *(fold.save() for fold in folds_of(self._graph, self._edge)),
+            saved_routes_of(self._graph, notes(self._graph).get(self._edge)),
+        ]
+
+    def restore(self, state: Sequence[bytes]) -> None:
+        """Replace the state of all stages by a checkpoint.
+
+        :raises WiringError: if the operator was closed, or the checkpoint does not fit its stages; the state is unchanged
+        :raises SchemaMismatch: if the schema of an input has changed in a way that needs a mapper; the state is unchanged
+        """
+        restore_operator(self._graph, self._edge, state)
+
+
+def folds_of(graph: GraphBase, number: int) -> list[Fold]:
+    """Return the stateful functions of an operator in order, or an empty list after it was closed."""
+    installed = notes(graph).get(number)
+    if not isinstance(installed, Installed):
+        return []
+    return [call for run in installed.functions for _, call in run if isinstance(call, Fold)]
+
+
+def saved_routes_of(graph: GraphBase, installed: object) -> bytes:
+    """Return the last part of the state of the operator with this note: its routes and their schemas."""
+    from meshfold_core.operators.saved_routes import save_routes
+
+    return save_routes(graph, installed.routes if isinstance(installed, Installed) else ())
+
+
+def restore_operator(graph: GraphBase, number: int, state: Sequence[bytes]) -> None:
+    """Restore the state of an operator: that of its stages, that of its functions, and `saved_routes_of`.
+
+    Saved values are converted to the present schemas. After an error the state is unchanged.
+
+    :raises WiringError: if the operator was closed, or the state does not fit its stages
+    :raises SchemaMismatch, DecodeError: if the state cannot be converted
+    """
+    from meshfold_core.operators.saved_routes import successors
+
+    installed = notes(graph).get(number)
+    routes = {}
+    if isinstance(installed, Installed) and state:
+        spec = installed.spec
+        inputs = {row["route"] for row in spec["inputs"]}
+        routes = successors(spec["name"], state[-1], installed.routes, inputs)
+    folds = folds_of(graph, number)
+    own = max(len(state) - 1 - len(folds), 0)
+    before = [fold.save() for fold in folds]
+    try:
+        for fold, data in zip(folds, state[own:-1], strict=False):
+            fold.load(data)
+        load_operator(graph, number, list(state[:own]), routes)
+    except MeshfoldError:
+        for fold, data in zip(folds, before, strict=True):
+            fold.load(data)
+        raise

@@ -1,0 +1,93 @@
+"""The routes of an operator in its saved state. They say which schema each saved value has.
+
+The engine converts the values themselves. It cannot convert what was computed from them, such as sums and keys. That stays right
+if an input has changed in a compatible way, and may be wrong after a mapper. So a state is refused then, unless `Schema.accepts`
+was told to keep it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from meshfold_core.errors import SchemaMismatch, WiringError
+from meshfold_core.schema.contract import keeps_state_of
+from meshfold_core.schema.descriptor import parse_description
+from meshfold_native import route_index
+
+if TYPE_CHECKING:
+    from meshfold_core.model.route import Route
+    from meshfold_native import GraphBase
+
+__all__ = ("save_routes", "successors")
+
+#: A route, and the function that converts saved values to its schema if they need that.
+Successor = tuple["Route[Any]", Callable[[bytes], bytes] | None]
+
+
+class _SavedRoute(NamedTuple):
+    address: str
+    #: how the engine's values name the route
+    number: int
+    description: bytes
+
+
+def save_routes(graph: GraphBase, routes: Sequence[Route[Any]]) -> bytes:
+    """Return the routes of an operator as a part of its state."""
+    rows = [(route.address, route_index(graph, route), route.schema.description) for route in routes]
+    return msgspec.msgpack.encode(rows)
+
+
+def successors(
+    name: str, data: bytes, routes: Sequence[Route[Any]], inputs: Container[int]
+) -> dict[int, Successor]:
+    """Return what has become of each saved route: the route with its address, or else the one in its place.
+
+    :param name: of the operator
+    :param inputs: the places in `routes` of those that it reads
+    :raises SchemaMismatch: if an input has a schema for which the state may be wrong
+    :raises WiringError: if `save_routes` did not write the data
+    """
+    try:
+        saved = msgspec.msgpack.decode(data, type=list[_SavedRoute])
+    except (ValueError, msgspec.MsgspecError) as error:
+        raise WiringError(f"the saved state of {name} is not valid: {error}", item=name) from None
+    by_address = {route.address: route for route in routes}
+    read = {route.address for place, route in enumerate(routes) if place in inputs}
+    moved: dict[int, Successor] = {}
+    for place, old in enumerate(saved):
+        route = by_address.get(old.address) or (routes[place] if len(routes) == len(saved) else None)
+        if route is None:
+            continue
+        if old.description == route.schema.description:
+            moved[old.number] = route, None
+            continue
+        if route.address in read:
+            _check_input(name, route, old.description)
+        moved[old.number] = route, _on_demand(route, old.description)
+    return moved
+
+
+def _on_demand(route: Route[Any], description: bytes) -> Callable[[bytes], bytes]:
+    """An output may have any new schema, as long as the state has no value of it."""
+    return lambda data: route.schema.converter(description)(data)
+
+
+def _check_input(name: str, route: Route[Any], description: bytes) -> None:
+    saved = parse_description(description)
+    if not keeps_state_of(route.schema, saved):
+        schema = route.schema
+        raise SchemaMismatch(
+            f"the saved state of {name} was computed from {route.text} with the schema {saved['name']} v{saved['version']},"
+            f" and cannot be converted to {schema.name} v{schema.version}",
+            fix="give the operator another name, so that it starts without state; or, if its sums and keys stay right,"
+            " accept the old schema with keep_state=True",
+            reason="compat",
+            route=route.text,
+            item=name,
+            expected=schema.name,
+            found=saved["name"],
+            newer=saved["version"] > schema.version,
+        )

@@ -1,0 +1,407 @@
+"""Lazy payloads: the data stays at its source until a reader opens it.
+
+An event with a lazy payload has an envelope and a reference. `graph.payloads.open` reads the source. Readers that open the
+same payload at the same time share one fetch. Each fetch is checked against the digest, and the number of parallel fetches is
+limited. How long a payload can be opened is independent of how long its event is retained. A payload that can no longer be
+opened raises `PayloadGone`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import threading
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, Unpack, get_args
+
+from meshfold_core.concurrency.async_functions import require_plain
+from meshfold_core.durations import Duration, fields_to_seconds, to_seconds
+from meshfold_core.errors import PayloadDamaged, PayloadGone, WiringError, WouldBlock
+from meshfold_core.model.arguments import check_choice, check_size
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_core.payloads.cache import SharedFetch
+from meshfold_core.payloads.chunk_cache import ChunkCache
+from meshfold_core.payloads.chunks import INDEX, ChunkIndex, Fetch
+from meshfold_core.payloads.reference import Reference
+from meshfold_core.payloads.sources import chunk_of
+from meshfold_native import publish_reference, wall_ns
+
+if TYPE_CHECKING:
+    from meshfold_core.kernel.kernel import Kernel
+    from meshfold_core.model.envelope import Envelope
+    from meshfold_core.stores.keyspace import Keyspace
+
+__all__ = ("LazyPayloadSource", "OpenedPayload", "PayloadDemand", "PayloadPlane", "PayloadPolicy")
+
+T = TypeVar("T")
+PayloadRetention = Literal["inline", "separate_store", "external_store", "non_replayable"]
+#: Largest number of sources of one route. A further source replaces the oldest.
+SOURCES_MAX: Final = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class LazyPayloadSource:
+    """The source of a payload.
+
+    :param open: returns the payload, encoded by the schema of the route. Called once for each fetch, on the thread that opens
+        the payload, without locks
+    :param logical_length_bytes: the size of the payload, if known. It is reserved before the fetch
+    :param digest: the SHA-256 hash of the payload, if known. It is checked on every fetch
+    """
+
+    open: Callable[[], bytes]
+    logical_length_bytes: int | None = None
+    digest: bytes | None = None
+    codec_id: str = ""
+
+    def __post_init__(self) -> None:
+        require_plain("a lazy payload", self.open)
+
+
+@dataclass(frozen=True, slots=True)
+class PayloadPolicy:
+    """How the lazy payloads of a route are stored and fetched.
+
+    :param retention: `inline` keeps fetched payloads in memory. `separate_store` keeps them in `store`. `external_store`
+        reads the source each time. `non_replayable` allows each payload to be opened once
+    :param max_bytes: bytes of whole payloads in memory, and as many of chunks. The oldest are evicted first
+    :param opens: the number of parallel fetches
+    :param open_bytes: bytes that may be fetched at the same time. A larger payload can be read only by range
+    :param store: the keyspace for `separate_store`
+    :param timeout: seconds that a fetch from another node may make no progress
+    :raises WiringError: for an unknown retention, a limit out of range, or a store that is missing or not used
+    """
+
+    retention: PayloadRetention = "inline"
+    max_bytes: int = 64 * 1024 * 1024
+    opens: int = 4
+    open_bytes: int = 256 * 1024 * 1024
+    store: Keyspace | None = None
+    timeout: Duration = 30.0
+
+    def __post_init__(self) -> None:
+        fields_to_seconds(self, "timeout")
+        check_choice("retention", self.retention, get_args(PayloadRetention))
+        if (self.retention == "separate_store") != (self.store is not None):
+            raise WiringError(
+                "the retention separate_store needs a store, and the others have none",
+                fix="pass both or neither",
+                item="store",
+            )
+        if (
+            self.opens < 1
+            or self.open_bytes < 1
+            or self.max_bytes < 0
+            or not to_seconds(self.timeout, "timeout") > 0
+        ):
+            raise WiringError(
+                "a limit of the payload policy is too small",
+                fix="use at least 1 for opens and open_bytes, at least 0 for max_bytes, and a timeout above 0",
+                item="opens",
+            )
+
+
+@dataclass(frozen=True, slots=True)
+class PayloadDemand:
+    """The counters of a route's lazy payloads. For a payload that is read in chunks, each chunk counts.
+
+    :param opens: calls of `open`
+    :param fetches: reads of a source
+    :param hits: payloads returned from memory or the store
+    :param shared: calls that shared the fetch of another call
+    :param kept_bytes: bytes in memory now
+    :param on_the_way: fetches that are running
+    :param available: further fetches that could start now
+    :param waits: calls that had to wait for other fetches
+    :param gone: calls that raised PayloadGone
+    :param damaged: fetches that raised PayloadDamaged
+    """
+
+    route: str
+    opens: int
+    fetches: int
+    hits: int
+    shared: int
+    fetched_bytes: int
+    kept_bytes: int
+    on_the_way: int
+    available: int
+    waits: int
+    gone: int
+    damaged: int
+
+
+class OpenedPayload(Generic[T]):
+    """An opened payload. Its value is decoded once, on first use."""
+
+    def __init__(self, event: Event[T], data: bytes) -> None:
+        self.event = event
+        #: the encoded bytes
+        self.data = data
+        self._value: list[T] = []
+
+    @property
+    def value(self) -> T:
+        """The decoded value.
+
+        :raises DecodeError: if the bytes are not a valid value of the route's schema
+        """
+        if not self._value:
+            self._value.append(self.event.route.decode_value(self.data))
+        return self._value[0]
+
+
+@dataclass(slots=True)
+class _Entry:
+    source: LazyPayloadSource
+    digest: bytes | None
+    used: bool = False
+    fetching: SharedFetch | None = None
+
+
+class PayloadPlane:
+    """The lazy payloads of one route."""
+
+    def __init__(self, r: Route[Any], policy: PayloadPolicy) -> None:
+        self.route = r
+        self.policy = policy
+        self._changed = threading.Condition()
+        self._entries: OrderedDict[str, _Entry | Fetch] = OrderedDict()
+        self.cache = ChunkCache(r.text, policy.max_bytes, policy.opens, policy.store)
+        self._kept: OrderedDict[str, bytes] = OrderedDict()
+        self._kept_bytes = 0
+        self._open = 0
+        self._open_bytes = 0
+        self._number = 0
+        self._count: Counter[str] = Counter()
+
+    def publish(self, graph: Kernel, source: LazyPayloadSource, **envelope: Unpack[Envelope]) -> Event[Any]:
+        """Publish an event with a lazy payload; see `Payloads.publish`."""
+        self.check_size(source.logical_length_bytes or 0)
+        return self._publish(graph, self._reference(graph, ""), _Entry(source, source.digest), envelope)
+
+    def check_size(self, size: int) -> None:
+        """Return if a payload of this size may be in memory as a whole.
+
+        :raises TooLarge: if not
+        """
+        fix = "raise open_bytes in the payload policy, or use publish_file and reader"
+        check_size(f"a payload on {self.route.text}", size, self.policy.open_bytes, fix, self.route.text)
+
+    def publish_chunks(
+        self, graph: Kernel, source: Fetch, root: str, envelope: Envelope, *, copy: bool = False
+    ) -> Event[Any]:
+        """Publish an event whose payload is fetched in chunks.
+
+        :param copy: copy the chunks to the store first
+        :raises WiringError: if the retention is `non_replayable`
+        """
+        if self.policy.retention == "non_replayable":
+            raise WiringError(
+                f"payloads of {self.route.text} are opened only once, so they cannot be read by range",
+                fix="use another retention",
+                item=self.route.text,
+            )
+        reference = self._reference(graph, root)
+        fetch = self.cache.verified(graph.producer, reference, source)
+        try:
+            for number in range(ChunkIndex.parse(fetch(INDEX), self.route.text).count if copy else 0):
+                fetch(number)
+            return self._publish(graph, reference, fetch, envelope)
+        except BaseException:
+            self.cache.evict(graph.producer, reference)
+            raise
+
+    def _reference(self, graph: Kernel, root: str) -> str:
+        now_ms = max(0, wall_ns(graph) // 1_000_000)
+        with self._changed:
+            self._number += 1
+            return str(Reference(graph.incarnation.hex(), self.route.tag.hex(), self._number, now_ms, root))
+
+    def _publish(
+        self, graph: Kernel, reference: str, entry: _Entry | Fetch, envelope: Envelope
+    ) -> Event[Any]:
+        with self._changed:
+            self._entries[reference] = entry
+            while len(self._entries) > SOURCES_MAX:
+                self._drop(next(iter(self._entries)))
+        try:
+            return publish_reference(graph, self.route, reference, **envelope)
+        except BaseException:
+            with self._changed:
+                self._drop(reference)
+            raise
+
+    def _drop(self, reference: str) -> None:
+        self._entries.pop(reference, None)
+        self._forget(reference)
+
+    def _forget(self, reference: str) -> None:
+        self.cache.memory.forget(reference)
+        self._kept_bytes -= len(self._kept.pop(reference, b""))
+
+    def evict(self, event: Event[Any]) -> None:
+        """Remove a payload; see `Payloads.evict`."""
+        with self._changed:
+            self._drop(event.payload_reference or "")
+        if self.policy.store is not None and event.payload_reference is not None:
+            self.policy.store.delete(("payload", event.payload_reference))
+        self.cache.evict(event.producer, event.payload_reference or "")
+
+    def is_whole(self, reference: str) -> bool:
+        """Return whether a payload has a source here that returns all of it at once."""
+        return isinstance(self._entries.get(reference), _Entry)
+
+    def chunks(self, producer: bytes, reference: str) -> Fetch:
+        """Return the chunks of a payload that has a source here, or is in the store.
+
+        :raises PayloadGone: otherwise
+        """
+        entry = self._entries.get(reference)
+        if isinstance(entry, _Entry):
+            return partial(self._chunk_of_whole, reference)
+        if entry is not None:
+            return entry
+        if not self.cache.stores(producer, reference):
+            raise self._gone(reference)
+        return self.cache.verified(producer, reference, partial(self._missing, reference))
+
+    def _missing(self, reference: str, number: int) -> bytes:
+        raise self._gone(reference)
+
+    def _chunk_of_whole(self, reference: str, number: int) -> bytes:
+        if number == INDEX and self.policy.retention == "non_replayable":
+            # Each reader begins with the index, and only the first one gets it.
+            self.cache.memory.forget(reference)
+        return chunk_of(
+            self.cache.memory.get(reference, partial(self.open, reference, reference, True)), number
+        )
+
+    def open(self, reference: str, event: str, wait: bool) -> bytes:
+        """Open a whole payload; see `Payloads.open`.
+
+        :param event: names the payload in errors
+        """
+        with self._changed:
+            self._count["opens"] += 1
+            entry = self._entries.get(reference)
+            if not isinstance(entry, _Entry) or (entry.used and self.policy.retention == "non_replayable"):
+                raise self._gone(event)
+            kept = self._kept.get(reference)
+            if kept is not None:
+                self._count["hits"] += 1
+                return kept
+            fetch = entry.fetching
+            if fetch is not None:
+                self._count["shared"] += 1
+                mine = None
+            else:
+                self._spend(entry, wait)
+                fetch = mine = entry.fetching = SharedFetch()
+        if mine is None:
+            if not wait and not fetch.done.is_set():
+                raise self._busy()
+        else:
+            self._fetch(reference, entry, mine)
+        return fetch.result()
+
+    def _gone(self, event: str) -> PayloadGone:
+        self._count["gone"] += 1
+        return PayloadGone(
+            f"the payload of {event} on {self.route.text} is no longer available",
+            fix="open payloads earlier, or change the retention with graph.payloads.configure",
+            event=event,
+            route=self.route.text,
+        )
+
+    def _busy(self) -> WouldBlock:
+        return WouldBlock(
+            f"{self.policy.opens} payloads of {self.route.text} are being opened",
+            fix="try again later, or open with wait=True",
+            route=self.route.text,
+        )
+
+    def _spend(self, entry: _Entry, wait: bool) -> None:
+        size = entry.source.logical_length_bytes or 0
+        waited = False
+        while self._open >= self.policy.opens or self._open_bytes + size > self.policy.open_bytes:
+            if not wait:
+                raise self._busy()
+            self._count["waits"] += not waited
+            waited = True
+            self._changed.wait()
+        self._open += 1
+        self._open_bytes += size
+
+    def _fetch(self, reference: str, entry: _Entry, fetch: SharedFetch) -> None:
+        try:
+            fetch.data = self._read(reference, entry)
+        except BaseException as error:  # noqa: BLE001 - raised by whoever waits for this fetch
+            fetch.error = error
+        with self._changed:
+            self._open -= 1
+            self._open_bytes -= entry.source.logical_length_bytes or 0
+            entry.fetching = None
+            if fetch.data is not None:
+                entry.used = True
+                self._keep(reference, fetch.data)
+            self._changed.notify_all()
+        fetch.done.set()
+
+    def _read(self, reference: str, entry: _Entry) -> bytes:
+        store = self.policy.store
+        data = None if store is None else store.get(("payload", reference))
+        fresh = data is None
+        if data is None:
+            data = entry.source.open()
+        digest = hashlib.sha256(data).digest()
+        with self._changed:
+            self._count["fetches" if fresh else "hits"] += 1
+            self._count["bytes"] += len(data) if fresh else 0
+            if entry.digest is not None and entry.digest != digest:
+                self._count["damaged"] += 1
+                raise PayloadDamaged(
+                    f"the payload {reference} of {self.route.text} does not match the digest of the published one",
+                    fix="the source has changed: publish the payload again",
+                    route=self.route.text,
+                    digest=digest,
+                )
+            # Later fetches must return the same bytes.
+            entry.digest = digest
+        if store is not None and fresh:
+            store.put(("payload", reference), data)
+        return data
+
+    def _keep(self, reference: str, data: bytes) -> None:
+        if self.policy.retention != "inline" or reference not in self._entries:
+            return
+        if len(data) > self.policy.max_bytes and self.cache.memory.fetching(reference):
+            return  # It is being read in chunks, which needs its source.
+        self._kept[reference] = data
+        self._kept_bytes += len(data)
+        while self._kept_bytes > self.policy.max_bytes:
+            # An inline payload can be opened only while its bytes are in memory.
+            self._drop(next(iter(self._kept)))
+
+    def demand(self) -> PayloadDemand:
+        """Return the counters of this route."""
+        with self._changed:
+            c = self._count
+            chunks = self.cache
+            return PayloadDemand(
+                self.route.text,
+                c["opens"],
+                c["fetches"] + chunks.fetches,
+                c["hits"] + chunks.memory.hits,
+                c["shared"] + chunks.memory.shared,
+                c["bytes"] + chunks.fetched_bytes,
+                self._kept_bytes + chunks.memory.size_bytes,
+                self._open,
+                self.policy.opens - self._open,
+                c["waits"],
+                c["gone"],
+                c["damaged"] + chunks.damaged,
+            )

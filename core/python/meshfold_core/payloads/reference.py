@@ -1,0 +1,38 @@
+"""The text that an event has instead of a lazy payload: `lazy:INCARNATION:ROUTE TAG:NUMBER:TIME:ROOT`."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+from meshfold_core.errors import PayloadGone
+
+__all__ = ("Reference",)
+
+_FORM: Final = re.compile(r"lazy:([0-9a-f]{16}):([0-9a-f]{16}):([0-9]{1,20}):([0-9]{1,20}):([0-9a-f]{64}|)")
+
+
+class Reference(NamedTuple):
+    """Identifies a lazy payload among those of its producer."""
+
+    incarnation: str
+    route_tag: str
+    number: int
+    #: by the producer's wall clock
+    published_ms: int
+    #: hex of the hash of its index. Empty if the payload was not read before it was published
+    root: str
+
+    def __str__(self) -> str:
+        return ":".join(map(str, ("lazy", *self)))
+
+    @classmethod
+    def parse(cls, text: str) -> Reference:
+        """Parse `event.payload_reference`.
+
+        :raises PayloadGone: if the text is not a reference
+        """
+        match = _FORM.fullmatch(text)
+        if match is None:
+            raise PayloadGone(f"{text[:60]!r} does not refer to a lazy payload", event="", route="")
+        return cls(match[1], match[2], int(match[3]), int(match[4]), match[5])

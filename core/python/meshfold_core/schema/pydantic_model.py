@@ -1,0 +1,112 @@
+"""The JSON Schema of a type with pydantic models, and the fields that it does not write. Both are found when the schema is made."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from typing import Annotated, Any, get_args, get_origin, get_type_hints, is_typeddict
+
+from pydantic import (
+    BaseModel,
+    PlainSerializer,
+    PydanticUserError,
+    Secret,
+    SecretBytes,
+    SecretStr,
+    TypeAdapter,
+    WrapSerializer,
+)
+from pydantic.json_schema import GenerateJsonSchema
+
+from meshfold_core.errors import SchemaMismatch
+
+__all__ = ("adapter_of", "json_schema", "unwritten")
+
+
+class _Generator(GenerateJsonSchema):
+    def decimal_schema(self, schema: Any) -> dict[str, Any]:
+        """Describe a decimal as it is written. pydantic's own description differs between its versions."""
+        return {"type": "string", "format": "decimal"}
+
+
+def adapter_of(kind: Any) -> TypeAdapter[Any]:
+    """Return pydantic's encoder and decoder of a type.
+
+    :raises SchemaMismatch: if it has none
+    """
+    try:
+        return TypeAdapter(kind)
+    except PydanticUserError as error:
+        raise SchemaMismatch(
+            f"{kind!r} has no JSON shape: {error.message.splitlines()[0]}",
+            fix="use only types that pydantic knows beside its models",
+            expected="a structured type",
+            found=repr(kind),
+        ) from None
+
+
+def json_schema(adapter: TypeAdapter[Any]) -> dict[str, Any]:
+    """Return the JSON Schema of a type by the names of its fields, because a model may read another alias than it writes."""
+    return adapter.json_schema(by_alias=False, schema_generator=_Generator)
+
+
+def unwritten(kind: Any, name: str) -> Iterator[str]:
+    """Yield a description of each field that is lost when a type with this name is written as JSON.
+
+    These are secrets without a serializer, and required fields that are excluded.
+    """
+    yield from _inside(kind, name, set())
+
+
+def _inside(kind: Any, path: str, seen: set[Any]) -> Iterator[str]:
+    origin = get_origin(kind)
+    if origin is Annotated:
+        inner, *notes = get_args(kind)
+        if not _serialized(notes):
+            yield from _inside(inner, path, seen)
+        return
+    if _is_masked(origin or kind):
+        yield f"{path} is a secret, which pydantic writes as asterisks"
+        return
+    for part in get_args(kind):
+        yield from _inside(part, path, seen)
+    # What a `NewType` or a `type` statement stands for.
+    meant = getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)
+    if meant is not None and (origin or kind) not in seen:
+        seen.add(origin or kind)
+        yield from _inside(meant, path, seen)
+    if not isinstance(kind, type) or kind in seen:
+        return
+    seen.add(kind)
+    if issubclass(kind, BaseModel):
+        yield from _fields(kind, path, seen)
+    elif dataclasses.is_dataclass(kind) or is_typeddict(kind) or hasattr(kind, "_fields"):
+        for name, hint in get_type_hints(kind, include_extras=True).items():
+            yield from _inside(hint, f"{path}.{name}", seen)
+
+
+def _is_masked(kind: Any) -> bool:
+    """Return whether it is a class of secrets. A subclass that tells pydantic itself how it is written is none."""
+    for base in getattr(kind, "__mro__", ()):
+        if base in (Secret, SecretStr, SecretBytes):
+            return True
+        if "__get_pydantic_core_schema__" in vars(base):
+            break
+    return False
+
+
+def _fields(model: type[BaseModel], path: str, seen: set[Any]) -> Iterator[str]:
+    decorators = model.__pydantic_decorators__
+    if decorators.model_serializers:
+        return
+    own = {name for serializer in decorators.field_serializers.values() for name in serializer.info.fields}
+    for name, field in model.model_fields.items():
+        if field.exclude:
+            if field.is_required():
+                yield f"{path}.{name} is required and excluded from what is written"
+        elif name not in own and not _serialized(field.metadata):
+            yield from _inside(field.annotation, f"{path}.{name}", seen)
+
+
+def _serialized(notes: list[Any]) -> bool:
+    return any(isinstance(note, PlainSerializer | WrapSerializer) for note in notes)

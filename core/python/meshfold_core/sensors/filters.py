@@ -1,0 +1,67 @@
+"""Filters with state, for `graph.pipe(route).filter(...)` or direct calls. Each operator has its own state."""
+
+from __future__ import annotations
+
+import math
+from typing import Self
+
+from meshfold_core.errors import WiringError
+from meshfold_core.operators.stage import Stateful
+
+__all__ = ("ChangeFilter", "ThresholdFilter")
+
+
+class ChangeFilter(Stateful):
+    """Passes the first value, and each value that differs from the last passed one by at least `by`.
+
+    :raises WiringError: if `by` is negative
+    """
+
+    def __init__(self, by: float = 0.0) -> None:
+        if not by >= 0:
+            raise WiringError(f"the change cannot be {by}", fix="use 0 or more", item="by")
+        self._by = by
+        self._last: float | None = None
+
+    def fresh(self) -> Self:
+        """Return a new filter with the same settings."""
+        return type(self)(self._by)
+
+    def __call__(self, value: float) -> bool:
+        """Return whether the value passes. NaN never passes."""
+        if math.isnan(value):
+            return False
+        if self._last is not None and (value == self._last or abs(value - self._last) < self._by):
+            return False
+        self._last = value
+        return True
+
+
+class ThresholdFilter(Stateful):
+    """Passes a value that reaches `above`. The next one passes only after a value below `above - hysteresis`.
+
+    :raises WiringError: if `hysteresis` is negative
+    """
+
+    def __init__(self, above: float, hysteresis: float = 0.0) -> None:
+        if not hysteresis >= 0:
+            raise WiringError(
+                f"the hysteresis cannot be {hysteresis}", fix="use 0 or more", item="hysteresis"
+            )
+        self._above = above
+        self._hysteresis = hysteresis
+        self._rearm_below = above - hysteresis
+        self._armed = True
+
+    def fresh(self) -> Self:
+        """Return a new filter with the same settings."""
+        return type(self)(self._above, self._hysteresis)
+
+    def __call__(self, value: float) -> bool:
+        """Return whether the value crosses the threshold upwards."""
+        if self._armed and value >= self._above:
+            self._armed = False
+            return True
+        if value < self._rearm_below:
+            self._armed = True
+        return False

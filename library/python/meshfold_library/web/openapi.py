@@ -1,0 +1,187 @@
+"""The template that calls a web service."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import functools
+import math
+import ssl
+import time
+from typing import Annotated, Any, ClassVar, Final, TypeAlias
+from urllib.parse import urlencode
+
+import httpx
+import msgspec
+
+from meshfold_core.actors.actor import Actor
+from meshfold_core.actors.ports import In, Out, Var
+from meshfold_core.actors.tick import Tick
+from meshfold_core.errors import WiringError
+from meshfold_library.parameters import VALUE_BYTES_MAX, Hertz, Seconds, Secret, Settings, effects_of
+from meshfold_library.web.operation import Operation, Request, without_secret
+
+__all__ = ("OpenApi",)
+
+Retries: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=100)]
+Size: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=VALUE_BYTES_MAX)]
+
+#: The pause before the first retry, and the longest one, in seconds.
+_PAUSE_S: Final = 0.5
+_PAUSE_MAX_S: Final = 300.0
+_REPEATABLE: Final = ("GET", "HEAD", "PUT", "DELETE", "OPTIONS")
+
+
+class OpenApi(Actor):
+    """Calls an `operation` of an OpenAPI 3 `document` for each event, and emits the response `{status, headers, body}`.
+
+    The document is a JSON or YAML file within `Effects.files`. The operation is an `operationId`, or a text such as `GET /orders`.
+    An event is an object with its parameters by name, and its `body`. Values are quoted, so they cannot change the path or add a
+    parameter. The `server`, by default that of the document, must be in `Effects.http`. Redirects are not followed.
+
+    `secret`, within `Effects.secrets`, is read for each request. It is sent as the document says: as a key, as a bearer token, or
+    as `user:password`. Where a response repeats it, it becomes `***`. At most `rate` requests begin each second. `parallel=8` in
+    `Network.add` runs eight at once.
+
+    A request is repeated up to `retries` times after the status 429, and if its method allows that, after 502 to 504 or no response.
+    All requests wait as long as `Retry-After` says. `error` gets the reason if there was no complete response within `timeout`.
+
+    If `error` is neither connected nor exposed, the tick fails instead, so `on_failure` applies. The same holds for `out` and a
+    status from 300.
+    """
+
+    in_ = In[Any](Var("in", ("json",)))
+    out = Out[Any](Var("out", ("json",)))
+    error = Out(str)
+    taints = ("DET_EXTERNAL_LOOKUP",)
+    needs = ("files", "http", "secrets")
+    described_ports = ("in object", "out object, error text")
+    example: ClassVar[dict[str, Any]] = {"document": "/data/orders.yaml", "operation": "getOrder", "rate": 5}
+
+    class Config(Settings, frozen=True):
+        """The parameters."""
+
+        document: str
+        operation: str
+        server: str | None = None
+        secret: Secret | None = None
+        rate: Hertz | None = None
+        retries: Retries = 3
+        timeout: Seconds = 30.0
+        bytes_max: Size = 8 << 20
+
+    #: when the next request may begin, on the monotonic clock
+    _next_s = 0.0
+
+    @functools.cached_property
+    def _operation(self) -> Operation:
+        path = self.config.document
+        try:
+            decode = msgspec.json.decode if path.endswith(".json") else msgspec.yaml.decode
+            return Operation(decode(effects_of(self).read_config(path)), self.config.operation)
+        except (OSError, LookupError, TypeError, ValueError, AttributeError, msgspec.MsgspecError) as error:
+            raise WiringError(
+                f"{path} cannot be used: {error!s:.400}",
+                fix="name an OpenAPI 3 document, and one of its operations",
+                item=self.added_as,
+            ) from None
+
+    @property
+    def _server(self) -> str:
+        return str(self.config.server or self._operation.server).rstrip("/")
+
+    def _secret(self) -> str | None:
+        return None if self.config.secret is None else effects_of(self).reveal(self.config.secret)
+
+    def check_effects(self) -> None:
+        """Refuse to start if the document or the server is not allowed, or the login does not fit."""
+        effects_of(self).check_url(self._server)
+        if "?" in self._server or "#" in self._server:
+            raise WiringError("a server has no query", fix="write https://host/path", item=self.added_as)
+        if self._secret() is None and self._operation.needs_login:
+            raise WiringError(
+                f"{self.config.operation} needs a login", fix="give it a secret", item=self.added_as
+            )
+        if self.config.secret is not None and self._operation.login is None:
+            what = f"the document does not say how {self.config.operation} takes one secret"
+            raise WiringError(what, fix="add a security scheme, or leave out the secret", item=self.added_as)
+
+    async def start(self, tick: Tick[None]) -> None:
+        """Make the client. It uses no proxy, and keeps no cookies."""
+        self._transport = httpx.AsyncHTTPTransport(verify=ssl.create_default_context(), trust_env=False)
+
+    async def stop(self) -> None:
+        """Close its connections."""
+        await self._transport.aclose()
+
+    async def run(self, tick: Tick[None]) -> None:
+        """Call the operation."""
+        event = tick.event(self.in_)
+        values = msgspec.json.decode(event.payload or b"", type=dict[str, Any])
+        secret = self._secret()
+        request = self._operation.request(values, secret)
+        wired = self.wiring.connected
+        is_repeatable = self._operation.method in _REPEATABLE
+        attempt = 0
+        while True:
+            await self._take_turn()
+            is_last = attempt == self.config.retries or tick.stopping
+            pause_s = _PAUSE_S * 2**attempt
+            try:
+                async with asyncio.timeout(self.config.timeout):
+                    response = await self._exchange(request, secret)
+            except (httpx.TransportError, TimeoutError) as error:
+                if is_last or not (is_repeatable or isinstance(error, httpx.ConnectError)):
+                    reason = without_secret(f"{type(error).__name__}: {error}".encode(), secret).decode()
+                    return tick.done(error=reason) if "error" in wired else tick.fail(reason)
+            else:
+                status = response["status"]
+                if is_last or not (status == 429 or (is_repeatable and 502 <= status <= 504)):
+                    if status >= 300 and "out" not in wired:
+                        return tick.fail(f"the response has the status {status}: {response['body']!s:.200}")
+                    return tick.done(out=response)
+                asked = response["headers"].get("retry-after", "")
+                pause_s = int(asked[:9]) if asked.isdecimal() else pause_s
+            self._next_s = max(self._next_s, time.monotonic() + min(pause_s, _PAUSE_MAX_S))
+            attempt += 1
+
+    async def _take_turn(self) -> None:
+        while (left_s := self._next_s - time.monotonic()) > 0:  # noqa: ASYNC110 - it waits for a time
+            await asyncio.sleep(left_s)
+        self._next_s = time.monotonic() + 1 / (self.config.rate or math.inf)
+
+    async def _exchange(self, request: Request, secret: str | None) -> dict[str, Any]:
+        url = self._server + request.path + (f"?{urlencode(request.query)}" if request.query else "")
+        # A compressed body could be far larger than `bytes_max`.
+        headers = {"accept": "application/json, */*", "user-agent": "meshfold", **request.headers}
+        headers["accept-encoding"] = "identity"
+        sent = httpx.Request(self._operation.method, url, headers=headers, content=request.body)
+        response = await self._transport.handle_async_request(sent)
+        data = bytearray()
+        async with contextlib.aclosing(response):
+            async for chunk in response.aiter_raw():
+                data += chunk
+                if len(data) > self.config.bytes_max:
+                    raise ValueError(
+                        f"the response has more than {self.config.bytes_max} bytes; raise bytes_max"
+                    )
+        return {
+            "status": response.status_code,
+            "headers": {
+                name: without_secret(value.encode(), secret).decode()
+                for name, value in response.headers.items()
+            },
+            "body": _body(without_secret(bytes(data), secret), response),
+        }
+
+
+def _body(data: bytes, response: httpx.Response) -> Any:
+    """Return a body as JSON if its content type says so, or as a text, or else as `{"base64": ...}`."""
+    if response.headers.get("content-type", "").partition(";")[0].strip().endswith(("/json", "+json")):
+        with contextlib.suppress(msgspec.DecodeError, RecursionError):
+            return msgspec.json.decode(data)
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return {"base64": base64.b64encode(data).decode()}

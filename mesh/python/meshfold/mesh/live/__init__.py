@@ -1,7 +1,0 @@
-"""Bridges: the visible nodes of a graph through which routes leave for the mesh and arrive from it."""
-
-from meshfold.mesh.live.base import Bridge
-from meshfold.mesh.live.incoming import IncomingBridge
-from meshfold.mesh.live.outgoing import OutgoingBridge
-
-__all__ = ("Bridge", "IncomingBridge", "OutgoingBridge")

@@ -1,7 +1,0 @@
-"""Links between meshes. README.md has the terms and the rules."""
-
-from meshfold.mesh.sites.folder import LinkFolder
-from meshfold.mesh.sites.report import status, verify
-from meshfold.mesh.sites.rules import Budget, Rules
-
-__all__ = ("Budget", "LinkFolder", "Rules", "status", "verify")

@@ -1,7 +1,0 @@
-"""Messages over a NATS broker, at most once."""
-
-from meshfold.mesh.transport.login import Login
-from meshfold.mesh.transport.nats import NatsTransport, check_urls
-from meshfold.mesh.transport.tls_files import TlsFiles
-
-__all__ = ("Login", "NatsTransport", "TlsFiles", "check_urls")

@@ -1,0 +1,159 @@
+"""Reading files that users name, and writing files that must survive a crash."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import threading
+from collections.abc import Callable, Generator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from meshfold_core.errors import ConfigError
+from meshfold_core.files import sync_path
+
+__all__ = ("FileWriter", "as_config_error", "leads_outside", "read_named", "read_named_text", "write_private")
+
+#: Seconds before `FileWriter` tries a failed write again.
+RETRY_S: Final = 1.0
+
+
+@contextlib.contextmanager
+def as_config_error(action: str) -> Generator[None]:
+    """Turn an `OSError` of the block into a `ConfigError` that names the action and the file."""
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(
+            f"cannot {action}: {error.filename}: {error.strerror}", item=str(error.filename)
+        ) from error
+
+
+def leads_outside(path: Path, folder: Path) -> bool:
+    """Return whether a path is outside a folder once all symbolic links are followed. It does not have to exist."""
+    return not Path(os.path.realpath(path)).is_relative_to(os.path.realpath(folder))
+
+
+def read_named(path: Path, bytes_max: int, item: str, *, fix: str = "") -> bytes:
+    """Return the content of a file.
+
+    Its size is not checked first: a device or a pipe has none, and `<(command)` is a pipe.
+
+    :param bytes_max: a larger file is refused, and not read to its end
+    :param item: the option, setting or variable that names the file
+    :param fix: what to do if there is no such file
+    :raises ConfigError: if it cannot be read or is larger
+    """
+    try:
+        with path.open("rb") as file:
+            raw = file.read(bytes_max + 1)
+    except (OSError, ValueError) as error:
+        # ValueError: a NUL in the name.
+        why = getattr(error, "strerror", None) or error
+        raise ConfigError(f"cannot read {path}: {why}", fix=fix, item=item) from None
+    if len(raw) > bytes_max:
+        raise ConfigError(f"{path} has more than {bytes_max} bytes", fix="is it the right file?", item=item)
+    return raw
+
+
+def read_named_text(path: Path, bytes_max: int, item: str) -> str:
+    """Return the content of a UTF-8 text file.
+
+    :raises ConfigError: as `read_named`, and if it is not UTF-8
+    """
+    raw = read_named(path, bytes_max, item)
+    try:
+        return raw.decode()
+    except UnicodeDecodeError as error:
+        line = raw[: error.start].count(b"\n") + 1
+        raise ConfigError(f"{path}:{line}: this is not UTF-8 text", item=item) from None
+
+
+def write_private(path: Path, data: bytes) -> None:
+    """Replace a file atomically and durably, with mode 0600. A symbolic link is replaced, not followed.
+
+    :raises OSError: with the name of the file, which the system leaves out if the disk is full
+    """
+    fresh = path.with_name(path.name + ".new")
+    try:
+        # What has this name may be a link, or readable by others.
+        fresh.unlink(missing_ok=True)
+        descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        fresh.replace(path)
+    except OSError as error:
+        error.filename = error.filename or str(path)
+        raise
+    sync_path(path.parent)
+
+
+class FileWriter:
+    """Changes files in a thread of its own, so that a slow disk blocks nobody.
+
+    If several changes of one path are waiting, only the newest is done. A failed change is repeated every `RETRY_S` until `close`.
+
+    :param on_done: called in the thread after each attempt, with the error or None
+    """
+
+    def __init__(self, on_done: Callable[[Path, OSError | None], None]) -> None:
+        self._on_done = on_done
+        self._closing = threading.Event()
+        self._lock = threading.Lock()
+        self._waiting: dict[Path, Callable[[], object]] = {}
+        self._thread = ThreadPoolExecutor(1, "meshfold-files")
+
+    def put(self, path: Path, data: bytes) -> None:
+        """Write a file soon, with `write_private`.
+
+        :raises RuntimeError: after `close`
+        """
+        self.run(path, partial(write_private, path, data))
+
+    def run(self, path: Path, change: Callable[[], object]) -> None:
+        """Change a file or folder soon. After an `OSError` the change is repeated from its beginning.
+
+        :raises RuntimeError: after `close`
+        """
+        with self._lock:
+            scheduled = path in self._waiting
+            self._waiting[path] = change
+        if not scheduled:
+            self._thread.submit(self._run_next, path)
+
+    async def settled(self) -> None:
+        """Return when every earlier change was done, or failed.
+
+        :raises RuntimeError: after `close`
+        """
+        await asyncio.wrap_future(self._thread.submit(int))
+
+    def _run_next(self, path: Path) -> None:
+        with self._lock:
+            change = self._waiting.pop(path)
+        try:
+            change()
+        except OSError as error:
+            self._on_done(path, error)
+            if not self._closing.wait(RETRY_S):
+                self._retry(path, change)
+        else:
+            self._on_done(path, None)
+
+    def _retry(self, path: Path, change: Callable[[], object]) -> None:
+        with self._lock:
+            scheduled = path in self._waiting
+            self._waiting.setdefault(path, change)
+        if not scheduled:
+            with contextlib.suppress(RuntimeError):  # closed meanwhile
+                self._thread.submit(self._run_next, path)
+
+    def close(self) -> None:
+        """Return when every change was done, or its last attempt failed. Idempotent."""
+        self._closing.set()
+        self._thread.shutdown()

@@ -1,0 +1,242 @@
+"""State folders: which path can be one, who must own it, and the lock that admits one process."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import pwd
+import stat
+import tempfile
+from collections.abc import Generator, Mapping
+from pathlib import Path
+from typing import IO, Final, Self
+
+from meshfold_core.errors import ConfigError
+from meshfold_core.formats import VERSION_FILE, Format
+from meshfold_mesh.base.files import leads_outside
+from meshfold_mesh.base.forks import register_after_fork
+
+__all__ = ("FolderLock", "check_links", "is_trusted", "state_folder", "taking_turns", "user_folder")
+
+#: A folder with one of these files is a state folder.
+OURS: Final = frozenset(
+    {"lock", "context.json", "authority", "member.json", "join.body", "identity", "root.key", VERSION_FILE}
+)
+#: Entries of an empty file system.
+IGNORED: Final = frozenset({"lost+found"})
+#: The folder in which a service keeps its links to context files. Nothing is written through them.
+CONTEXTS: Final = "contexts"
+
+
+def state_folder(path: Path, option: str = "--dir") -> Path:
+    """Return the absolute path of a state folder: one that does not exist yet, is empty, or has state already.
+
+    The folder and its entries must belong to this user or root. Write permission for everybody is removed.
+
+    :raises ConfigError: if it has other files, cannot be read, belongs to another user, has a symbolic link that leads out of it,
+        or the path has characters that the shell should have replaced
+    :raises NewerFormat: if a newer version has written it
+    """
+    text = str(path)
+    if text.startswith("~") or "$" in text or "\0" in text:
+        raise ConfigError(
+            f"{option} {text!r} cannot be a folder's name here: nothing replaces ~ and $ any more",
+            fix="write the path out",
+            item=option,
+        )
+    absolute = Path(os.path.abspath(path))
+    Format.STATE_FOLDER.check_folder(absolute)
+    try:
+        entries = [entry for entry in os.scandir(absolute) if entry.name not in IGNORED]
+        _check_owners(absolute, entries, option)
+    except FileNotFoundError:
+        return absolute
+    except OSError as error:
+        raise ConfigError(
+            f"cannot use the state directory {path}: {error.strerror}",
+            fix="choose a folder you may write, or leave --dir out",
+            item=option,
+        ) from error
+    names = {entry.name for entry in entries}
+    if names and not names & OURS:
+        raise ConfigError(
+            f"{path} holds files that are not Meshfold's, such as {min(names)}",
+            fix="choose a folder that is empty or new",
+            item=option,
+        )
+    check_links(absolute)
+    return absolute
+
+
+def check_links(folder: Path) -> None:
+    """Return if no symbolic link leads out of a state folder. Meshfold chooses the names in it, and would write through such a link.
+
+    :raises ConfigError: if one does, or a folder of this user in it cannot be listed
+    """
+    waiting = [folder]
+    while waiting:
+        for entry in _entries(waiting.pop()):
+            path = Path(entry.path)
+            if entry.is_dir(follow_symlinks=False):
+                waiting.append(path)
+            elif entry.is_symlink() and path.parent != folder / CONTEXTS and leads_outside(path, folder):
+                raise ConfigError(
+                    f"{path} is a symbolic link that leads out of the state folder",
+                    fix="remove it. To use another disk, mount it there, or move the whole folder",
+                    item=str(path),
+                )
+
+
+def _entries(folder: Path) -> list[os.DirEntry[str]]:
+    """Return the entries of a folder; none if it is gone, or another user keeps it closed, as root does with `lost+found`."""
+    try:
+        return list(os.scandir(folder))
+    except OSError as error:
+        with contextlib.suppress(OSError):
+            if isinstance(error, PermissionError) and folder.stat().st_uid == os.geteuid():
+                raise ConfigError(
+                    f"cannot use the state directory {folder}: {error.strerror}",
+                    fix=f"chmod u+rwx {folder}",
+                    item=str(folder),
+                ) from error
+        return []
+
+
+def user_folder(variable: str, below_home: str, environ: Mapping[str, str] | None = None) -> Path | None:
+    """Return a folder of the user: from the XDG variable, else below the home directory. None for a user without one."""
+    chosen = (os.environ if environ is None else environ).get(variable)
+    if chosen:
+        return Path(chosen)
+    try:
+        return Path.home() / below_home
+    except RuntimeError:
+        return None
+
+
+def is_trusted(status: os.stat_result) -> bool:
+    """Whether a file or folder belongs to this user or to root."""
+    return status.st_uid in (os.geteuid(), 0)
+
+
+def _check_owners(folder: Path, entries: list[os.DirEntry[str]], option: str) -> None:
+    """Return if the folder and its entries belong to this user or root. Remove write permission for everybody.
+
+    :raises ConfigError: if another user did
+    """
+    here = folder.stat()
+    for path, status in (
+        (folder, here),
+        *((Path(entry.path), entry.stat(follow_symlinks=False)) for entry in entries),
+    ):
+        if not is_trusted(status) and not _owns_all(folder, status.st_uid):
+            raise ConfigError(
+                f"{path} belongs to {_name_of(status.st_uid)}, who could change whom this mesh trusts",
+                fix="choose a folder of your own, or make this one yours with chown",
+                item=option,
+            )
+    if here.st_uid == os.geteuid() and here.st_mode & stat.S_IWOTH:
+        folder.chmod(stat.S_IMODE(here.st_mode) & ~stat.S_IWOTH)
+
+
+def _owns_all(folder: Path, uid: int) -> bool:
+    """Whether the file system gives all new files to that user, as some network mounts do."""
+    with tempfile.TemporaryFile(dir=folder) as probe:
+        return os.fstat(probe.fileno()).st_uid == uid
+
+
+def _name_of(uid: int) -> str:
+    try:
+        return f"the user {pwd.getpwuid(uid).pw_name}"
+    except KeyError:
+        return f"the user with the id {uid}"
+
+
+class FolderLock:
+    """A lock on a folder. The system releases it when the process ends."""
+
+    def __init__(
+        self,
+        folder: Path,
+        what: str,
+        *,
+        name: str = "lock",
+        fix: str = "stop that one, or choose another folder with --dir",
+    ) -> None:
+        """Create the lock, not yet acquired.
+
+        :param what: what another holder is, for the error
+        :param name: name of the locked file
+        :param fix: what to do if another process holds it, for the error
+        """
+        self._folder = folder
+        self._what = what
+        self._name = name
+        self._fix = fix
+        self._file: IO[bytes] | None = None
+
+    def acquire(self) -> Self:
+        """Acquire the lock. The folder is created if needed. Idempotent.
+
+        :raises ConfigError: if the folder cannot be used, or another process holds it
+        """
+        if self._file is not None:
+            return self
+        check_links(self._folder)
+        try:
+            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            file = (self._folder / self._name).open("ab")
+        except OSError as error:
+            raise ConfigError(
+                f"cannot use the state directory {self._folder}: {error.strerror}",
+                fix="choose a folder you may write, or leave --dir out",
+                item=str(self._folder),
+            ) from error
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError:
+            file.close()
+            raise ConfigError(
+                f"the state directory {self._folder} is in use by another {self._what}",
+                fix=self._fix,
+                item=str(self._folder),
+                in_use=True,
+            ) from None
+        self._file = file
+        register_after_fork(self)
+        return self
+
+    def release(self) -> None:
+        """Release the lock. Idempotent."""
+        if self._file is not None and not self._file.closed:
+            # Closing is not enough: a child that was just forked may still have the file open.
+            fcntl.flock(self._file, fcntl.LOCK_UN)
+            self._file.close()
+        self._file = None
+
+    def after_fork_in_child(self) -> None:
+        """Close the child's copy, so that the lock is free when the parent ends."""
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+
+    def __enter__(self) -> Self:
+        return self.acquire()
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.release()
+
+
+@contextlib.contextmanager
+def taking_turns(folder: Path) -> Generator[None]:
+    """Wait until no other process or thread is in such a block for this folder. The folder is created if it is missing.
+
+    :raises OSError: if the folder cannot be opened
+    """
+    folder.mkdir(exist_ok=True, mode=0o700)
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,65 @@
+"""`Reply`: a result to await in the node's event loop, or to wait for with `result()` elsewhere."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+from collections.abc import Coroutine, Generator
+from typing import Any, Generic, TypeVar
+
+from meshfold_core.durations import Duration, to_seconds
+from meshfold_core.errors import TransportTimeout, WiringError
+
+__all__ = ("Reply", "is_inside")
+
+T = TypeVar("T")
+
+
+def is_inside(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether this thread runs an event loop."""
+    try:
+        return asyncio.get_running_loop() is loop
+    except RuntimeError:
+        return False
+
+
+class Reply(Generic[T]):
+    """The result of a call that is already running: `await reply`, or `reply.result(timeout)` outside the node's event loop."""
+
+    def __init__(
+        self, work: Coroutine[Any, Any, T] | asyncio.Future[T], loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self._loop = loop
+        self._task: asyncio.Future[T] | None = None
+        self._future: concurrent.futures.Future[T] | None = None
+        if isinstance(work, asyncio.Future):
+            self._task = work
+        elif is_inside(loop):
+            self._task = loop.create_task(work)
+        else:
+            self._future = asyncio.run_coroutine_threadsafe(work, loop)
+
+    def __await__(self) -> Generator[Any, None, T]:
+        if self._task is not None:
+            return self._task.__await__()
+        assert self._future is not None
+        return asyncio.wrap_future(self._future).__await__()
+
+    def result(self, timeout: Duration | None = None) -> T:
+        """Wait for the result without asyncio.
+
+        :param timeout: how long to wait; None waits without limit
+        :raises TransportTimeout: if there is no result in time; the call goes on
+        :raises WiringError: if it is called in the node's event loop, which it would block
+        """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
+        if self._future is None:
+            raise WiringError(
+                "result() inside the node's event loop would block it", fix="await the reply", item="reply"
+            )
+        try:
+            return self._future.result(timeout)
+        except concurrent.futures.TimeoutError:
+            if self._future.done():
+                raise
+            raise TransportTimeout(f"no result within {timeout} s", timeout_s=timeout) from None

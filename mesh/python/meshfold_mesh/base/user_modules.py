@@ -1,0 +1,41 @@
+"""Imports a module that the user has named, such as an app.
+
+The working directory is searched only for a module that is not installed. Otherwise a folder that somebody sent could replace it, or
+supply what it imports.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import os
+import stat
+import sys
+from importlib.machinery import PathFinder
+from types import ModuleType
+
+from meshfold_core.errors import ConfigError
+
+__all__ = ("import_user_module",)
+
+
+def import_user_module(name: str, item: str) -> ModuleType:
+    """Import a module that is installed, in `PYTHONPATH`, or else in the working directory.
+
+    :param item: the option or setting that names it
+    :raises ConfigError: if it is only in the working directory, and everybody may write there
+    :raises ImportError: if there is none. Errors of its code are raised, too
+    """
+    package = name.partition(".")[0]
+    if package and importlib.util.find_spec(package) is None:
+        here = os.getcwd()
+        if PathFinder.find_spec(package, [here]) is not None:
+            if os.stat(here).st_mode & stat.S_IWOTH:
+                raise ConfigError(
+                    f"{package} is not imported from the working directory, because every user may put modules there",
+                    fix="move it to a folder of your own, or name its folder in PYTHONPATH",
+                    item=item,
+                )
+            # It stays on the path, so that worker processes find the module, too.
+            sys.path.append(here)
+    return importlib.import_module(name)

@@ -1,0 +1,151 @@
+"""Checks the arguments of `Node.source` and `Node.sink`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from meshfold_consensus import LEASE_S
+from meshfold_core.durations import Duration, positive_ns, to_seconds
+from meshfold_core.errors import WiringError
+from meshfold_core.model.failure_policy import Retry
+from meshfold_core.model.route import Route, check_route
+from meshfold_core.ports.connectors import Sink, Source, TakesSetpoints
+from meshfold_core.writes.binding import WriteBinding
+from meshfold_mesh.connecting.side_routes import quality_route
+from meshfold_mesh.consumers.options import ConsumerOptions, Since
+from meshfold_mesh.live.handler_spec import HandlerSpec
+
+__all__ = ("SinkOptions", "SourceOptions", "election_of")
+
+_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,63}")
+IDS_MAX: Final = 10_000_000
+LINGER_S_MAX: Final = 60.0
+
+
+def election_of(name: str) -> str:
+    """Return the name of the election of a source with failover."""
+    return f"connectors/{name}"
+
+
+@dataclass(frozen=True, slots=True)
+class SourceOptions:
+    """The checked arguments of `Node.source`."""
+
+    name: str
+    route: Route[Any]
+    failover: bool
+    linger_s: float
+    silent_s: float | None
+    ahead_ns: int | None
+    ids_max: int
+    setpoints: WriteBinding[Any, Any] | None
+    #: the keys that the source is known to have before it connects
+    tag_keys: frozenset[str]
+
+    @classmethod
+    def of(
+        cls,
+        name: str,
+        source: object,
+        into: Route[Any],
+        *,
+        failover: bool = False,
+        linger: Duration = "50ms",
+        silent_after: Duration | None = None,
+        ahead_max: Duration | None = "1m",
+        ids_max: int = 100_000,
+        setpoints: WriteBinding[Any, Any] | None = None,
+    ) -> SourceOptions:
+        """Raises the `WiringError` of `Node.source`."""
+        _check(name, source, Source, into)
+        if into.placeholders:
+            raise WiringError(f"{into.text} has placeholders", fix="fill them with .of(...)", item="into")
+        quality_route(into)
+        if type(ids_max) is not int or not 1 <= ids_max <= IDS_MAX:
+            raise WiringError(f"ids_max cannot be {ids_max!r}", fix=f"use 1 to {IDS_MAX}", item="ids_max")
+        linger_s = to_seconds(linger, "linger")
+        if not 0 <= linger_s <= LINGER_S_MAX:
+            raise WiringError(f"linger cannot be {linger!r}", fix="use at most a minute", item="linger")
+        if into.delay is not None:
+            linger_s = max(linger_s, min(to_seconds(into.delay, "delay"), LINGER_S_MAX))
+        if setpoints is not None and not isinstance(source, TakesSetpoints):
+            raise WiringError(f"{type(source).__name__} takes no setpoints", item="setpoints")
+        if setpoints is not None and setpoints.ack is None:
+            raise WiringError(
+                "without acknowledgements, a writer would not learn that its setpoint was refused",
+                fix="make the binding with acknowledged=True",
+                item="setpoints",
+            )
+        silent_s = None if silent_after is None else positive_ns(silent_after, "silent_after") / 1e9
+        ahead_ns = None if ahead_max is None else positive_ns(ahead_max, "ahead_max")
+        tag_keys = frozenset[str](getattr(source, "tag_keys", ()))
+        return cls(name, into, failover, linger_s, silent_s, ahead_ns, ids_max, setpoints, tag_keys)
+
+    def require_own_tags(self, others: Iterable[SourceOptions]) -> None:
+        """Raise `WiringError` if another source has one of its tags on its route. No reader could tell their values apart."""
+        for other in others:
+            if other.route.address == self.route.address and (shared := other.tag_keys & self.tag_keys):
+                raise WiringError(
+                    f"the source {other.name} has the tag {min(shared)!r:.100} on this route already",
+                    fix="give each source its own route, or its own keys",
+                    item="into",
+                )
+
+
+@dataclass(frozen=True, slots=True)
+class SinkOptions:
+    """The checked arguments of `Node.sink`."""
+
+    consumer: ConsumerOptions
+    route: Route[Any]
+    #: how its writes are called. A run replaces the function
+    calls: HandlerSpec
+    timeout_s: float
+
+    @classmethod
+    def of(
+        cls,
+        name: str,
+        sink: object,
+        of: Route[Any],
+        *,
+        retry: Retry | None = None,
+        since: Since = None,
+        failover: bool = False,
+        lease: Duration = LEASE_S,
+        batch: int | None = None,
+        linger: Duration | None = None,
+        timeout: Duration = "30s",
+    ) -> SinkOptions:
+        """Raises the `WiringError` of `Node.sink`."""
+        _check(name, sink, Sink, of)
+        batch = getattr(sink, "batch", 1000) if batch is None else batch
+        linger = getattr(sink, "linger", "100ms") if linger is None else linger
+        calls = replace(HandlerSpec.of(len, name, 1, retry, batch, linger), is_async=True, takes_events=True)
+        consumer = ConsumerOptions.of(name, retry=calls.retry, since=since, failover=failover, lease=lease)
+        return cls(consumer, of, calls, positive_ns(timeout, "timeout") / 1e9)
+
+
+def _check(name: object, connector: object, kind: type, route: Route[Any]) -> None:
+    what = kind.__name__.lower()
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        raise WiringError(
+            f"{name!r:.80} cannot be the name of a {what}",
+            fix="use up to 64 of a-z, 0-9, _ and -",
+            item="name",
+        )
+    if isinstance(connector, type) or not isinstance(connector, kind):
+        raise WiringError(
+            f"what was given for {name} is not a {what}",
+            fix=f"pass an object with the methods of meshfold.connectors.{kind.__name__}",
+            item=what,
+        )
+    if not check_route(route).has_history:
+        raise WiringError(
+            f"{route.text} does not store its events, so the {what} {name} would lose some",
+            fix='declare the route with keep="7d"',
+            item=route.text,
+        )

@@ -1,0 +1,158 @@
+"""`ConnectorRun`: connects a source again and again, with failover under a lease.
+
+Invariants
+- Each `open` of the connector is followed by one `close`.
+- Whatever the connector raises is a problem, without its secrets, until it works again. It never ends the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from abc import abstractmethod
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, Literal
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import Backoff
+from meshfold_core.errors import MeshfoldError, NotLeader
+from meshfold_core.model.clocks import SystemClock
+from meshfold_core.model.route import Route
+from meshfold_core.ports.connectors import Setup
+from meshfold_mesh.live import Bridge
+from meshfold_mesh.protocol.report import ConnectorRow
+from meshfold_mesh.rpc.election import Election
+
+__all__ = ("BACKOFF", "CLOSE_S", "OPEN_S", "ConnectorRun", "client_name", "is_cancelled")
+
+#: The pauses between two attempts to connect.
+BACKOFF: Final = Backoff(0.2, 10.0)
+#: Seconds that `open` and `close` may take.
+OPEN_S: Final = 30.0
+CLOSE_S: Final = 5.0
+LEASE_S: Final = 5.0
+
+
+class ConnectorRun(Bridge):
+    """Runs one connector until it is closed. It is ready while it is connected, or while another node runs it.
+
+    :param election: None without failover
+    """
+
+    def __init__(
+        self,
+        parent: Scope,
+        name: str,
+        node: str,
+        route: Route[Any],
+        election: Election | None,
+    ) -> None:
+        super().__init__(route, parent, f"the source {name}")
+        self.name = name
+        self._client = client_name(node, name, failover=election is not None)
+        self._election = election
+        self._tally: Counter[str] = Counter()
+        self._phase: Literal["connecting", "connected", "standby"] = "connecting"
+        self._last_error = ""
+        self._worked_ms = 0
+        self._pauses = BACKOFF.pauses()
+
+    def start(self) -> None:
+        """Begin to connect. Any thread may call it."""
+        self._scope.spawn_threadsafe("connecting", self._work if self._election is None else self._campaign)
+
+    @abstractmethod
+    async def _work(self) -> None:
+        """Call `_connection` again and again, until cancelled."""
+
+    async def _campaign(self) -> None:
+        assert self._election is not None
+        while True:
+            self._phase = "standby"
+            self._scope.clear("connection")
+            self._recover()
+            try:
+                async with self._election.lead(lease=LEASE_S):
+                    self._scope.clear("election")
+                    self._phase = "connecting"
+                    await self._work()
+            except NotLeader:
+                self._tally["leases_lost"] += 1
+            except MeshfoldError as error:
+                self._fail(error)
+                self._scope.report("election", f"{self._what} cannot take part in its election: {error}")
+                await asyncio.sleep(LEASE_S)
+
+    async def _connection(
+        self, setup: Setup, use: Callable[[], Awaitable[None]], close: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Open and use the connector until that fails, and close it."""
+        try:
+            await use()
+        except Exception as error:  # noqa: BLE001 - each library has errors of its own
+            if is_cancelled():
+                # Some libraries turn a cancellation into an error.
+                raise asyncio.CancelledError from None
+            self._disconnected(setup.describe(error))
+            self._scope.note_exception(self._what, error, setup.redact)
+        except asyncio.CancelledError:
+            if is_cancelled():
+                raise
+            self._disconnected("it has waited for something that was cancelled")
+        finally:
+            self._phase = "connecting"
+            with contextlib.suppress(Exception):
+                async with asyncio.timeout(CLOSE_S):
+                    await close()
+
+    async def _pause(self) -> None:
+        await asyncio.sleep(next(self._pauses))
+
+    def _disconnected(self, reason: str) -> None:
+        self._tally["failures"] += 1
+        self._last_error = reason
+        self._scope.report("connection", f"{self._what} has failed, and connects again: {reason}")
+        self._state = "starting"
+        self._decided.clear()
+
+    def _connected(self) -> None:
+        self._phase = "connected"
+        self._tally["connections"] += 1
+        self._recover()
+
+    def _worked(self) -> None:
+        """Note that the peer has given or taken something."""
+        self._worked_ms = SystemClock.wall_ns() // 1_000_000
+        self._pauses = BACKOFF.pauses()
+        self._scope.clear("connection")
+
+    def _why_not_ready(self) -> str:
+        return self._last_error or "it has not answered yet"
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """See `Node.source`."""
+        return Counter(self._tally)
+
+    def row(self) -> ConnectorRow:
+        """Return its part of the node's report."""
+        return ConnectorRow(
+            name=self.name,
+            kind="source",
+            route=self.route.text,
+            state=self._phase,
+            counters=dict(self.counters),
+            worked_ms=self._worked_ms or None,
+        )
+
+
+def client_name(node: str, connector: str, *, failover: bool) -> str:
+    """Return the name under which a connector connects to its peer. With failover it is the same on all nodes."""
+    return f"meshfold-{connector}" if failover else f"meshfold-{node}-{connector}"
+
+
+def is_cancelled() -> bool:
+    """Return whether the running task is being cancelled."""
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0

@@ -1,0 +1,117 @@
+"""`ConnectorRuns`: starts the sources and sinks of one node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import WiringError
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_core.ports.connectors import Sink, Source
+from meshfold_mesh.connecting.options import SinkOptions, SourceOptions, election_of
+from meshfold_mesh.connecting.side_routes import quality_route, refused_route
+from meshfold_mesh.connecting.sink_run import SinkDefinition
+from meshfold_mesh.connecting.source_run import SourceRun
+from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.live import Bridge
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.report import ConnectorRow
+from meshfold_mesh.rpc.election import Election
+from meshfold_mesh.rpc.write_server import WriteServer
+from meshfold_mesh.store.outgoing import DurableShare
+from meshfold_mesh.store.routes import DurableRoutes
+
+__all__ = ("ConnectorRuns",)
+
+CONNECTORS_MAX: Final = 1024
+
+
+class ConnectorRuns:
+    """The connectors of a node. They end with the scope.
+
+    :param share: `Node.share`
+    :param write_servers: those of the request routes that the node shares, by address
+    :param election: `Node.election`
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        scope: Scope,
+        routes: DurableRoutes,
+        share: Callable[[Route[Any]], Bridge],
+        write_servers: Mapping[str, WriteServer],
+        election: Callable[[str], Election],
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._scope = scope
+        self._routes = routes
+        self._share = share
+        self._write_servers = write_servers
+        self._election = election
+        self._runs: dict[str, SourceRun] = {}
+        self._sinks: dict[str, tuple[Consumer, SinkDefinition]] = {}
+
+    def rows(self) -> list[ConnectorRow]:
+        """Return the open connectors for the node's report."""
+        sources = [run.row() for run in list(self._runs.values()) if run.state != "closed"]
+        return sources + [
+            task.row() for consumer, task in list(self._sinks.values()) if consumer.state != "closed"
+        ]
+
+    def source(self, source: Source, options: SourceOptions) -> Bridge:
+        """Start a source. Raises as `Node.source`."""
+        if self._me.context.temporary_state:
+            raise WiringError(
+                f"the source {options.name} would lose its position and acknowledged readings with the temporary folder of {self._me.name}",
+                fix="give the node a persistent folder",
+                item=options.name,
+            )
+        self._require_free(options.name)
+        options.require_own_tags(run.options for run in self._runs.values())
+        route = options.route
+        sides: list[Route[Any]] = [quality_route(route), refused_route(route)]
+        requests = [] if options.setpoints is None else [options.setpoints.request]
+        for owned in (route, *sides, *requests):
+            self._trust.require(Action.OWN, owned)
+        shares = [self._durable_share(output) for output in (route, *sides)]
+        election = self._election(election_of(options.name)) if options.failover else None
+        committer = self._routes.committer
+        run = SourceRun(self._me, self._scope, committer, shares, self._serve, source, options, election)
+        self._runs[run.name] = run
+        run.start()
+        return run
+
+    def _durable_share(self, route: Route[Any]) -> DurableShare:
+        share = self._share(route)
+        assert isinstance(share, DurableShare)
+        return share
+
+    def _serve(self, scope: Scope, requests: Route[Any]) -> WriteServer:
+        scope.defer(self._share(requests).close)
+        return self._write_servers[requests.address]
+
+    def sink(self, sink: Sink, options: SinkOptions, start: Callable[[SinkDefinition], Consumer]) -> Consumer:
+        """Start a sink. Raises as `Node.sink`.
+
+        :param start: runs it as a consumer
+        """
+        self._require_free(options.consumer.name)
+        task = SinkDefinition(sink, options)
+        consumer = start(task)
+        self._sinks[consumer.name] = consumer, task
+        return consumer
+
+    def _require_free(self, name: str) -> None:
+        self._runs = {known: run for known, run in self._runs.items() if run.state != "closed"}
+        self._sinks = {known: sink for known, sink in self._sinks.items() if sink[0].state != "closed"}
+        if name in self._runs or name in self._sinks:
+            kind = "source" if name in self._runs else "sink"
+            raise WiringError(f"there is a {kind} {name} already", fix="use another name", item="name")
+        if len(self._runs) + len(self._sinks) >= CONNECTORS_MAX:
+            raise WiringError(f"a node has at most {CONNECTORS_MAX} sources and sinks", item="name")

@@ -1,0 +1,111 @@
+"""`Setpoints`: passes write requests on to the device of a source.
+
+Invariant: a request is written within `DUE_S` of its arrival, while its asker waits, on the connection that was open then, or never.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import EncodeError, Rejected
+from meshfold_core.graph import Graph
+from meshfold_core.logs import get_logger
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_core.ports.connectors import Setup, TakesSetpoints
+from meshfold_core.writes.binding import WriteBinding
+from meshfold_mesh.rpc.write_server import WriteServer
+
+__all__ = ("ServeRequests", "Setpoints")
+
+#: Shares a request route until the scope closes, and returns what takes its requests.
+ServeRequests = Callable[[Scope, Route[Any]], WriteServer]
+
+#: Seconds after its arrival at which a request is given up. It is earlier if its asker stops waiting.
+DUE_S: Final = 3.0
+#: A request that has less time left is not begun.
+BEGIN_S: Final = 1.0
+WAITING_MAX: Final = 256
+
+_log = get_logger("meshfold.mesh")
+
+
+class Setpoints:
+    """Takes the requests of a binding until the scope closes. The key of a request names the tag.
+
+    :param tally: gets `setpoints_written`, `setpoints_refused`, and `setpoints_unknown` for those without an answer
+    :raises GrantDenied: if the node may not share the request route
+    """
+
+    def __init__(
+        self,
+        graph: Graph,
+        scope: Scope,
+        serve: ServeRequests,
+        binding: WriteBinding[Any, Any],
+        device: TakesSetpoints,
+        tally: Counter[str],
+    ) -> None:
+        self._scope = scope
+        self._device = device
+        self._tally = tally
+        #: the requests with their deadlines. None while the device is away
+        self._waiting: asyncio.Queue[tuple[Event[Any], float]] | None = None
+        self._shadow = graph.writes.bind(binding)
+        scope.defer(self._shadow.close)
+        scope.defer(graph.observe(binding.request, self._on_request, replay_latest=False).close)
+        self._server = serve(scope, binding.request)
+
+    def _on_request(self, request: Event[Any]) -> None:
+        """Runs in the thread that publishes the request."""
+        self._scope.call_soon_threadsafe(partial(self._add, request, self._scope.loop.time() + DUE_S))
+
+    def _add(self, request: Event[Any], due_s: float) -> None:
+        due_s = min(due_s, self._scope.loop.time() + self._server.left_s(request))
+        if self._waiting is None:
+            self._refuse(request, "the device is not connected")
+        elif self._waiting.full():
+            self._refuse(request, "too many setpoints wait")
+        else:
+            self._waiting.put_nowait((request, due_s))
+
+    async def serve(self, setup: Setup) -> None:
+        """Write requests while a connection lasts. Raise if one has an unknown outcome, so that the connection is closed."""
+        waiting = self._waiting = asyncio.Queue(WAITING_MAX)
+        try:
+            while True:
+                await self._write(setup, *await waiting.get())
+        finally:
+            self._waiting = None
+            while not waiting.empty():
+                self._refuse(waiting.get_nowait()[0], "the connection has ended")
+
+    async def _write(self, setup: Setup, request: Event[Any], due_s: float) -> None:
+        if request.key is None:
+            return self._refuse(request, "it names no tag: pass key=")
+        if due_s - self._scope.loop.time() < BEGIN_S:
+            return self._refuse(request, "it has waited too long, or its timeout is too short")
+        try:
+            async with asyncio.timeout_at(due_s):
+                value = await self._device.write(request.key, request.value)
+        except Rejected as error:
+            return self._refuse(request, setup.describe(error))
+        except BaseException:
+            self._tally["setpoints_unknown"] += 1
+            raise
+        self._tally["setpoints_written"] += 1
+        try:
+            self._shadow.report(value, cause=request, key=request.key)
+        except EncodeError as error:
+            _log.warning("%s was written, but its value cannot be reported: %s", request.key, error)
+        self._shadow.acknowledge(request)
+
+    def _refuse(self, request: Event[Any], reason: str) -> None:
+        self._tally["setpoints_refused"] += 1
+        _log.warning("the setpoint %r of %s was refused: %s", request.key, request.route.text, reason)
+        self._shadow.acknowledge(request, accepted=False)

@@ -1,0 +1,52 @@
+"""The routes beside that of a source: for the quality of its tags, and for records that cannot be used."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any, Final, Literal, TypeVar
+
+from meshfold_core.model.route import Route
+from meshfold_core.schema import Schema
+
+__all__ = ("Quality", "RefusedRecord", "quality_route", "refused_route")
+
+T = TypeVar("T")
+#: What the broker keeps of each route beside that of a source.
+SIDE_BYTES: Final = 16 * 1024 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Quality:
+    """The quality of a tag from the time of its event on. The key of the event is the tag, or None for the whole source."""
+
+    source: str
+    quality: Literal["good", "uncertain", "bad"]
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RefusedRecord:
+    """A dead letter of a source: something that has arrived, and is no value of its route."""
+
+    source: str
+    reason: str
+    #: what has arrived, up to 256 KiB, and its whole size
+    payload: bytes
+    size: int
+
+
+def quality_route(into: Route[Any]) -> Route[Quality]:
+    """Return the route `STREAM-quality`. Raises `WiringError` if that name is too long."""
+    return _beside(into, "quality", Schema.json(Quality))
+
+
+def refused_route(into: Route[Any]) -> Route[RefusedRecord]:
+    """Return the route `STREAM-refused`. Raises `WiringError` if that name is too long."""
+    return _beside(into, "refused", Schema.json(RefusedRecord))
+
+
+def _beside(into: Route[Any], suffix: str, schema: Schema[T]) -> Route[T]:
+    address = replace(into.addr, stream=f"{into.addr.stream}-{suffix}")
+    return Route(address, schema, into.secrecy, into.shreddable).with_options(
+        keep=into.keep, keep_bytes=SIDE_BYTES
+    )

@@ -1,0 +1,278 @@
+"""`SinkRunner`: a handler whose function writes to a peer. The peer may store the offset with the events, and then says where to begin.
+
+Invariants
+- An offset that the peer gets has passed only events that are written, are in the same call, or are dead letters in a checkpoint.
+- It also names the dead letters that the call redrives. The next call waits until a checkpoint has their removal.
+- The offset of the peer wins, unless the checkpoint knows it and is newer. That includes an earlier one, as after the restore of a backup.
+- A failed write is an attempt only if the peer can be connected right after it, and does not have the events.
+- Each `open` of the sink is followed by one `close`. No message has its secrets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import errno
+import hashlib
+from collections import Counter
+from collections.abc import Awaitable, Sequence
+from typing import Any, Final, Literal, NoReturn, TypeVar
+
+import msgspec
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import DecodeError, Rejected
+from meshfold_core.model.clocks import SystemClock
+from meshfold_core.model.event import Event
+from meshfold_core.ports.connectors import Setup, Sink
+from meshfold_mesh.connecting.options import SinkOptions
+from meshfold_mesh.connecting.run import BACKOFF, CLOSE_S, OPEN_S, client_name, is_cancelled
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.dead_letters import Letter
+from meshfold_mesh.consumers.handlers.handler_inputs import StoredTicket
+from meshfold_mesh.consumers.handlers.handler_runner import HandlerDefinition, HandlerRunner, Ticket
+from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.live.handler_calls import HandlerCalls
+from meshfold_mesh.live.handler_spec import HandlerSpec
+from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand
+from meshfold_mesh.protocol.report import ConnectorRow
+from meshfold_mesh.store import Position
+
+__all__ = ("SinkDefinition",)
+
+T = TypeVar("T")
+
+#: After a rewind or a reset, no offset of the peer counts.
+_END_OF_TIME_NS: Final = 2**63 - 1
+
+
+class _PeerOffset(msgspec.Struct, array_like=True):
+    """What a peer stores with the events of a call."""
+
+    position: Position
+    #: the ids of those that were dead letters. The position had passed them before
+    redriven: list[str]
+
+    @classmethod
+    def decode(cls, stored: bytes) -> _PeerOffset:
+        try:
+            return msgspec.msgpack.decode(stored, type=cls)
+        except msgspec.MsgspecError as error:
+            raise DecodeError(f"not a position: {error}", reason="decode", schema="position") from None
+
+
+def _digest(stored: bytes) -> bytes:
+    return hashlib.sha256(stored).digest()[:16]
+
+
+class SinkDefinition(HandlerDefinition):
+    """See `Node.sink`."""
+
+    kind = "sink"
+
+    def __init__(self, sink: Sink, options: SinkOptions) -> None:
+        super().__init__(options.consumer, options.route, options.calls)
+        self.sink = sink
+        self.timeout_s = options.timeout_s
+        #: of this process
+        self.tally = Counter[str]()
+        self.phase: Literal["connecting", "connected", "standby"] = (
+            "standby" if options.consumer.failover else "connecting"
+        )
+        self.worked_ms: int | None = None
+
+    def _create_runner(
+        self, context: RunContext, scope: Scope, checkpoints: Checkpoints, *, has_survived: bool
+    ) -> HandlerRunner:
+        # A sink spends most of its time waiting for its peer, so a crash says nothing about the event that it has.
+        return SinkRunner(context, scope, self, checkpoints)
+
+    def local_counters(self) -> dict[str, Any]:
+        """See `Node.sink`."""
+        return {**super().local_counters(), **self.tally}
+
+    def row(self) -> ConnectorRow:
+        """Return its part of the node's report."""
+        return ConnectorRow(
+            self.name.work, "sink", self.route.text, self.phase, dict(self.tally), self.worked_ms
+        )
+
+
+class _SinkConnection:
+    """The connection of a sink to its peer, in one run."""
+
+    def __init__(self, scope: Scope, node: str, task: SinkDefinition) -> None:
+        self._scope = scope
+        self._task = task
+        self._client = client_name(node, task.name.work, failover=task.options.failover)
+        self._setup = self._new_setup()
+        self._is_open = False
+        self._pauses = BACKOFF.pauses()
+        task.phase = "connecting"
+        scope.defer(self._end)
+
+    def _new_setup(self) -> Setup:
+        return Setup(self._task.name.work, self._client, self._task.route)
+
+    async def connect(self) -> tuple[bytes | None, bool]:
+        """Try until the peer is connected. Return the offset that it has stored, and whether the first attempt has succeeded."""
+        is_first = True
+        while True:
+            if self._is_open:
+                await self._close()
+                await asyncio.sleep(next(self._pauses))
+            self._setup = self._new_setup()
+            self._is_open = True
+            with contextlib.suppress(OSError):
+                stored = await self._attempt(self._open(), OPEN_S)
+                self._task.phase = "connected"
+                self._task.tally["connections"] += 1
+                self._scope.clear("connection")
+                return stored, is_first
+            is_first = False
+
+    async def _open(self) -> bytes | None:
+        stored = await self._task.sink.open(self._setup)
+        if stored:
+            _PeerOffset.decode(stored)
+        return stored
+
+    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
+        """Write events.
+
+        :raises Rejected: as `Sink.write`
+        :raises OSError: for any other failure. Then `connect` again
+        """
+        task = self._task
+        try:
+            await self._attempt(task.sink.write(events, offset), task.timeout_s, may_reject=True)
+        except Rejected as error:
+            task.tally["rejected"] += len(events) == 1
+            raise Rejected(self._setup.describe(error)) from None
+        task.worked_ms = SystemClock.wall_ns() // 1_000_000
+        self._pauses = BACKOFF.pauses()
+
+    async def _attempt(self, call: Awaitable[T], timeout_s: float, *, may_reject: bool = False) -> T:
+        what = f"the sink {self._task.name.work}"
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await call
+        except Exception as error:
+            if is_cancelled():
+                # Some libraries turn a cancellation into an error.
+                raise asyncio.CancelledError from None
+            if may_reject and isinstance(error, Rejected):
+                raise
+            reason = self._setup.describe(error)
+            self._scope.note_exception(what, error, self._setup.redact)
+        except asyncio.CancelledError:
+            if is_cancelled():
+                raise
+            reason = "it has waited for something that was cancelled"
+        self._task.phase = "connecting"
+        self._task.tally["failures"] += 1
+        self._scope.report("connection", f"{what} has failed, and connects again: {reason}")
+        raise OSError(errno.EIO, reason)
+
+    async def _close(self) -> None:
+        if self._is_open:
+            self._is_open = False
+            with contextlib.suppress(Exception):
+                async with asyncio.timeout(CLOSE_S):
+                    await self._task.sink.close()
+
+    async def _end(self) -> None:
+        self._task.phase = "standby" if self._task.options.failover else "connecting"
+        await self._close()
+
+
+class SinkRunner(HandlerRunner):
+    """One run of a sink."""
+
+    def __init__(
+        self, context: RunContext, scope: Scope, task: SinkDefinition, checkpoints: Checkpoints
+    ) -> None:
+        self._task = task
+        self._connection = _SinkConnection(scope, context.me.name, task)
+        #: whether the last call has redriven dead letters
+        self._has_redriven = False
+        super().__init__(context, scope, task, checkpoints, has_survived=True)
+
+    def _create_calls(self, context: RunContext, spec: HandlerSpec) -> HandlerCalls[Ticket]:
+        calls = super()._create_calls(context, dataclasses.replace(spec, function=self._write))
+        # The connection reports its own failures and timeouts.
+        calls.is_observed = False
+        return calls
+
+    async def _read_all(self) -> NoReturn:
+        stored, _ = await self._connection.connect()
+        head = self._state.head
+        if stored is not None:
+            peer = _PeerOffset.decode(stored) if stored else None
+            offset = None if peer is None else peer.position
+            is_overruled = (0 if offset is None else offset.anchor.time_ns) < head.overrules_until_ns
+            if _digest(stored) != head.peer_digest and not is_overruled:
+                self._inputs.move_to(offset, exact=True)
+                self._remove_letters(self.dead.find(() if peer is None else peer.redriven))
+            head.peer_digest = _digest(stored)
+        head.overrules_until_ns = 0
+        # Before the peer gets another offset.
+        await self._state.commit()
+        if self.definition.options.since in (None, "first"):
+            self._has_started.set()
+        await super()._read_all()
+
+    async def _write(self, events: Sequence[Event[Any]]) -> None:
+        state = self._state
+        if state.has_unsaved_letters or self._has_redriven:
+            await state.commit()
+        redriven = [waiting.ticket.id for waiting in self._calls.taken if isinstance(waiting.ticket, Letter)]
+        self._has_redriven = bool(redriven)
+        offset = self._offset_after_call(redriven)
+        while True:
+            try:
+                await self._connection.write(events, offset)
+                break
+            except OSError:
+                stored, was_up = await self._connection.connect()
+                if stored is not None and _digest(stored) != state.head.peer_digest:
+                    if stored == offset:
+                        # Only the answer was lost.
+                        break
+                    await self._continue_from_peer()
+                if was_up:
+                    raise
+        state.head.peer_digest = _digest(offset)
+        self._task.tally["written"] += len(events)
+        self._task.tally["batches"] += 1
+
+    async def _continue_from_peer(self) -> NoReturn:
+        """End the run, which cancels this call. The next run asks the peer."""
+        self._end_run()
+        await asyncio.Future()
+        raise AssertionError
+
+    def _offset_after_call(self, redriven: list[str]) -> bytes:
+        """Return the offset as it is when the events of the running call are finished."""
+        taken = [
+            (waiting.ticket.pending, waiting.event.seq)
+            for waiting in self._calls.taken
+            if isinstance(waiting.ticket, StoredTicket)
+        ]
+        for pending, seq in taken:
+            pending.remove(seq)
+        encoded = msgspec.msgpack.encode(_PeerOffset(self.position(), redriven))
+        for pending, seq in taken:
+            pending.add(seq)
+        return encoded
+
+    async def _stop_calls(self) -> None:
+        if self._task.phase == "connected":
+            await super()._stop_calls()
+
+    def _move(self, command: ConsumerCommand) -> CommandResult:
+        head = self._state.head
+        until_ns = command.since_ns if command.action == "skip" else _END_OF_TIME_NS
+        head.overrules_until_ns = max(head.overrules_until_ns, until_ns)
+        return super()._move(command)

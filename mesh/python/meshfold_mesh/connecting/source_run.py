@@ -1,0 +1,147 @@
+"""`SourceRun`: reads a source, saves what it has read, and only then acknowledges."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.model.clocks import SystemClock
+from meshfold_core.ports.connectors import Setup, Source, TakesSetpoints
+from meshfold_mesh.connecting.options import SourceOptions
+from meshfold_mesh.connecting.run import OPEN_S, ConnectorRun
+from meshfold_mesh.connecting.setpoints import ServeRequests, Setpoints
+from meshfold_mesh.connecting.side_routes import quality_route, refused_route
+from meshfold_mesh.connecting.source_store import SourceStore
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.rpc.election import Election
+from meshfold_mesh.store.committer import Committer
+from meshfold_mesh.store.outgoing import DurableShare
+
+__all__ = ("SourceRun",)
+
+#: After a read of so many readings the next one follows at once, because the source has a backlog.
+BACKLOG_READINGS: Final = 500
+#: Seconds between two looks at silent tags.
+LOOK_S: Final = 1.0
+#: Seconds after which the connection to a device counts as working, although it has given nothing. Its first poll may still fail.
+QUIET_S: Final = 30.0
+#: Tags that a problem names.
+NAMED_MAX: Final = 3
+
+
+class SourceRun(ConnectorRun):
+    """See `Node.source`."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        parent: Scope,
+        committer: Committer,
+        shares: Sequence[DurableShare],
+        serve: ServeRequests,
+        source: Source,
+        options: SourceOptions,
+        election: Election | None,
+    ) -> None:
+        super().__init__(parent, options.name, me.name, options.route, election)
+        self._graph = me.graph
+        self._serve = serve
+        self._source = source
+        self.options = options
+        self._store = SourceStore(me.graph, committer, shares, options, self._tally)
+        self._problems = me.graph.problems.part(self._what)
+        self._scope.defer(self._problems.close)
+        #: False while readings wait for the disk. Tags are not silent meanwhile
+        self._listens = False
+
+    async def _work(self) -> None:
+        options = self.options
+        source = self._source
+        store = self._store
+        async with self._scope.child("reading") as scope:
+            follows_good = not source.replays or options.silent_s is not None
+            begin = partial(store.open, follows_good=follows_good)
+            while error := await scope.attempt("state", begin, problem=f"{self._what} cannot begin"):
+                self._fail(error)
+                await self._pause()
+            scope.defer(partial(self._problems.clear, "tags"))
+            if store.read_ns:
+                await self._note_gap("the source did not run")
+            setpoints = None
+            if options.setpoints is not None and isinstance(source, TakesSetpoints):
+                setpoints = Setpoints(self._graph, scope, self._serve, options.setpoints, source, self._tally)
+            while True:
+                setup = Setup(self.name, self._client, self.route, store.position)
+                await self._connection(setup, partial(self._use, setup, setpoints), source.close)
+                await self._note_gap(self._last_error)
+                await self._pause()
+
+    async def _note_gap(self, reason: str) -> None:
+        if not self._source.replays:
+            since_ns = self._store.read_ns + 1 if self._store.read_ns else SystemClock.wall_ns()
+            await self._store.save_changes(self._store.qualities.lose_all(reason, since_ns))
+            self._problems.clear("tags")
+
+    async def _use(self, setup: Setup, setpoints: Setpoints | None) -> None:
+        async with asyncio.timeout(OPEN_S):
+            await self._source.open(setup)
+        self._connected()
+        self._store.qualities.restart_silence(self._loop.time())
+        writing = [] if setpoints is None else [setpoints.serve(setup)]
+        await first_of(self._read(), self._watch(), *writing)
+
+    async def _read(self) -> None:
+        loop = self._loop
+        while True:
+            self._listens = True
+            readings = await self._source.read()
+            self._listens = False
+            began_s = loop.time()
+            await self._store.save(readings)
+            async with asyncio.timeout(OPEN_S):
+                await self._source.ack()
+            self._worked()
+            if loop.time() - began_s > LOOK_S:
+                self._store.qualities.restart_silence(loop.time())
+            if readings.missing:
+                self._tally["gaps"] += 1
+                text = f"readings may be missing: {readings.missing} (this is shown until it restarts)"
+                self._problems.report("gap", text, severity="warning")
+            self._listens = True
+            if len(readings.items) < BACKLOG_READINGS:
+                await asyncio.sleep(began_s + self.options.linger_s - loop.time())
+
+    async def _watch(self) -> None:
+        silent_s = self.options.silent_s
+        works_s = self._loop.time() + (0.0 if self._source.replays else QUIET_S)
+        while True:
+            await asyncio.sleep(min(LOOK_S, silent_s or LOOK_S))
+            if self._loop.time() > works_s:
+                self._scope.clear("connection")
+            if silent_s is not None and self._listens:
+                reason = f"it has been silent for {silent_s:g} s"
+                silent = self._store.qualities.lose_silent(
+                    self._loop.time() - silent_s, reason, SystemClock.wall_ns()
+                )
+                await self._store.save_changes(silent)
+            self._report()
+
+    def _report(self) -> None:
+        not_good = {key: state for key, state in self._store.qualities.not_good.items() if key is not None}
+        if not_good:
+            named = [f"{key} is {level}: {why}" for key, (level, why) in list(not_good.items())[:NAMED_MAX]]
+            text = f"tags that are not good: {len(not_good)} ({'; '.join(named)})"
+            self._problems.report("tags", text, fix=f"see the route {quality_route(self.route).text}")
+        else:
+            self._problems.clear("tags")
+        if refused := self._tally["refused"]:
+            self._problems.report(
+                "refused",
+                f"records that it has refused since its start: {refused}; the last: {self._store.last_refusal}",
+                fix=f"they are on the route {refused_route(self.route).text}",
+                severity="warning",
+            )

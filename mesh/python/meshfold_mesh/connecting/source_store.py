@@ -1,0 +1,244 @@
+"""`SourceStore`: publishes the readings of one source, and saves its position with them.
+
+Invariant: one transaction has the events of some readings on all three routes, their position, and the ids that were seen. None of
+those events is sent before it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import AsyncGenerator, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from meshfold_core.durations import instant_ns
+from meshfold_core.errors import MeshfoldError, QueueFull, WiringError, WouldBlock
+from meshfold_core.graph import Graph
+from meshfold_core.model.clocks import SystemClock
+from meshfold_core.model.route import Route
+from meshfold_core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.connecting.options import SourceOptions
+from meshfold_mesh.connecting.qualities import Qualities, QualityChange
+from meshfold_mesh.connecting.recent_ids import RecentIds
+from meshfold_mesh.connecting.side_routes import Quality, RefusedRecord, quality_route, refused_route
+from meshfold_mesh.store.committer import Committer
+from meshfold_mesh.store.outgoing import DurableShare
+
+__all__ = ("SourceStore",)
+
+#: A value must fit into a frame. A larger one would be dropped after its source has acknowledged it.
+VALUE_BYTES_MAX: Final = 512 * 1024
+PAYLOAD_BYTES_MAX: Final = 256 * 1024
+KEY_BYTES_MAX: Final = 255
+
+
+class _SavedSource(msgspec.Struct, array_like=True):
+    position: bytes | None = None
+    #: when the last readings were saved; 0 before the first
+    read_ns: int = 0
+
+
+class SourceStore:
+    """The saved state of a source.
+
+    :param shares: of its route and the two beside it
+    :param tally: gets the readings that were `published`, `repeated`, `refused` or `not_good`
+    """
+
+    def __init__(
+        self,
+        graph: Graph,
+        committer: Committer,
+        shares: Sequence[DurableShare],
+        options: SourceOptions,
+        tally: Counter[str],
+    ) -> None:
+        self._graph = graph
+        self._committer = committer
+        # All sources hold them in the same order.
+        self._shares = sorted(shares, key=lambda share: share.route.address)
+        self._attributions = {share.route.address: share.attribution for share in shares}
+        self._options = options
+        self._tally = tally
+        self._quality = quality_route(options.route)
+        self._refused = refused_route(options.route)
+        self._key = f"source/{options.route.address}/{options.name}"
+        self._saved = _SavedSource()
+        self._ids = RecentIds("", options.ids_max, ())
+        self.qualities = Qualities(follows_good=False)
+        self.last_refusal = ""
+
+    @property
+    def position(self) -> bytes | None:
+        """That of the last readings."""
+        return self._saved.position
+
+    @property
+    def read_ns(self) -> int:
+        """When readings were last saved, in whichever run; 0 if never."""
+        return self._saved.read_ns
+
+    async def open(self, *, follows_good: bool) -> None:
+        """Load what was saved, also by a run in this process that has just ended. Raises as `LocalStore`."""
+        store = self._committer.store
+        async with self._holding():
+            pass
+        await self._committer.wait_for_writes()
+        self._saved = _SavedSource()
+        if note := await store.note(self._key):
+            self._saved = msgspec.msgpack.decode(note, type=_SavedSource)
+        prefix = f"{self._key}/ids/"
+        self._ids = RecentIds(prefix, self._options.ids_max, await store.notes(prefix))
+        good = await store.note(f"{self._key}/good") if follows_good else None
+        tags = msgspec.msgpack.decode(good, type=list[str | None]) if good else []
+        self.qualities = Qualities(follows_good=follows_good, good=tags)
+
+    async def save(self, readings: Readings) -> None:
+        """Publish readings, and return when they are on the disk. It waits for as long as that takes.
+
+        :raises WiringError: if the program has closed the bridge of one of its routes
+        """
+        await poll_until(
+            lambda: all(share.state == "closed" or share.writer.can_seal for share in self._shares)
+        )
+        await (await self._submit(readings, ())).wait()
+
+    async def save_changes(self, changes: Sequence[QualityChange]) -> None:
+        """Publish changes of quality. The next transaction has them."""
+        if changes and self._closed_share() is None:
+            await self._submit(None, changes)
+
+    async def _submit(self, readings: Readings | None, changes: Sequence[QualityChange]) -> asyncio.Event:
+        """Published events cannot be taken back. So only the end of the node interrupts this, and then none of them is written."""
+        transaction = self._transaction(readings, [*changes])
+        return await asyncio.shield(
+            self._committer.scope.isolate(f"saving {self._options.name}", transaction)
+        )
+
+    async def _transaction(self, readings: Readings | None, changes: list[QualityChange]) -> asyncio.Event:
+        async with self._holding():
+            self._require_open()
+            if readings is not None:
+                changes += await self._take_all(readings)
+            for change in changes:
+                quality = Quality(self._options.name, change.quality, _printable(change.reason))
+                await self._publish(self._quality, quality, change.key, change.time_ns)
+            await self._seal()
+            self._require_open()
+            notes = self._ids.take_notes() | {self._key: msgspec.msgpack.encode(self._saved)}
+            if changes:
+                notes[f"{self._key}/good"] = msgspec.msgpack.encode(self.qualities.good)
+            return self._committer.write((), notes)
+
+    @contextlib.asynccontextmanager
+    async def _holding(self) -> AsyncGenerator[None]:
+        async with contextlib.AsyncExitStack() as held:
+            for share in self._shares:
+                await held.enter_async_context(share.holding())
+            yield
+
+    async def _seal(self) -> None:
+        await poll_until(lambda: all(share.state == "closed" or share.seal_held() for share in self._shares))
+
+    def _closed_share(self) -> DurableShare | None:
+        return next((share for share in self._shares if share.state == "closed"), None)
+
+    def _require_open(self) -> None:
+        if (share := self._closed_share()) is not None:
+            raise WiringError(
+                f"the bridge of {share.route.text} was closed",
+                fix="close the source, and declare it again",
+                item=share.route.text,
+            )
+
+    async def _take_all(self, readings: Readings) -> list[QualityChange]:
+        now_ns = SystemClock.wall_ns()
+        now_s = asyncio.get_running_loop().time()
+        changes: list[QualityChange] = []
+        if readings.missing:
+            changes += self.qualities.lose_all(readings.missing, self.read_ns or now_ns)
+        if None in self.qualities.not_good and any(item.key is not None for item in readings.items):
+            del self.qualities.not_good[None]
+            changes.append(QualityChange(None, "good", "", now_ns))
+        for reading in readings.items:
+            if reading.id is not None and not self._ids.add(reading.key, reading.id):
+                self._tally["repeated"] += 1
+            elif change := await self._take(reading, now_ns, now_s):
+                changes.append(change)
+        position = self.position if readings.position is None else readings.position
+        self._saved = _SavedSource(position, now_ns)
+        return changes
+
+    async def _take(self, reading: Reading, now_ns: int, now_s: float) -> QualityChange | None:
+        """Publish a reading, or refuse it. Return how it changes the quality of its tag."""
+        if reading.quality == "refused":
+            await self._refuse(reading, reading.reason)
+            return None
+        key = reading.key
+        try:
+            _check_key(key)
+            time_ns = self._time_of(reading, now_ns)
+            if reading.quality != "good":
+                self._tally["not_good"] += 1
+                return self.qualities.failed(QualityChange(key, reading.quality, reading.reason, time_ns))
+            self._check_size(reading.value)
+            await self._publish(self._options.route, reading.value, key, time_ns)
+        except (MeshfoldError, ValueError, TypeError, OverflowError) as error:
+            await self._refuse(reading, str(error))
+            return None
+        self._tally["published"] += 1
+        # A value that has not changed during a gap has an old time, and does not end the gap earlier.
+        return self.qualities.heard(key, now_s, time_ns if time_ns and time_ns > self.read_ns else now_ns)
+
+    def _time_of(self, reading: Reading, now_ns: int) -> int | None:
+        if reading.time is None:
+            return None
+        time_ns = instant_ns(reading.time, "time")
+        if not 0 <= time_ns < 2**63:
+            raise WiringError("its time is before 1970 or after 2262", item="time")
+        ahead_ns = self._options.ahead_ns
+        if ahead_ns is not None and time_ns > now_ns + ahead_ns:
+            raise WiringError(
+                f"its time is {(time_ns - now_ns) / 1e9:.0f} s ahead of this node's, and would close windows too early",
+                fix="set the clock that is wrong, or raise ahead_max",
+                item="time",
+            )
+        return time_ns
+
+    def _check_size(self, value: object) -> None:
+        route = self._options.route
+        if not isinstance(value, float | int) and len(route.encode_value(value)) > VALUE_BYTES_MAX:
+            raise WiringError(f"it is larger than {VALUE_BYTES_MAX} bytes", item="value")
+
+    async def _refuse(self, reading: Reading, reason: str) -> None:
+        payload = ascii(reading.value).encode() if reading.raw is None else reading.raw
+        record = RefusedRecord(
+            self._options.name, _printable(reason), payload[:PAYLOAD_BYTES_MAX], len(payload)
+        )
+        key = None if reading.key is None else str(reading.key).encode(errors="replace")[:KEY_BYTES_MAX]
+        await self._publish(self._refused, record, key.decode(errors="ignore") if key else None, None)
+        self._tally["refused"] += 1
+        self.last_refusal = record.reason
+
+    async def _publish(self, route: Route[Any], value: object, key: str | None, time_ns: int | None) -> None:
+        try:
+            self._graph.try_publish(route, value, key=key, time=time_ns)
+        except (WouldBlock, QueueFull):
+            await self._seal()
+            await self._graph.apublish(route, value, key=key, time=time_ns)
+        self._attributions[route.address].count()
+
+
+def _check_key(key: object) -> None:
+    if key is not None and not (
+        isinstance(key, str) and key.isprintable() and len(key.encode()) <= KEY_BYTES_MAX
+    ):
+        raise WiringError(f"its key is not a printable text of at most {KEY_BYTES_MAX} bytes", item="key")
+
+
+def _printable(reason: str) -> str:
+    return reason[:REASON_CHARS_MAX].encode(errors="replace").decode()

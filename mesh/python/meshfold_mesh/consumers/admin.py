@@ -1,0 +1,195 @@
+"""`ConsumerAdmin`: answers an operator's commands for the tasks that this node runs, whatever their kind."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from meshfold_core.errors import NotLeader
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.consumers.commands import AppliedCommands
+from meshfold_mesh.consumers.dead_letters import Letter
+from meshfold_mesh.consumers.runner import TaskRunner
+from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
+from meshfold_mesh.member.authorization import administers, holds_action, require_action
+from meshfold_mesh.member.work_names import may_list_consumer, may_run, require_consumer_control
+from meshfold_mesh.protocol.consumers import (
+    CONSUMER_LETTERS,
+    CONSUMER_SHOW,
+    CONSUMER_SYNC,
+    ChangedLetters,
+    ChangeLetters,
+    CommandResult,
+    LetterRow,
+    RunningTask,
+    RunningTasks,
+    ShowTasks,
+    SyncTask,
+    task_label,
+)
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_security import Identity
+
+__all__ = ("ConsumerAdmin",)
+
+#: Seconds that an answer waits for a task that is being restored, and for the checkpoint with a command.
+RESTORE_S: Final = 1.0
+APPLY_S: Final = 7.0
+
+
+class ConsumerAdmin:
+    """Checks grants, and answers a change only after its checkpoint.
+
+    :param find: returns the open consumer with a name
+    """
+
+    def __init__(
+        self, host: ConsumerHost, responder: Responder, find: Callable[[str], TaskConsumer | None]
+    ) -> None:
+        self._node = host.me.name
+        self._book = host.trust.book
+        self._audit = host.records.audit
+        self._find = find
+        responder.serve(CONSUMER_SHOW, self._show)
+        responder.serve(CONSUMER_SYNC, self._sync)
+        responder.serve(CONSUMER_LETTERS, self._change_letters)
+
+    def _runner(self, name: str, task: str) -> TaskRunner | None:
+        consumer = self._find(name)
+        return None if consumer is None else consumer.runner(task)
+
+    async def _wait_for(self, tasks: list[tuple[str, str]]) -> list[TaskRunner]:
+        """Return those of some tasks that run here.
+
+        :raises NotLeader: if none does
+        """
+
+        def is_decided(name: str, task: str) -> bool:
+            consumer = self._find(name)
+            return consumer is None or not consumer.is_restoring(task)
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RESTORE_S):
+                await poll_until(lambda: all(is_decided(*task) for task in tasks))
+        runners = [runner for task in tasks if (runner := self._runner(*task)) is not None]
+        if tasks and not runners:
+            raise NotLeader(
+                f"{self._node} does not run {task_label(*tasks[0])}", group=tasks[0][0], leader=None
+            )
+        return runners
+
+    def _require_control(self, sender: Identity, runner: TaskRunner, action: str) -> None:
+        task = runner.definition
+        routes = [route.address for route in task.inputs]
+        failover = not runner.checkpoints.is_local
+        require_consumer_control(self._book, sender, task.name.work, routes, action, failover=failover)
+
+    async def _show(self, sender: Identity, asked: ShowTasks) -> RunningTasks:
+        book = self._book
+        # Before the lookup, so that a refusal does not tell which names exist.
+        if not holds_action(book, sender, Action.KEY_ADMIN) and not (
+            asked.tasks and all(may_run(book, sender, name) for name, _ in asked.tasks)
+        ):
+            require_action(book, sender, Action.META_READ, "see consumers")
+        runners = await self._wait_for(asked.tasks)
+        return RunningTasks(
+            [self._shown(sender, runner, asked, is_first=runner is runners[0]) for runner in runners]
+        )
+
+    def _shown(
+        self, sender: Identity, runner: TaskRunner, asked: ShowTasks, *, is_first: bool
+    ) -> RunningTask:
+        task = runner.definition
+        if not may_list_consumer(
+            self._book, sender, task.name.work, [route.address for route in task.inputs]
+        ):
+            for route in task.inputs:
+                self._book.require(sender.tag, Action.META_READ, route.addr)
+        letters: list[Letter] = []
+        if is_first and (asked.letters or asked.event):
+            # The workers of a queue see its jobs anyway.
+            if task.kind != "queue" or asked.event:
+                self._require_control(sender, runner, "see the dead letters of")
+            letters = runner.dead.find([asked.event] if asked.event else None)
+            if runner.totals.hidden_letters(runner.dead.shared_events) == runner.dead.shared_events:
+                letters = [letter for letter in letters if not letter.is_shared]
+            letters = letters[-(asked.letters or 1) :]
+        return RunningTask(
+            name=task.name.work,
+            task=task.name.task,
+            node=self._node,
+            failover=not runner.checkpoints.is_local,
+            progress=runner.progress(runner.position()),
+            counters=runner.totals.counters(runner.counters),
+            letters=[self._row(sender, runner, letter, with_value=bool(asked.event)) for letter in letters],
+            queue=runner.queue_details(),
+        )
+
+    def _row(self, sender: Identity, runner: TaskRunner, letter: Letter, *, with_value: bool) -> LetterRow:
+        """The message of an exception often has parts of the value, so both need the same grant."""
+        book = self._book
+        address = Address.parse(letter.address)
+        decision = book.probe(sender.tag, Action.PAYLOAD_OPEN, address)
+        # A letter can be from before the grant.
+        may_open = (decision.allowed and not decision.limits) and (
+            not book.opens_since(sender.tag, Action.PAYLOAD_OPEN, address)
+            or administers(book, sender, (address.text,))
+        )
+        return LetterRow(
+            event=letter.id,
+            route=address.short,
+            events=letter.events,
+            at_ms=letter.at_ms,
+            attempts=letter.attempts,
+            reason=letter.reason if may_open else "",
+            group=letter.group,
+            value=runner.dead.value_text(letter) if may_open and with_value else "",
+        )
+
+    async def _sync(self, sender: Identity, asked: SyncTask) -> CommandResult:
+        (runner,) = await self._wait_for([(asked.name, asked.task)])
+        self._require_control(sender, runner, "move")
+        consumer = self._find(asked.name)
+        assert consumer is not None
+        registration = consumer.registration(asked.task)
+
+        def last_result() -> CommandResult:
+            current = self._runner(asked.name, asked.task) or runner
+            return AppliedCommands.of(current.checkpoints.state.parts).seek
+
+        await registration.report()
+        if (command := registration.command) is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(APPLY_S):
+                    await poll_until(lambda: last_result().id == command.id)
+                    await registration.report()
+        return last_result()
+
+    async def _change_letters(self, sender: Identity, asked: ChangeLetters) -> ChangedLetters:
+        (runner,) = await self._wait_for([(asked.name, asked.task)])
+        self._require_control(sender, runner, f"{asked.action} the dead letters of")
+        async with runner.changing():
+            commands = runner.commands
+            if commands.request != asked.request:
+                letters = runner.dead.find(asked.events)
+                changed = runner.redrive(letters) if asked.action == "redrive" else runner.discard(letters)
+                events = sum(letter.events for letter in changed)
+                commands.request = asked.request
+                commands.letters = _changed_letters(letters, changed)
+                route = next((source.addr.short for source in runner.definition.inputs), "")
+                self._audit.note(sender.name, asked.action, route, True, f"{events} events of {asked.name}")
+            answer = commands.letters
+        return answer
+
+
+def _changed_letters(selected: Sequence[Letter], changed: Sequence[Letter]) -> ChangedLetters:
+    def count(*, is_shared: bool) -> tuple[int, int, int]:
+        done = [letter for letter in changed if letter.is_shared == is_shared]
+        unusable = sum(letter.is_shared == is_shared for letter in selected) - len(done)
+        return len(done), sum(letter.events for letter in done), unusable
+
+    return ChangedLetters(*count(is_shared=False), shared=count(is_shared=True))

@@ -1,0 +1,170 @@
+"""`DiskCheckpoints`: the checkpoints of a task without failover, in the SQLite file of its node.
+
+They are encrypted rows: a snapshot, and the changes after it. One transaction has a checkpoint and the outbox rows of its outputs.
+The committer shares that transaction with the other consumers, sources and routes of the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from meshfold_core.errors import MeshfoldError, StoreDamaged
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.checkpoints.outputs import Outputs
+from meshfold_mesh.consumers.checkpoints.records import JournalRecord, JournalState, OutputBatch, SavedParts
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.store import Origin
+from meshfold_mesh.store.committer import Committer
+from meshfold_mesh.store.local_store import OutboxTotals
+from meshfold_mesh.store.row_log import Row
+from meshfold_security.at_rest import AtRestCipher
+
+__all__ = ("DiskCheckpoints", "FailoverMarker")
+
+#: A snapshot follows when the changes have so many bytes, and at least as many as the last snapshot.
+CHANGES_BYTES: Final = 256 * 1024
+#: Bytes of inputs after which a checkpoint is due. They are read again after a crash.
+INPUT_BYTES: Final = 8 * 1024 * 1024
+#: Bytes that are loaded at once.
+LOAD_BYTES: Final = 4 * 1024 * 1024
+
+_RECORD: Final = msgspec.msgpack.Decoder(JournalRecord)
+
+
+class FailoverMarker(msgspec.Struct, array_like=True, frozen=True):
+    """What a node knows of a consumer's checkpoints at the broker, without asking."""
+
+    #: whether it has declared the consumer with failover, so that the broker may have a newer checkpoint than its disk
+    has_failover: bool = False
+    #: of the lease under which the checkpoint has last moved to a disk; 0 if it never has
+    token: int = 0
+
+
+class DiskCheckpoints(Checkpoints):
+    """Lives as long as the declaration of its task. Call `open` before each run."""
+
+    is_local = True
+
+    def __init__(self, me: ThisNode, committer: Committer, task: TaskName, outputs: Outputs) -> None:
+        self._committer = committer
+        self._task = task
+        self._outputs = outputs
+        self._key = f"checkpoint of {task.text}"
+        self._cipher = AtRestCipher(me.keys, self._key.encode())
+        self.origin_name = task.local_origin_name(me.identity.tag)
+        # The folder may be a restored backup, whose next numbers readers have already seen.
+        self.needs_new_incarnation = True
+        self._marker_key = f"failover of {task.text}"
+        self.marker = FailoverMarker()
+        self._state: JournalState | None = None
+        self._snapshot_bytes = 0
+        self._changes_bytes = 0
+
+    @property
+    def state(self) -> JournalState:
+        """The last checkpoint."""
+        assert self._state is not None
+        return self._state
+
+    async def open(self) -> None:
+        """Load the last checkpoint. It waits for one that an earlier run has passed to the committer.
+
+        :raises MeshfoldError: as `LocalStore`
+        :raises StoreDamaged: if the checkpoint cannot be decrypted
+        """
+        await self._committer.wait_for_writes()
+        await self._outputs.open()
+        if self._state is None:
+            if (marker := await self._committer.store.note(self._marker_key)) is not None:
+                self.marker = msgspec.msgpack.decode(marker, type=FailoverMarker)
+            self._state = await self._load()
+
+    async def _load(self) -> JournalState:
+        state = JournalState()
+        while rows := await self._committer.store.rows(self._key, state.number, LOAD_BYTES):
+            for row in rows:
+                data = self._cipher.decrypt(row.frames)
+                if data is None or not state.apply(record := _RECORD.decode(data)):
+                    raise StoreDamaged(
+                        f"the checkpoint of {self._task.work} is corrupt, or from another node",
+                        fix="restore the node's folder, or give the consumer a new name to begin without a state",
+                        path="durable.db",
+                        offset=row.number,
+                    )
+                self._count(record, row)
+        return state
+
+    def _count(self, record: JournalRecord, row: Row) -> None:
+        if record.kind == "snapshot":
+            self._snapshot_bytes = len(row.frames)
+            self._changes_bytes = 0
+        else:
+            self._changes_bytes += len(row.frames)
+
+    def input_bytes_max(self, committed_bytes: int) -> float:
+        """See `Checkpoints.input_bytes_max`."""
+        return INPUT_BYTES
+
+    def wants_snapshot(self, parts: SavedParts | None = None) -> bool:
+        """See `Checkpoints.wants_snapshot`."""
+        is_due = not self.state.number or self._changes_bytes >= max(CHANGES_BYTES, self._snapshot_bytes)
+        return parts is None and is_due
+
+    async def commit(
+        self, parts: SavedParts, outputs: list[OutputBatch], origin: Origin, events: int
+    ) -> None:
+        """See `Checkpoints.commit`. It waits while an outbox is full, and while the disk fails."""
+        rows = await self._outputs.stage(outputs, origin)
+        latest = [
+            output
+            for output in outputs
+            if self._outputs.is_forwarded(output) and not self._outputs.is_live(output)
+        ]
+        create = self.state.snapshot if self.wants_snapshot() else self.state.change
+        record = create(0, self.state.number + 1, parts, latest)
+        await self._write(record, rows, {}, self._committed)
+
+    def _committed(self) -> None:
+        self.needs_new_incarnation = False
+        self._outputs.written()
+
+    async def replace(self, parts: Mapping[str, bytes], marker: FailoverMarker) -> None:
+        """Store a checkpoint that no run has made, together with a marker. It waits while the disk fails."""
+        record = self.state.snapshot(0, self.state.number + 1, parts, [])
+        notes = {self._marker_key: msgspec.msgpack.encode(marker)}
+        await self._write(record, [], notes, partial(self._marked, marker))
+
+    def set_marker(self, marker: FailoverMarker) -> asyncio.Event:
+        """Begin to store a marker. Return an event that is set when it is on the disk."""
+        notes = {self._marker_key: msgspec.msgpack.encode(marker)}
+        return self._committer.write([], notes, partial(self._marked, marker))
+
+    def _marked(self, marker: FailoverMarker) -> None:
+        self.marker = marker
+
+    async def _write(
+        self, record: JournalRecord, rows: list[Row], notes: Mapping[str, bytes], then: Callable[[], None]
+    ) -> None:
+        row = Row(self._key, record.number, 0, 0, self._cipher.encrypt(msgspec.msgpack.encode(record)))
+
+        def written() -> None:
+            self.state.apply(record)
+            self._count(record, row)
+            then()
+
+        await self._committer.write([*rows, row], notes, written).wait()
+        if record.kind == "snapshot":
+            # After a failure, the next snapshot deletes them.
+            with contextlib.suppress(MeshfoldError):
+                await self._committer.store.evict(self._key, OutboxTotals(record.number - 1), before_ms=1)
+
+    async def send(self, outputs: list[OutputBatch], origin: Origin) -> None:
+        """Forward the outputs without an outbox. The outboxes already send what `commit` has written."""
+        await self._outputs.forward(outputs, origin)

@@ -1,0 +1,174 @@
+"""`Outputs`: the outboxes of a consumer on one node. They let the node work offline, and refill a broker that has lost data."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import TooLarge, WouldBlock
+from meshfold_core.graph import Graph
+from meshfold_core.model.route import Route
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.store import Origin
+from meshfold_mesh.store.attribution import RouteAttribution
+from meshfold_mesh.store.entry import EntryHeader
+from meshfold_mesh.store.options import ShareOptions
+from meshfold_mesh.store.routes import DurableRoutes
+from meshfold_mesh.store.row_log import Row
+from meshfold_mesh.store.writer import RouteWriter
+from meshfold_native import batch_events
+
+__all__ = ("Outputs",)
+
+#: A larger batch cannot be sealed.
+BATCH_BYTES_MAX: Final = 60 * 1024 * 1024
+#: Seconds that closing waits for the broker.
+CLOSE_S: Final = 3.0
+
+
+class Outputs:
+    """A writer for each output with a history, for all tasks of the consumer. The writers also run while this node stands by.
+
+    Live outputs and latest values are **forwarded** instead: published in the node's graph, which shares them.
+
+    :param graph: that of the node
+    :param send_early: whether a row may be sent while it is being written, because its checkpoint is already stored
+    """
+
+    def __init__(
+        self,
+        graph: Graph,
+        durable: DurableRoutes,
+        scope: Scope,
+        consumer: str,
+        routes: Sequence[Route[Any]],
+        *,
+        send_early: bool,
+    ) -> None:
+        self._graph = graph
+        self._durable = durable
+        self._log = durable.log
+        self._earlier = durable.earlier
+        self._committer = durable.committer
+        self._forwarded = {route.address: route for route in routes if not route.has_history}
+        sending = scope.child("outputs")
+        #: by address
+        self.writers = {
+            route.address: durable.writer(
+                sending.child(route.text),
+                route,
+                ShareOptions.of(route),
+                f"{route.address} of {consumer}",
+                send_early=send_early,
+            )
+            for route in routes
+            if route.has_history
+        }
+        scope.defer(self._save)
+        scope.defer(sending.close)
+        scope.defer(self._send_briefly)
+
+    async def open(self) -> None:
+        """Continue with the outboxes of earlier runs. It may be repeated. Raises as `LocalStore`."""
+        for writer in self.writers.values():
+            if not writer.outbox.is_open:
+                await self._earlier.hand_over(
+                    writer.route, ShareOptions.of(writer.route), writer.outbox.rows.name
+                )
+                await writer.outbox.open()
+                self._committer.outputs.append(writer)
+                writer.start()
+
+    async def stage(self, outputs: Sequence[OutputBatch], origin: Origin) -> list[Row]:
+        """Wait until the outboxes have room, and add all batches at once. The caller writes the rows, and then calls `written`.
+
+        :raises TooLarge: if a batch cannot be stored; none was added
+        """
+        outputs = [output for output in outputs if output.address in self.writers]
+        for output in outputs:
+            if output.size_bytes > BATCH_BYTES_MAX:
+                raise TooLarge(
+                    f"a result on {self.writers[output.address].route.text} has {output.size_bytes} bytes",
+                    fix="publish at most 60 MiB in one event",
+                    item=output.address,
+                    because="step",
+                )
+        await poll_until(lambda: all(self.writers[output.address].can_seal for output in outputs))
+        header = EntryHeader(0, origin)
+        return [self.writers[output.address].seal(output, header, output.schema_id) for output in outputs]
+
+    def is_live(self, output: OutputBatch) -> bool:
+        """Return whether a batch is for a live route, so that no later run may send it again."""
+        route = self._forwarded.get(output.address)
+        return route is not None and not route.is_durable
+
+    def is_forwarded(self, output: OutputBatch) -> bool:
+        """Return whether a batch is for `forward`."""
+        return output.address in self._forwarded
+
+    async def forward(self, outputs: Sequence[OutputBatch], origin: Origin) -> None:
+        """Publish the batches that have no writer. Return when the latest values among them are on the disk."""
+        latest: set[str] = set()
+        for output in outputs:
+            route = self._forwarded.get(output.address)
+            if route is None or output.schema_id != route.schema.id:
+                continue
+            publisher: Graph | RouteAttribution = self._graph
+            if (share := self._durable.shared(route.address)) is not None:
+                # They have already waited for the route's `delay`, before their checkpoint.
+                latest.add(route.address)
+                publisher = share.attribution
+            for event in batch_events(
+                route, output.meta, output.payload, origin.producer, origin.incarnation, ()
+            ):
+                try:
+                    publisher.try_publish(route, event.value, key=event.key, time=event.time, parents=[event])
+                except WouldBlock:
+                    await publisher.apublish(
+                        route, event.value, key=event.key, time=event.time, parents=[event]
+                    )
+        await self._durable.wait_for_outputs(latest, at_broker=False)
+
+    def written(self) -> None:
+        """Let the outboxes send the rows that `stage` has returned."""
+        for writer in self.writers.values():
+            if writer.outbox.written < writer.outbox.last:
+                writer.outbox.written = writer.outbox.last
+                writer.outbox.notify()
+
+    async def wait_until_sent(self) -> None:
+        """Return when the broker has all rows that are on the disk.
+
+        :raises MeshfoldError: if it refuses them
+        """
+        for writer in self.writers.values():
+            await writer.outbox.until(partial(_is_sent, writer))
+            if writer.outbox.sent < writer.outbox.written and (error := writer.refusal):
+                raise error.with_traceback(None)
+
+    async def _send_briefly(self) -> None:
+        """What takes longer is sent after the close."""
+        if self._log.reachable and self._log.policy_sync.hears_voters:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_S):
+                    for writer in self.writers.values():
+                        await writer.outbox.until(partial(_is_sent, writer))
+
+    async def _save(self) -> None:
+        """Write the rest to the disk, and let the node send it."""
+        for writer in self.writers.values():
+            if writer in self._committer.outputs:
+                if writer.outbox.written < writer.outbox.last:
+                    await self._committer.commit()
+                self._committer.remove_output(writer)
+                await writer.save()
+            self._earlier.take_back(writer.outbox.rows.name)
+
+
+def _is_sent(writer: RouteWriter) -> bool:
+    return writer.outbox.sent >= writer.outbox.written or writer.refusal is not None

@@ -1,0 +1,192 @@
+"""The records of a journal, and the state that follows from them. No network, no clock."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final, Literal, TypeAlias
+
+import msgspec
+
+from meshfold_core.operators.state_changes import Increment
+
+__all__ = (
+    "FRAME_BYTES",
+    "JournalRecord",
+    "JournalState",
+    "OutputBatch",
+    "SavedParts",
+    "commits_between",
+    "framed",
+    "next_number",
+    "unframed",
+)
+
+#: Bytes that a batch needs in the store beyond its events, with its share of the proofs.
+FRAME_BYTES: Final = 1024
+#: A state in named parts. An increment is appended to the part of the last commit.
+SavedParts: TypeAlias = Mapping[str, bytes | Increment]
+
+#: The numbers of a term begin at its token times this. So they are above those of earlier terms, even of lost ones.
+#: A term may have more commits: tokens are indexes of the control log, which gets an entry for each mark, and marks are
+#: far fewer commits apart. After restores a token has up to 49 bits, and the product must fit into 63.
+TERM_COMMITS: Final = 1 << 12
+
+
+def framed(data: bytes) -> bytes:
+    """Return bytes behind their length, for a part that consists of its increments."""
+    return len(data).to_bytes(4) + data
+
+
+def unframed(part: bytes) -> Iterator[memoryview]:
+    """Yield what was `framed` and appended to a part."""
+    view = memoryview(part)
+    while view:
+        end = 4 + int.from_bytes(view[:4])
+        yield view[4:end]
+        view = view[end:]
+
+
+def next_number(last: int, token: int) -> int:
+    """Return the number of the commit after `last`, in the term with this token."""
+    return max(last, token * TERM_COMMITS) + 1
+
+
+def commits_between(after: int, last: int) -> int:
+    """Return how many commits there were at least after one number, up to another."""
+    return max(0, min(last - after, (last - 1) % TERM_COMMITS + 1))
+
+
+class OutputBatch(msgspec.Struct, array_like=True, frozen=True):
+    """A batch of events for a route."""
+
+    address: str
+    first_seq: int
+    count: int
+    meta: bytes
+    payload: bytes
+    #: a successor that stores it may have another schema
+    schema_id: bytes
+    #: whether an event has the taint TRUST_MIXED_SOURCES, so that the batch must not be compressed
+    mixed_sources: bool = False
+
+    @property
+    def size_bytes(self) -> int:
+        """The bytes of its events."""
+        return len(self.meta) + len(self.payload)
+
+
+class JournalRecord(msgspec.Struct, array_like=True, frozen=True):
+    """A claim, or a commit: a `snapshot` with all parts of the state, or a `change` of the commit before it."""
+
+    kind: Literal["claim", "snapshot", "change"]
+    token: int
+    number: int = 0
+    #: None removes a part
+    parts: dict[str, bytes | None] = {}
+    outputs: list[OutputBatch] = []
+    #: of a change: the number of the commit before it, and the bytes to append to parts
+    after: int = 0
+    increments: dict[str, bytes] = {}
+
+
+@dataclass(slots=True)
+class JournalState:
+    """The last commit that counts."""
+
+    #: the highest token so far
+    token: int = 0
+    number: int = 0
+    #: each part as it was last written whole, and what was appended to it since
+    parts: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    appended: dict[str, bytearray] = field(default_factory=dict[str, bytearray])
+    outputs: list[OutputBatch] = field(default_factory=list[OutputBatch])
+    #: the highest number of a commit that could not be applied, because one before it is missing
+    unreachable: int = 0
+
+    def apply(self, record: JournalRecord) -> bool:
+        """Take the next record of the journal. Return whether it counts."""
+        if record.token < self.token:
+            return False
+        self.token = record.token
+        if record.kind == "claim":
+            return True
+        if record.number <= self.number:
+            return False
+        if record.kind == "change" and record.after != self.number:
+            self.unreachable = max(self.unreachable, record.number)
+            return False
+        if record.kind == "snapshot":
+            self.parts = {}
+            self.appended = {}
+        for name, data in record.parts.items():
+            self.appended.pop(name, None)
+            if data is None:
+                self.parts.pop(name, None)
+            else:
+                self.parts[name] = data
+        for name, increment in record.increments.items():
+            self.appended.setdefault(name, bytearray()).extend(increment)
+        self.number = record.number
+        self.outputs = record.outputs
+        return True
+
+    @property
+    def size_bytes(self) -> int:
+        """The bytes of all parts, with what was appended."""
+        return sum(map(len, self.parts.values())) + sum(map(len, self.appended.values()))
+
+    def joined(self) -> dict[str, bytes]:
+        """Return each part with what was appended to it."""
+        return {name: data + self.appended.get(name, b"") for name, data in self.parts.items()}
+
+    def sizes(self, parts: SavedParts) -> tuple[int, int]:
+        """Return the bytes of whole parts, and the appended bytes, that the state would have with these parts."""
+        whole = appended = 0
+        for name, part in parts.items():
+            if isinstance(part, Increment):
+                whole += len(name) + len(self.parts[name])
+                appended += len(self.appended.get(name, b"")) + len(part.data)
+            else:
+                whole += len(name) + len(part)
+        return whole, appended
+
+    def added_bytes(self, parts: SavedParts) -> int:
+        """Return the bytes by which these parts are longer than those of the state. Shorter ones do not count."""
+        return sum(
+            len(part.data)
+            if isinstance(part, Increment)
+            else max(0, len(part) - len(self.parts.get(name, b"")) - len(self.appended.get(name, b"")))
+            for name, part in parts.items()
+        )
+
+    def changed_bytes(self, parts: SavedParts) -> int:
+        """Return about how many bytes `change` would have for these parts."""
+        return sum(
+            len(part.data) if isinstance(part, Increment) else len(part) * (part != self.parts.get(name))
+            for name, part in parts.items()
+        )
+
+    def change(self, token: int, number: int, parts: SavedParts, outputs: list[OutputBatch]) -> JournalRecord:
+        """Return the record after which the state has these parts. It has only those that differ."""
+        changed: dict[str, bytes | None] = {name: None for name in self.parts if name not in parts}
+        increments: dict[str, bytes] = {}
+        for name, part in parts.items():
+            if not isinstance(part, Increment):
+                if name in self.appended or part != self.parts.get(name):
+                    changed[name] = part
+            elif part.data:
+                increments[name] = part.data
+        return JournalRecord("change", token, number, changed, outputs, self.number, increments)
+
+    def snapshot(
+        self, token: int, number: int, parts: SavedParts, outputs: list[OutputBatch]
+    ) -> JournalRecord:
+        """Return a record with the same effect that needs no earlier one."""
+        whole: dict[str, bytes | None] = {
+            name: b"".join((self.parts[name], self.appended.get(name, b""), part.data))
+            if isinstance(part, Increment)
+            else part
+            for name, part in parts.items()
+        }
+        return JournalRecord("snapshot", token, number, whole, outputs)

@@ -1,0 +1,71 @@
+"""The effect of an operator's commands on a checkpoint, for all kinds of consumers. No network, no clock."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from meshfold_core.model.route import Route
+from meshfold_mesh.protocol.consumers import ChangedLetters, CommandResult, ConsumerCommand, InputCount
+from meshfold_mesh.store import Position
+
+__all__ = ("AppliedCommands", "input_counts", "moved", "skipped_events")
+
+_PART: Final = "commands"
+
+
+class AppliedCommands(msgspec.Struct, array_like=True):
+    """The last commands. They are saved with their effects, so each happens once."""
+
+    seek: CommandResult = CommandResult()
+    #: the last request about dead letters, and its answer
+    request: str = ""
+    letters: ChangedLetters = ChangedLetters()
+    #: of a pipeline: how far it had read before a rewind, by the broker's clock
+    rewound_from_ns: int = 0
+
+    @classmethod
+    def of(cls, saved: Mapping[str, bytes]) -> AppliedCommands:
+        """Return those in the parts of a checkpoint."""
+        return msgspec.msgpack.decode(saved[_PART], type=cls) if _PART in saved else cls()
+
+    @property
+    def parts(self) -> dict[str, bytes]:
+        """Its part of the next checkpoint."""
+        return {_PART: msgspec.msgpack.encode(self)} if self.seek.id or self.request else {}
+
+
+def input_counts(position: Position, routes: Sequence[Route[Any]]) -> list[InputCount]:
+    """Return how many events of each route a position has passed."""
+    counts = ((route.address, position.finished(route)) for route in routes)
+    return [
+        InputCount(address) if passed is None else InputCount(address, passed.generation, passed.events)
+        for address, passed in counts
+    ]
+
+
+def moved(position: Position, command: ConsumerCommand) -> Position | None:
+    """Return the position after a command. None is that of a new consumer. A rewind never moves forward, and a skip never back."""
+    if command.action == "reset":
+        return None
+    if command.action == "rewind":
+        return position.rewound(command.since_ns)
+    if command.since_ns <= max(position.anchor.time_ns, position.since_ns or 0):
+        return position
+    return position.skipped_to(command.since_ns)
+
+
+def skipped_events(position: Position, routes: Sequence[Route[Any]], command: ConsumerCommand) -> int | None:
+    """Return how many events a command leaves out. None if that is not known."""
+    if command.action != "skip" or moved(position, command) is position:
+        return 0
+    passed = {count.route: count for count in input_counts(position, routes)}
+    skipped = 0
+    for stored in command.stored:
+        own = passed.get(stored.route)
+        if own is None or own.events is None or own.generation not in ("", stored.generation):
+            return None
+        skipped += max(0, (stored.events or 0) - own.events)
+    return skipped if command.stored else None

@@ -1,0 +1,142 @@
+"""`BrokerCheckpoints`: the checkpoints of a task with failover, in its journal at the broker, for one run under one lease."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from meshfold_consensus import Lease
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.errors import StoreUnavailable
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.checkpoints.outputs import Outputs
+from meshfold_mesh.consumers.checkpoints.records import JournalState, OutputBatch, SavedParts
+from meshfold_mesh.consumers.failover.journal import TaskJournal
+from meshfold_mesh.consumers.failover.trimmer import Trimmer
+from meshfold_mesh.consumers.runner import TaskDefinition
+from meshfold_mesh.consumers.task_consumer import ConsumerHost
+from meshfold_mesh.rpc.voter_client import TRANSIENT
+from meshfold_mesh.store import Origin
+from meshfold_mesh.store.entry import EntryHeader
+
+__all__ = ("BrokerCheckpoints",)
+
+#: Bytes of inputs after which reading waits for a checkpoint.
+READ_BYTES: Final = 256 * 1024
+#: A checkpoint takes several round trips. If these are longer than so many seconds, it has more inputs, up to the factor.
+ROUND_TRIP_S: Final = 0.02
+READ_FACTOR_MAX: Final = 16
+#: Seconds between two checks of the store and the keys.
+CHECK_S: Final = 5.0
+
+
+class BrokerCheckpoints(Checkpoints):
+    """Commits to a journal that is claimed."""
+
+    is_local = False
+
+    def __init__(
+        self,
+        host: ConsumerHost,
+        task: TaskDefinition,
+        lease: Lease,
+        journal: TaskJournal,
+        outputs: Outputs,
+    ) -> None:
+        self._host = host
+        self._log = host.durable.log
+        self._task = task
+        self._outputs = outputs
+        self._trimmer = Trimmer(self._log, task.name.journal, journal)
+        self.lease = lease
+        self.journal = journal
+        self.origin_name = task.name.election.encode()
+        self.token = lease.token.number
+        self.guard = f"fence {lease.token}"
+        self.limit_bytes = task.state_bytes
+
+    @property
+    def state(self) -> JournalState:
+        """The last checkpoint."""
+        return self.journal.state
+
+    @property
+    def last_sent(self) -> int:
+        """See `Checkpoints.last_sent`."""
+        return self.journal.last_sent
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the lease lasts."""
+        return self.lease.valid
+
+    @property
+    def events_max(self) -> int:
+        """See `CommitLimit`."""
+        return self.journal.limit.events
+
+    def input_bytes_max(self, committed_bytes: int) -> float:
+        """See `Checkpoints.input_bytes_max`."""
+        log = self._log
+        factor = min(max(log.downlink.window.round_trip_s / ROUND_TRIP_S, 1), READ_FACTOR_MAX)
+        if not log.jetstream.uplink.is_slow:
+            return READ_BYTES * factor
+        # Inputs may become outputs or state, and no lease is renewed while their checkpoint is in transit.
+        inputs_per_byte = committed_bytes / max(self.journal.written_bytes, 1)
+        return min(READ_BYTES * factor, log.jetstream.uplink.entry_bytes * max(inputs_per_byte, 1))
+
+    def wants_snapshot(self, parts: SavedParts | None = None) -> bool:
+        """See `Checkpoints.wants_snapshot`."""
+        if parts is None:
+            return self.journal.wants_snapshot
+        if self.journal.takes_increments(parts):
+            return False
+        self.journal.request_snapshot()
+        return True
+
+    async def commit(
+        self, parts: SavedParts, outputs: list[OutputBatch], origin: Origin, events: int
+    ) -> None:
+        """See `Checkpoints.commit`."""
+        added_bytes = self.state.added_bytes(parts) + sum(output.size_bytes for output in outputs)
+        self.journal.limit.note_events(events, added_bytes)
+        await self.journal.commit(parts, [output for output in outputs if not self._outputs.is_live(output)])
+        self._trimmer.committed()
+
+    async def replace(self, parts: Mapping[str, bytes]) -> None:
+        """Store a checkpoint that no run has made, and remove all earlier ones from the journal. Raises as `commit`."""
+        self.journal.request_snapshot()
+        await self.journal.commit(parts, [])
+        await self._trimmer.trim()
+
+    async def send(self, outputs: list[OutputBatch], origin: Origin) -> None:
+        """Return when the broker has the outputs. So only those of the last checkpoint can be missing after a takeover."""
+        header = EntryHeader(self.lease.token.number, origin)
+        for output in outputs:
+            self.lease.check()
+            if self._outputs.is_forwarded(output):
+                await self._outputs.forward([output], origin)
+            else:
+                await self._outputs.writers[output.address].append(output, header, output.schema_id)
+
+    async def maintain(self, request_checkpoint: Callable[[], object]) -> None:
+        """Trim the journal, and return if the broker has lost data."""
+        await first_of(self._trimmer.run(), self._watch_store(request_checkpoint))
+
+    async def _watch_store(self, request_checkpoint: Callable[[], object]) -> None:
+        """Write a snapshot with the keys of this run, and when they are rotated, so that no successor needs old ones."""
+        route = self._task.name.journal
+        keys = None
+        while True:
+            before = keys
+            keys = self._host.keyring.epochs.vector(route.addr.tokens, self._host.me.clock.now_ms())
+            if before is not None and (before != keys or not self.journal.snapshot_seq):
+                self.journal.request_snapshot()
+                request_checkpoint()
+            await asyncio.sleep(CHECK_S)
+            with contextlib.suppress(*TRANSIENT, StoreUnavailable):
+                were_lost = await self._log.last_entries.were_lost(route)
+                if were_lost or await self._log.generation(route) != self.journal.generation:
+                    return

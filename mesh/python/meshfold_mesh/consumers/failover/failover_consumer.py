@@ -1,0 +1,184 @@
+"""`FailoverConsumer`: this node's part in a consumer whose tasks run on whichever node has their lease."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from meshfold_consensus import Candidate
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import end_jobs, wait_for_event
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.registry import Action
+from meshfold_mesh.consumers.batch_decoder import incomplete_input
+from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
+from meshfold_mesh.consumers.consumer import TaskStatus
+from meshfold_mesh.consumers.failover.candidacy import Candidacy
+from meshfold_mesh.consumers.failover.claims import TaskClaims
+from meshfold_mesh.consumers.failover.migration import MigrationToBroker
+from meshfold_mesh.consumers.failover.reassignment import Reassignment
+from meshfold_mesh.consumers.options import ConsumerOptions
+from meshfold_mesh.consumers.partitions.totals import Totals
+from meshfold_mesh.consumers.runner import TaskDefinition
+from meshfold_mesh.consumers.supervisor import may_pass
+from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
+from meshfold_mesh.member.work_names import TaskName, require_work
+
+__all__ = ("FailoverConsumer",)
+
+#: Seconds between two reports: with partitions, which are placed by them, and with one task.
+PLACE_S: Final = 0.25
+REPORT_S: Final = 1.0
+
+
+class FailoverConsumer(TaskConsumer):
+    """If it fails on this node, the other nodes continue."""
+
+    def __init__(
+        self, host: ConsumerHost, scope: Scope, options: ConsumerOptions, tasks: Sequence[TaskDefinition]
+    ) -> None:
+        self._candidacies: dict[str, Candidacy] = {}
+        super().__init__(host, scope, options, tasks)
+        self._log = host.durable.log
+        self._round_s = REPORT_S if len(tasks) == 1 else PLACE_S
+        claims = TaskClaims(host, self._context, options, tasks, self._outboxes)
+        self._roster = claims.roster
+        self._wake = asyncio.Event()
+        main = TaskName(self.name, "main")
+        disk = DiskCheckpoints(host.me, host.durable.committer, main, self._outboxes)
+        self._migration = MigrationToBroker(claims, disk, self._become_ready)
+        self._reassignment = Reassignment(claims, self._migration.require_unfenced, self._wake.set)
+        self._context.scope.defer(self._reassignment.close)
+        self._candidacies = {
+            task.name.task: self._candidacy(task, claims.candidate(task), is_alone=len(tasks) == 1)
+            for task in tasks
+        }
+        claims.candidacies.update(self._candidacies)
+        self._campaigns: dict[str, asyncio.Task[object]] = {}
+        self._context.scope.defer(self._withdraw)
+        self._context.scope.spawn_threadsafe("following the roster", self._take_part)
+
+    def _candidacy(self, task: TaskDefinition, candidate: Candidate, *, is_alone: bool) -> Candidacy:
+        return Candidacy(
+            self._host,
+            self._context,
+            task,
+            candidate,
+            self._roster,
+            self._outboxes,
+            self._wake.set,
+            self._reassignment.admit,
+            is_alone=is_alone,
+        )
+
+    @property
+    def _supervisors(self) -> Mapping[str, Candidacy]:
+        return self._candidacies
+
+    def tasks(self) -> list[TaskStatus]:
+        """See `Consumer.tasks`."""
+        return [self._status(task) for task in self._candidacies]
+
+    def _status(self, task: str) -> TaskStatus:
+        if (holder := self._roster.holder(task)) is None:
+            return TaskStatus(task, None, 0, {})
+        node, report = holder
+        runner = self.runner(task) if node == self._host.me.name else None
+        return TaskStatus(
+            task, node, report.token, Totals(task, self._counters_of).counters((runner or report).counters)
+        )
+
+    def _counters_of(self, task: str) -> Mapping[str, int]:
+        runner = self.runner(task)
+        return self._roster.last_counters.get(task, {}) if runner is None else runner.counters
+
+    def _require_grants(self) -> None:
+        trust = self._host.trust
+        require_work(trust.book, self._host.me.identity, self.name, Action.OWN)
+        super()._require_grants()
+        for route in self._inputs:
+            trust.require(Action.PAYLOAD_OPEN, route)
+
+    async def _flush(self) -> None:
+        if self._host.durable.log.reachable:
+            await super()._flush()
+
+    async def _take_part(self) -> None:
+        scope = self._context.scope
+        declared = False
+        while True:
+            self._wake.clear()
+            try:
+                self._require_grants()
+                if not declared:
+                    await self._declare_routes()
+                    await self._outboxes.open()
+                    await self._prepare_tasks()
+                    declared = True
+                if self._migration.is_needed:
+                    await end_jobs(self._campaigns.values())
+                    await self._migration.run()
+                await self._report(max(self.options.lease_s, 3 * self._round_s))
+                self._follow_roster()
+                scope.clear("waiting")
+            except MeshfoldError as error:
+                if not may_pass(error):
+                    raise
+                scope.report("waiting", f"{self.name} waits: {error}")
+                if not error.retryable:
+                    await end_jobs(self._campaigns.values())
+            await wait_for_event(self._wake, self._round_s)
+
+    async def _declare_routes(self) -> None:
+        for route in self._inputs:
+            if (stored := await self._log.state(route)) is not None and stored.contract == "latest":
+                raise incomplete_input(route)
+        for writer in self._outboxes.writers.values():
+            await writer.declare()
+
+    async def _prepare_tasks(self) -> None:
+        copies = [await candidacy.prepare() for candidacy in self._candidacies.values()]
+        if (partitions := self._context.partitions) is not None:
+            self._context.scope.spawn("acknowledging", partitions.acknowledge())
+            first = await self._log.state(self._candidacies["0"].definition.name.journal)
+            if not any(copies) and not (first and (first.events or first.mark)):
+                # A new consumer. Each campaign would only show that.
+                self._reassignment.wait()
+
+    async def _report(self, ttl_s: float) -> None:
+        reports = {task: candidacy.report() for task, candidacy in self._candidacies.items()}
+        partitions = self._context.partitions
+        key_checks = {} if partitions is None else partitions.samples.checks
+        first = next(iter(reports))
+        reports[first] = replace(reports[first], waits=self._reassignment.waits, key_checks=key_checks)
+        await self._roster.exchange(reports, ttl_s)
+        if nodes := self._roster.disagreeing_nodes(key_checks):
+            self._context.scope.report(
+                "keys",
+                f"`by` of {self.name} gives other keys on {', '.join(nodes)} than here, so events may be skipped or repeated: "
+                "let it depend only on the value, not on `hash` or the node, and then rewind the consumer",
+            )
+
+    def _follow_roster(self) -> None:
+        reassignment = self._reassignment
+        reassignment.follow_roster(is_idle=all(job.done() for job in self._campaigns.values()))
+        may_stop = self._roster.stable or reassignment.waits
+        for task, candidacy in self._candidacies.items():
+            job = self._campaigns.get(task)
+            ours = not reassignment.waits and self._roster.is_ours(candidacy.definition.name)
+            if ours and (job is None or job.cancelled()):
+                job = self._campaigns[task] = self._context.scope.spawn(f"task {task}", candidacy.run())
+                job.add_done_callback(lambda job: self._wake.set())
+            elif not ours and job is not None and not job.cancelling() and may_stop:
+                candidacy.resign(job)
+        runs_elsewhere = self._roster.other_partitions is not None
+        if self._state == "starting" and (runs_elsewhere or all(task.node for task in self.tasks())):
+            self._become_ready()
+
+    async def _withdraw(self) -> None:
+        with contextlib.suppress(MeshfoldError):
+            await self._report(0.0)

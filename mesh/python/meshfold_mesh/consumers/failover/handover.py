@@ -1,0 +1,315 @@
+"""`Handover`: rewrites the checkpoints of all tasks of a consumer for the assignment that this version declares.
+
+Its node holds the leases of all old and new tasks, so none of them runs. It writes twice to each checkpoint:
+
+1. It adds the next content as a **pending** part. A task with such a part does not run.
+2. It replaces the content. The first of these writes decides.
+
+After a crash, the next handover first finishes all pending parts if one of them was applied, and otherwise removes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.errors import TooLarge, WiringError
+from meshfold_core.logs import get_logger
+from meshfold_core.operators.state_changes import Increment
+from meshfold_mesh.consumers.checkpoints.records import SavedParts
+from meshfold_mesh.consumers.dead_letters import DeadLetters, Letter
+from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
+from meshfold_mesh.consumers.options import ConsumerOptions
+from meshfold_mesh.consumers.packed import converted_pieces
+from meshfold_mesh.consumers.partitions.assignment import (
+    ASSIGNMENT,
+    Assignment,
+    EarlierAssignment,
+    common_offset,
+    has_run,
+    task_names,
+)
+from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, is_function
+from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition
+from meshfold_mesh.store import Origin, Position
+
+__all__ = ("PENDING", "AssignmentChange", "ClaimedTask", "Handover", "find_change")
+
+_log = get_logger("meshfold.mesh")
+
+#: The name of the pending part.
+PENDING: Final = "next assignment"
+
+
+class AssignmentChange(NamedTuple):
+    """How the declared assignment differs from a saved one."""
+
+    saved_partitions: int
+    partitions: int
+    #: by the address of each input whose keys differ: its saved rule
+    moved: Mapping[str, str] = {}
+    #: whether a rule differs, even if it seems to give the same keys
+    is_rewritten: bool = False
+
+    @property
+    def moves_keys(self) -> bool:
+        """Whether keys get another partition."""
+        return self.saved_partitions != self.partitions or bool(self.moved)
+
+    def require_permission(self, task: TaskDefinition) -> None:
+        """:raises WiringError: if it would drop a state that the program wants to keep"""
+        if not self.moves_keys or not task.has_state or task.resets_state:
+            return
+        if self.saved_partitions == self.partitions:
+            routes = ", ".join(route.text for route in task.inputs if route.address in self.moved)
+            change = f"`by` gives other keys for {routes} than those by which its state is spread"
+        elif self.saved_partitions:
+            change = f"its state is spread over {self.saved_partitions} partitions, not {self.partitions or 'none'}"
+        else:
+            change = "its state has no partitions"
+        raise WiringError(
+            f"{task.name.work} cannot continue: {change}",
+            fix="go back to the earlier version, or declare the pipeline with reset_state=True, so that all partitions begin empty",
+            item="by" if self.saved_partitions == self.partitions else "partitions",
+        )
+
+
+async def find_change(
+    context: RunContext, saved: Assignment, checkpoints: Sequence[Mapping[str, bytes]]
+) -> AssignmentChange:
+    """Compare a saved assignment, and the key samples in some checkpoints, with the declaration."""
+    if (local := context.partitions) is None:
+        return AssignmentChange(saved.partitions, 0)
+    moved: dict[str, str] = {}
+    is_rewritten = False
+    for route in local.partitioner.inputs:
+        rule = local.partitioner.rules[route.address]
+        earlier = saved.rules.get(route.address)
+        if earlier is None or (earlier == rule and not is_function(rule)):
+            continue
+        is_rewritten |= earlier != rule
+        if SIDE_INPUT in (earlier, rule) or any(
+            [await local.samples.differ(route, parts) for parts in checkpoints]
+        ):
+            moved[route.address] = earlier
+    return AssignmentChange(saved.partitions, local.partitioner.partitions, moved, is_rewritten)
+
+
+class _PendingParts(msgspec.Struct, array_like=True):
+    epoch: int
+    parts: dict[str, bytes]
+    #: whether the other parts stay
+    keeps_rest: bool
+
+
+class ClaimedTask(NamedTuple):
+    """A task whose lease this node holds."""
+
+    definition: TaskDefinition
+    checkpoints: BrokerCheckpoints
+
+    @property
+    def saved(self) -> Mapping[str, bytes]:
+        """The parts of its last checkpoint, without their increments."""
+        return self.checkpoints.state.parts
+
+    async def write(self, parts: Mapping[str, bytes], *, keeps_rest: bool) -> None:
+        """Store a checkpoint. A pending part is never kept. Raises as `Checkpoints.commit`."""
+        kept: SavedParts = {name: Increment(b"") for name in self.saved if keeps_rest and name != PENDING}
+        origin = Origin.logical(self.checkpoints.origin_name, bytes(8))
+        await self.checkpoints.commit({**kept, **parts}, [], origin, 0)
+
+
+class Handover:
+    """One attempt.
+
+    :param tasks: by name: the declared ones, and all others that have a checkpoint
+    """
+
+    def __init__(
+        self, context: RunContext, options: ConsumerOptions, tasks: Mapping[str, ClaimedTask]
+    ) -> None:
+        self._context = context
+        self._options = options
+        self._tasks = tasks
+        self._declared = task_names(options.partitions or 0)
+        self._first = tasks[self._declared[0]].definition
+        self._partitioner = self._first.partitioner
+        self._epoch = max(task.checkpoints.token for task in tasks.values())
+
+    async def run(self, announce: Callable[[list[str], int], Awaitable[object]]) -> None:
+        """Raises as `Checkpoints.commit` and `TaskDefinition.hand_over`.
+
+        :param announce: tells the voters the names of the tasks, and the epoch
+        :raises WiringError: if the change is refused. All checkpoints are valid for the earlier version then
+        """
+        await self._finish_pending()
+        used = [task for task in self._tasks.values() if task.saved]
+        if not used:
+            first = Assignment(self._epoch, self._options.partitions or 0, self._rules)
+            await all_of(self._tasks[name].write(first.parts, keeps_rest=False) for name in self._declared)
+            return
+        saved = max((Assignment.of(task.saved) for task in used), key=lambda assignment: assignment.epoch)
+        change = await find_change(self._context, saved, [task.saved for task in used])
+        change.require_permission(self._first)
+        plan = await (self._plan_move(saved, change) if change.moves_keys else self._plan_same(saved))
+        try:
+            await all_of(
+                self._tasks[name].write({PENDING: msgspec.msgpack.encode(pending)}, keeps_rest=True)
+                for name, pending in plan.items()
+            )
+        except TooLarge as error:
+            raise WiringError(
+                f"{self._options.name} cannot continue: its dead letters do not fit the new partitions: {error.what}",
+                fix="go back to the earlier version, and redrive or discard them",
+                item="partitions",
+            ) from None
+        # A task without partitions does not keep its assignment, so the removed ones have to show the decision.
+        await self._apply({name: pending for name, pending in plan.items() if name not in self._declared})
+        await announce(self._declared, self._epoch)
+        await self._apply({name: plan[name] for name in self._declared})
+
+    @property
+    def _rules(self) -> dict[str, str]:
+        return {} if self._partitioner is None else self._partitioner.rules
+
+    async def _apply(self, plan: Mapping[str, _PendingParts]) -> None:
+        await all_of(
+            self._tasks[name].write(pending.parts, keeps_rest=pending.keeps_rest)
+            for name, pending in plan.items()
+        )
+
+    async def _finish_pending(self) -> None:
+        applied = {Assignment.of(task.saved).epoch for task in self._tasks.values()}
+        pending = {
+            name: msgspec.msgpack.decode(task.saved[PENDING], type=_PendingParts)
+            for name, task in self._tasks.items()
+            if PENDING in task.saved
+        }
+        unchanged = _PendingParts(0, {}, keeps_rest=True)
+        await self._apply(
+            {name: part if part.epoch in applied else unchanged for name, part in pending.items()}
+        )
+
+    async def _plan_same(self, saved: Assignment) -> dict[str, _PendingParts]:
+        """All keys stay where they are, and so do offsets and states."""
+        plan: dict[str, _PendingParts] = {}
+        for name, task in self._tasks.items():
+            earlier = Assignment.of(task.saved).earlier
+            parts = Assignment(self._epoch, saved.partitions, saved.rules | self._rules, earlier).parts
+            if has_run(task.saved):
+                parts |= await task.definition.hand_over(self._context, task.checkpoints)
+            plan[name] = _PendingParts(self._epoch, parts, keeps_rest=True)
+        return plan
+
+    async def _plan_move(self, saved: Assignment, change: AssignmentChange) -> dict[str, _PendingParts]:
+        old = [self._tasks.get(name) for name in task_names(saved.partitions)]
+        # The broker may have lost some for good.
+        valid = [
+            task if task and Assignment.of(task.saved).partitions == saved.partitions else None
+            for task in old
+        ]
+        offsets = [task and task.definition.offset(task.checkpoints.state.joined()) for task in valid]
+        start = None
+        earlier: list[EarlierAssignment] = []
+        if any(offset is not None for offset in offsets):
+            known = self._with_beginning(offsets)
+            start = common_offset(known)
+            carried = {
+                older.epoch: older for task in valid if task for older in Assignment.of(task.saved).earlier
+            }
+            earlier = self._usable(
+                [*carried.values(), EarlierAssignment.of(saved.epoch, known, start)], start, change
+            )
+        if self._first.has_state:
+            _log.warning(
+                "%s begins with empty partitions, because its keys are spread in another way",
+                self._options.name,
+            )
+        letters = await asyncio.to_thread(self._spread_letters)
+        missed = {
+            name: offset.missed
+            for name, offset in zip(task_names(saved.partitions), offsets, strict=True)
+            if offset
+        }
+        missed[self._declared[0]] = max(missed.values(), default=0)
+        plan: dict[str, _PendingParts] = {}
+        for name, task in self._tasks.items():
+            is_declared = name in self._declared
+            assignment = Assignment(
+                self._epoch, change.partitions, self._rules, earlier if is_declared else []
+            )
+            offset = replace(start, missed=missed.get(name, 0)) if start and is_declared else None
+            parts = await task.definition.hand_over(self._context, task.checkpoints, NewOffset(offset))
+            plan[name] = _PendingParts(
+                self._epoch, parts | assignment.parts | letters.get(name, {}), keeps_rest=False
+            )
+        return plan
+
+    def _with_beginning(self, offsets: Sequence[Position | None]) -> list[Position]:
+        """Give an offset to the partitions that have none yet."""
+        since = self._options.reading()
+        if since.since == "last" or isinstance(since.since, int):
+            beginning = common_offset([offset for offset in offsets if offset is not None])
+        else:
+            beginning = Position(since_ns=since.since_ns)
+        return [beginning if offset is None else offset for offset in offsets]
+
+    def _usable(
+        self, candidates: Iterable[EarlierAssignment], start: Position, change: AssignmentChange
+    ) -> list[EarlierAssignment]:
+        """Return those that the new partitions need.
+
+        :raises WiringError: if a pipeline needs one whose keys this version cannot compute
+        """
+        needed = [
+            replace(older, rules={**change.moved, **older.rules})
+            for older in candidates
+            if not older.is_passed(start)
+        ]
+        usable = [
+            older for older in needed if change.partitions and not any(map(is_function, older.rules.values()))
+        ]
+        if len(usable) == len(needed):
+            return usable
+        name = self._options.name
+        why = "its partitions have stopped at different offsets, and this version does not have their `by`"
+        if self._first.has_state:
+            raise WiringError(
+                f"{name} cannot continue without processing events twice: {why}",
+                fix="deploy the earlier `by` with partitions=1 and reset_state=True, wait until its lag is 0, and deploy this version again",
+                item="by",
+            )
+        _log.warning("%s continues where its slowest partition was, and repeats events: %s", name, why)
+        return usable
+
+    def _spread_letters(self) -> dict[str, dict[str, bytes]]:
+        """Return the part with the dead letters of each declared task."""
+        routes = self._first.inputs
+        now_ms = self._context.me.clock.now_ms
+        stores = [DeadLetters(routes, {}, None, now_ms) for _ in self._declared]
+        for name, task in self._tasks.items():
+            if set(task.saved) <= {ASSIGNMENT}:
+                continue
+            own = DeadLetters(routes, task.checkpoints.state.joined(), None, now_ms)
+            for letter in own.find():
+                if letter.is_shared and self._partitioner is not None:
+                    for store in stores:
+                        store.copy(own, letter)
+                else:
+                    number = self._partition_of(own, letter)
+                    number = (int(name) if name.isdigit() else 0) if number is None else number
+                    stores[number % len(stores)].copy(own, replace(letter, is_shared=False))
+        return {name: store.whole_parts() for name, store in zip(self._declared, stores, strict=True)}
+
+    def _partition_of(self, store: DeadLetters, letter: Letter) -> int | None:
+        if self._partitioner is None or (event := store.event_of(letter)) is None:
+            return None
+        (piece,) = converted_pieces([event], store.description_of(letter))
+        number = None if piece.unusable else self._partitioner.partition_of(piece.events[0])
+        return number if isinstance(number, int) else None

@@ -1,0 +1,165 @@
+"""What the candidates of a consumer know about each other. They exchange their reports through the voters."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from meshfold_core.errors import TransportTimeout
+from meshfold_mesh.consumers.failover.placement import place
+from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.protocol.elections import WORK_ROSTER, CandidateReport
+from meshfold_mesh.rpc.voter_client import VoterClient
+
+__all__ = ("Roster", "TaskReport")
+
+#: Timeout of a report, in seconds. It doubles while the voters are too slow for it.
+ASK_S: Final = WORK_ROSTER.timeout_s
+ASK_S_MAX: Final = 8.0
+#: Equal answers in a row before tasks are handed over. A new leader of the voters does not know all candidates at first.
+STABLE_ROUNDS: Final = 3
+
+
+class TaskReport(msgspec.Struct, array_like=True, frozen=True):
+    """What a candidate says about one task."""
+
+    #: of the lease under which it runs the task; 0 if it does not
+    token: int
+    #: number of the last commit that it has in memory
+    commit: int
+    #: whether it found that the journal has lost commits
+    behind: bool
+    #: as of that commit
+    counters: dict[str, int]
+    #: whether it waits before an event that only another version of the program can use
+    outdated: bool = False
+    #: whether it runs the task with a state so large that standbys should follow the journal
+    is_large: bool = False
+    #: of the assignment under which it runs the task
+    epoch: int = 0
+    #: whether it runs no task, because it cannot use their assignment
+    waits: bool = False
+    #: in the report of the first task: `KeySamples.checks`
+    key_checks: dict[str, int] = {}
+
+
+def _active(reports: Mapping[str, Mapping[str, TaskReport]]) -> set[str]:
+    return {node for node, report in reports.items() if not any(task.waits for task in report.values())}
+
+
+class Roster:
+    """The last reports of the candidates. Only those that declare the same tasks as this node share them with it."""
+
+    def __init__(self, voters: VoterClient, node: str, tasks: Sequence[TaskName]) -> None:
+        self._voters = voters
+        self._node = node
+        self._tasks = tasks
+        self._reports: dict[str, dict[str, TaskReport]] = {}
+        self._placed: dict[str, str] = {}
+        self._rounds = 0
+        self._ask_s = ASK_S
+        #: those of the candidates with other tasks
+        self._strangers: dict[str, dict[str, TaskReport]] = {}
+        #: the highest commit of each task that a candidate has reported, even one that is gone; and the highest token of all
+        self.highest = Counter[str]()
+        self._highest_token = 0
+        #: of each task, from the last node that has run it
+        self.last_counters: dict[str, Mapping[str, int]] = {}
+
+    async def exchange(self, own: dict[str, TaskReport], ttl_s: float) -> None:
+        """Send our report, and take those of the others. Raises as `VoterClient.ask_once`."""
+        request = CandidateReport(self._tasks[0].work, int(ttl_s * 1000), msgspec.msgpack.encode(own))
+        try:
+            answer = await self._voters.ask_once(WORK_ROSTER, request, self._ask_s)
+        except TransportTimeout:
+            waited_s = self._ask_s
+            self._ask_s = min(2 * self._ask_s, ASK_S_MAX)
+            raise TransportTimeout(
+                f"no voter answered within {round(waited_s, 1):g} s",
+                fix="check that the voters run, and that neither they nor this node are overloaded",
+                timeout_s=waited_s,
+            ) from None
+        self._ask_s = max(ASK_S, self._ask_s / 2)
+        reports: dict[str, dict[str, TaskReport]] = {}
+        self._strangers = {}
+        for node, raw in answer.reports.items():
+            # A candidate whose report does not fit gets no tasks from us.
+            with contextlib.suppress(msgspec.MsgspecError):
+                report = msgspec.msgpack.decode(raw, type=dict[str, TaskReport])
+                (reports if report.keys() == own.keys() else self._strangers)[node] = report
+        self._rounds += 1
+        if (active := _active(reports)) != _active(self._reports):
+            self._placed = place([name.election for name in self._tasks], active)
+            self._rounds = 1
+        self._reports = reports
+        for task in own:
+            self.highest[task] = max(
+                [self.highest[task], *(report[task].commit for report in reports.values())]
+            )
+            if (holder := self.holder(task)) is not None:
+                self._highest_token = max(self._highest_token, holder[1].token)
+                self.last_counters[task] = holder[1].counters
+
+    @property
+    def epochs(self) -> set[int]:
+        """Those under which our tasks run."""
+        return {task.epoch for report in self._reports.values() for task in report.values() if task.token}
+
+    @property
+    def other_partitions(self) -> int | None:
+        """The number of partitions of a version with other tasks, if that has run one after ours. 0 if it has none."""
+        for report in self._strangers.values():
+            if "queue" not in report and any(task.token > self._highest_token for task in report.values()):
+                return sum(map(str.isdigit, report))
+        return None
+
+    @property
+    def active_nodes(self) -> list[str]:
+        """The candidates that do not wait, of whichever version."""
+        return sorted(_active(self._reports | self._strangers))
+
+    @property
+    def running_token(self) -> int:
+        """The highest token under which a task runs, of whichever version; 0 if none runs."""
+        reports = (self._reports | self._strangers).values()
+        return max((task.token for report in reports for task in report.values()), default=0)
+
+    @property
+    def is_first_of_all_waiting(self) -> bool:
+        """Whether all candidates wait, and this node has the lowest name."""
+        return not self.active_nodes and min(self._reports | self._strangers, default="") == self._node
+
+    def disagreeing_nodes(self, key_checks: Mapping[str, int]) -> list[str]:
+        """Return the candidates that have found another key for one of these events."""
+        first = self._tasks[0].task
+        return [
+            node
+            for node, report in self._reports.items()
+            if any(key_checks.get(event, key) != key for event, key in report[first].key_checks.items())
+        ]
+
+    @property
+    def stable(self) -> bool:
+        """Whether the candidates have been the same for a while."""
+        return self._rounds >= STABLE_ROUNDS
+
+    def is_ours(self, name: TaskName) -> bool:
+        """Whether this node should campaign for a task. All do for an only task, so that it never moves without need."""
+        if len(self._tasks) == 1 or self._placed.get(name.election) == self._node:
+            return True
+        reports = {node: self._reports[node][name.task] for node in _active(self._reports)}
+        if (placed := reports.get(self._placed.get(name.election, ""))) is not None and placed.outdated:
+            return True
+        # A journal that has lost commits is repaired by the node that has them in memory.
+        behind = any(reported.behind for reported in reports.values())
+        return behind and max(reports, key=lambda node: (reports[node].commit, node)) == self._node
+
+    def holder(self, task: str) -> tuple[str, TaskReport] | None:
+        """The node that runs a task, with its report."""
+        reports = ((node, report.get(task)) for node, report in self._reports.items())
+        running = [(node, reported) for node, reported in reports if reported and reported.token]
+        return max(running, key=lambda row: row[1].token, default=None)

@@ -1,0 +1,81 @@
+"""`Standby`: follows the journal of a large state while another node runs its task, so that a takeover need not read it.
+
+That only saves time. After any error it forgets what it has read, and the term reads the journal from its beginning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any, Final, TypeVar
+
+from meshfold_core.concurrency.tasks import Subtasks
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.logs import get_logger
+from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.checkpoints.records import JournalState
+from meshfold_mesh.consumers.failover.journal_reader import JournalReader
+from meshfold_mesh.store import DurableLog
+
+__all__ = ("Standby",)
+
+T = TypeVar("T")
+
+#: Seconds after an error before it follows again.
+RETRY_S: Final = 30.0
+
+_log = get_logger("meshfold.mesh")
+
+
+class Standby:
+    """What this node knows of a task's state between two of its terms."""
+
+    def __init__(self, log: DurableLog, journal: Route[Any]) -> None:
+        self._log = log
+        self._journal = journal
+        #: the last commit of this node, until another node has a later one
+        self.memory = JournalState()
+        self._is_wanted = asyncio.Event()
+        self._reader: JournalReader | None = None
+
+    def follow(self) -> None:
+        """Follow the journal until this node's next term."""
+        self._is_wanted.set()
+
+    async def wait_for(self, campaign: Coroutine[Any, Any, T]) -> T:
+        """Return the result of a campaign, and follow the journal meanwhile if that is wanted."""
+        async with Subtasks() as subtasks:
+            subtasks.start(self._follow())
+            return await campaign
+
+    async def _follow(self) -> None:
+        while True:
+            await self._is_wanted.wait()
+            try:
+                self._reader = await self._current_reader()
+                await self._reader.follow()
+            except MeshfoldError as error:
+                _log.info("a standby cannot follow %s: %s", self._journal.text, error)
+                await self.close()
+                await asyncio.sleep(RETRY_S)
+
+    async def _current_reader(self) -> JournalReader:
+        generation = await self._log.generation(self._journal)
+        if self._reader is not None and self._reader.generation == generation:
+            return self._reader
+        await self.close()
+        return JournalReader(self._log.follow([self._journal]), generation)
+
+    async def take_reader(self) -> JournalReader:
+        """Return a reader for a term, which has to close its follower. Raises as `DurableLog.generation`."""
+        reader = await self._current_reader()
+        self._reader = None
+        self._is_wanted.clear()
+        return reader
+
+    async def close(self) -> None:
+        """Forget what was read. Idempotent."""
+        reader = self._reader
+        self._reader = None
+        if reader is not None:
+            await reader.follower.close()

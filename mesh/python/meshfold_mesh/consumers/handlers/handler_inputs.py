@@ -1,0 +1,305 @@
+"""`HandlerInputs`: reads the events of a handler, and knows which of them are finished. It accounts for each one.
+
+An event is **open** from when it is read until the handler has returned for it, or it is a dead letter. The **offset** is everything that
+was read, without the open events.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from msgspec import structs
+
+from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch
+from meshfold_core.model.event import Event
+from meshfold_core.model.ids import event_id
+from meshfold_core.model.registry import Taint
+from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.batch_decoder import incomplete_input
+from meshfold_mesh.consumers.handlers.handler_state import HandlerState
+from meshfold_mesh.consumers.options import ConsumerOptions
+from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.live.intake import Intake
+from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.store import Follower, Position
+from meshfold_mesh.store.accounts import Account, Accounts
+from meshfold_mesh.store.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.store.entry_reader import Lag
+from meshfold_mesh.store.progress import OpenBatch, Progress
+from meshfold_mesh.store.seeking import Seeking
+from meshfold_security import Header
+
+__all__ = ("HandlerInputs", "ReadBatch", "StoredTicket")
+
+#: Seconds between two checks of the schema of a route whose events need a newer program.
+NEWER_S: Final = 5.0
+
+
+class StoredTicket(NamedTuple):
+    """What the open events of a batch have in common."""
+
+    opened: OpenBatch
+    #: their numbers
+    pending: set[int]
+    account: Account
+
+
+class ReadBatch(NamedTuple):
+    """The events of a batch that have become open."""
+
+    ticket: StoredTicket
+    events: list[Event[Any]]
+    #: why none of them can be used, if so
+    unusable: str
+    #: in a partition, by their numbers: why events are shared dead letters, and the keys that `by` has given
+    shared: Mapping[int, str] = {}
+    keys: Mapping[int, str | None] = {}
+
+
+class HandlerInputs:
+    """The input of a handler in one run. It begins to read at the first `next`.
+
+    :param dropped: gets the events that were not delivered, by reason
+    """
+
+    def __init__(
+        self,
+        context: RunContext,
+        route: Route[Any],
+        options: ConsumerOptions,
+        state: HandlerState,
+        dropped: Counter[str],
+        *,
+        reads_outboxes: bool,
+    ) -> None:
+        self._context = context
+        self._route = route
+        self._options = options
+        self._state = state
+        self._dropped = dropped
+        self._reads_outboxes = reads_outboxes
+        self._intake = Intake(route, context.records.refusals.reject)
+        self.accounts = Accounts(route, context.me.clock.mono_ns())
+        self.follower: Follower | None = None
+        start = state.head.offset_in(route, state.offset.position)
+        state.head.address = route.address
+        self.move_to(start, exact=state.head.exact)
+
+    def move_to(self, position: Position | None, *, exact: bool) -> None:
+        """Begin at an offset, or with None as a new consumer. Call it while there is no follower. The open events are forgotten.
+
+        :param exact: False if events behind it may have been delivered
+        """
+        #: until it has caught up
+        self._start = Position.decode(
+            (position or Position(since_ns=self._options.reading().since_ns)).encode()
+        )
+        self._read = Position.decode(self._start.encode())
+        self._is_new = position is None
+        self._seeking = Seeking.of(self._options.reading()) if position is None else None
+        #: whether an earlier run may have delivered the next events
+        self.redelivers = not exact
+        self.progress = Progress()
+        self.accounts.withdraw_pending()
+
+    def position(self) -> Position:
+        """Return the offset. Do not change it."""
+        return self.progress.position(self._read)
+
+    def found_position(self) -> Position | None:
+        """Return the offset, or None if a new consumer has not found its beginning yet."""
+        return None if self.is_seeking or self._is_new else self.position()
+
+    @property
+    def is_seeking(self) -> bool:
+        """Whether it looks for the event that `since` names."""
+        return self._seeking is not None
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether it has read all that is stored."""
+        return self.follower is not None and not self.is_seeking and self.follower.caught_up
+
+    def _follow(self) -> Follower:
+        if self.follower is None:
+            self.follower = self._context.log.follow([self._route], self._read, own=self._reads_outboxes)
+            self.follower.numbering.on_forged_key = self._give_up_forged
+        return self.follower
+
+    async def next(self) -> ReadBatch | None:
+        """Return the next events, or None if there are none for a while. Raises as `Follower.poll`.
+
+        :raises WiringError: if the route keeps only its latest values
+        """
+        follower = self._follow()
+        self._is_new = False
+        if self.caught_up:
+            self.redelivers = False
+            self._start.again = []
+        before = self._mark()
+        if self._seeking is None:
+            batch = await follower.poll(join=True)
+            anchored = None if batch is None else (batch, before[0])
+        elif await self._seeking.poll(follower):
+            anchored = self._seeking.start
+            self._seeking = None
+        else:
+            return None
+        stored = follower.entries.following.routes.get(self._route.address)
+        if stored is not None and stored.contract == "latest":
+            raise incomplete_input(self._route)
+        if anchored is not None and anchored[0].schema_id != SNAPSHOT_SCHEMA:
+            return await self._open(*anchored)
+        if self._mark() != before:
+            self._state.changed.set()
+        return None
+
+    def _mark(self) -> tuple[Anchor, int | None, int, int, int, int]:
+        """What can change in the offset without an event."""
+        read = self._read
+        return (
+            read.anchor,
+            read.since_ns,
+            read.missed,
+            len(read.passed),
+            len(read.rows),
+            sum(read.ahead.values()),
+        )
+
+    async def _open(self, batch: Batch, anchor: Anchor) -> ReadBatch | None:
+        opened = OpenBatch(batch, anchor, range(batch.first_seq + batch.seen, batch.last_seq + 1))
+        self.progress.add(opened)
+        self._count_gaps(batch)
+        try:
+            events, unusable = await self._decode(opened)
+        except DecodeError as error:
+            self._context.records.refusals.reject("batch", self._route.text)
+            self._drop(batch, "dead_letter", len(opened.pending))
+            self._state.dead.add_undecodable(batch, error.what)
+            self._close(opened)
+            return None
+        if self._start.again:
+            # An earlier run has finished these, although not all before them.
+            events = [event for event in events if not self._start.has(batch.source, event.seq, event.seq)]
+        pending = opened.pending = {event.seq for event in events}
+        if not pending:
+            self._close(opened)
+            return None
+        return ReadBatch(self._offer(opened, pending, events), events, unusable)
+
+    def _count_gaps(self, batch: Batch) -> None:
+        if batch.missed:
+            self._drop(batch, batch.loss_reason, batch.missed)
+        if batch.is_recovered:
+            self._drop(batch, "link_loss", -batch.count)
+            self._state.counters["recovered"] += batch.count - batch.seen
+
+    def _offer(self, opened: OpenBatch, pending: set[int], events: list[Event[Any]]) -> StoredTicket:
+        self._state.dead.remove_those_of(events)
+        account = self.accounts.of(opened.batch)
+        account.offered += len(pending)
+        account.pending += len(pending)
+        self.accounts.rate.note(self._context.me.clock.mono_ns(), len(pending), None)
+        self._state.counters["read"] += len(pending)
+        return StoredTicket(opened, pending, account)
+
+    async def _decode(self, opened: OpenBatch) -> tuple[list[Event[Any]], str]:
+        """Return the events of a batch, and why their schema cannot be read, if so."""
+        batch = opened.batch
+        unusable = ""
+        try:
+            events = self._intake.events(batch, [Taint.DELIVERY_DUPLICATED] if self.redelivers else [])
+        except SchemaMismatch as error:
+            # One of the routes that placeholders match must not stop the others.
+            if not self._route.placeholders:
+                await self._wait_while_newer(batch, error)
+            events = self._unconverted(batch)
+            unusable = error.what
+        if [event.seq for event in events] != list(opened.pending):
+            raise DecodeError(
+                "the batch has other events than its frame says",
+                reason="batch",
+                schema=self._route.schema.name,
+            )
+        return events, unusable
+
+    def _unconverted(self, batch: Batch) -> list[Event[Any]]:
+        """They are for dead letters, so they have the taint of a redrive."""
+        return self._intake.events(
+            structs.replace(batch, schema_id=self._route.schema.id), [Taint.DELIVERY_DUPLICATED]
+        )
+
+    async def _wait_while_newer(self, batch: Batch, error: SchemaMismatch) -> None:
+        """Wait while the producers have a higher version than this program. Then the next one will read their events."""
+        scope = self._context.scope
+        what = f"the consumer {self._options.name} waits for a program with a newer version of its schema: {error}"
+        try:
+            while True:
+                with contextlib.suppress(MeshfoldError):
+                    if not await self._context.log.awaits_newer_program(batch):
+                        return
+                    scope.report("schema", what)
+                await asyncio.sleep(NEWER_S)
+        finally:
+            scope.clear("schema")
+
+    def _give_up_forged(self, header: Header) -> None:
+        first = event_id(header.sender_tag, header.incarnation, self._route.addr.tag, header.first_seq)
+        reason = "it is sealed with a key that has never existed"
+        self._state.dead.add_without_event(first, self._route, reason, events=header.n_events)
+
+    def finish(self, ticket: StoredTicket, seq: int) -> None:
+        """Let the offset pass an event that was handled."""
+        opened, pending, account = ticket
+        pending.remove(seq)
+        account.pending -= 1
+        account.delivered += 1
+        if not pending:
+            self.progress.remove(opened)
+
+    def give_up(self, ticket: StoredTicket, seq: int, reason: str, attempts: int, is_shared: bool) -> None:
+        """Make a dead letter of an open event, as it was stored."""
+        batch = ticket.opened.batch
+        is_own_schema = batch.schema_id == self._route.schema.id
+        description = self._route.schema.description if is_own_schema else batch.description
+        (event,) = self._unconverted(ticket.opened.part(seq, seq))
+        self._state.dead.add(event, description, reason, attempts=attempts, is_shared=is_shared)
+        self.finish(ticket, seq)
+        ticket.account.delivered -= 1
+        ticket.account.dropped["dead_letter"] += 1
+        self._dropped["dead_letter"] += 1
+
+    def _close(self, opened: OpenBatch) -> None:
+        self.progress.remove(opened)
+        self._state.changed.set()
+
+    def _drop(self, batch: Batch, reason: str, count: int) -> None:
+        """Count events of a batch's incarnation as dropped. A negative count takes that back."""
+        self._dropped[reason] += self.accounts.of(batch).drop(reason, count)
+
+    def unseen(self) -> Counter[str]:
+        """Return the events that the present follower has passed without a batch, by reason."""
+        if (follower := self.follower) is None:
+            return Counter()
+        return Counter(
+            epoch_unknown=follower.numbering.unreadable, expired=follower.missing.unseen(self._route)
+        )
+
+    def flow(self, node: str, task: str) -> list[FlowRow]:
+        """Return the accounting. An event is pending until the handler has returned."""
+        lag = Lag() if self.follower is None else self.follower.lag()
+        return self.accounts.rows(node, self._context.me.clock.mono_ns(), lag, task, self.unseen()["expired"])
+
+    async def close(self) -> None:
+        """Stop reading. Idempotent."""
+        self._dropped.update(self.unseen())
+        follower = self.follower
+        self.follower = None
+        if follower is not None:
+            await follower.close()

@@ -1,0 +1,553 @@
+"""`HandlerDefinition` and `HandlerRunner`: a handler, and one run of it. It gives the events to `HandlerCalls`, and makes dead letters of those that are given up.
+
+The events do not enter a graph. Calls finish out of order, so there is nothing to roll back: the offset just leaves out the open events.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter, deque
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Final, NamedTuple, NoReturn
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.errors import GrantDenied, MeshfoldError
+from meshfold_core.model.event import Event
+from meshfold_core.model.ids import parse_event_id
+from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
+from meshfold_mesh.consumers.dead_letters import DeadLetters, Letter
+from meshfold_mesh.consumers.handlers.crash_guard import STRIKES_MAX, CrashGuard
+from meshfold_mesh.consumers.handlers.handler_inputs import HandlerInputs, ReadBatch, StoredTicket
+from meshfold_mesh.consumers.handlers.handler_state import HandlerHead, HandlerState
+from meshfold_mesh.consumers.handlers.partition_inputs import HandlerPartitionInputs
+from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
+from meshfold_mesh.consumers.options import ConsumerOptions
+from meshfold_mesh.consumers.partitions.assignment import task_names
+from meshfold_mesh.consumers.partitions.keys import Partitioner
+from meshfold_mesh.consumers.partitions.totals import Totals
+from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, TaskRunner
+from meshfold_mesh.consumers.supervisor import may_pass
+from meshfold_mesh.live.handler_calls import CLOSE_S, FOR_EVER, HandlerCalls
+from meshfold_mesh.live.handler_spec import HandlerSpec
+from meshfold_mesh.live.lanes import WaitingEvent
+from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, ConsumerKind, TaskProgress
+from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_mesh.store import Position
+from meshfold_mesh.store.attribution import HandlerOutputs
+from meshfold_native import with_payload
+
+__all__ = ("HandlerDefinition", "HandlerRunner", "Ticket", "handler_tasks")
+
+#: Where an event comes from: the store, or a dead letter that is redriven.
+Ticket = StoredTicket | Letter
+
+#: Seconds before reading continues after a refusal.
+REFUSED_S: Final = 2.0
+#: Seconds that a handler which ends waits for its last checkpoint, after its calls.
+LAST_CHECKPOINT_S: Final = 3.0
+#: Events that an operator has skipped, and that the handler has not come to yet.
+SKIPPED_MAX: Final = 64
+
+
+class _GivenUp(NamedTuple):
+    ticket: StoredTicket
+    seq: int
+    reason: str
+    attempts: int
+    is_shared: bool = False
+
+
+class HandlerDefinition(TaskDefinition):
+    """A function for the events of one durable route, or for those of one partition."""
+
+    kind: ConsumerKind = "handler"
+
+    def __init__(
+        self,
+        options: ConsumerOptions,
+        route: Route[Any],
+        spec: HandlerSpec,
+        task: str = "main",
+        partitioner: Partitioner | None = None,
+    ) -> None:
+        self.name = TaskName(options.name, task)
+        self.inputs = (route,)
+        self.outputs = ()
+        self.state_bytes = options.state_bytes
+        self.options = options
+        self.route = route
+        self.spec = spec
+        self.partitioner = partitioner
+        #: the events that this process has not delivered, by reason
+        self.dropped = Counter[str]()
+        self._runner: HandlerRunner | None = None
+        #: the numbers that the last checkpoint of the last run in this process may have
+        self._last_checkpoints: tuple[int, ...] = ()
+
+    def _create_runner(
+        self, context: RunContext, scope: Scope, checkpoints: Checkpoints, *, has_survived: bool
+    ) -> HandlerRunner:
+        return HandlerRunner(context, scope, self, checkpoints, has_survived=has_survived)
+
+    @contextlib.asynccontextmanager
+    async def open(self, context: RunContext, checkpoints: Checkpoints) -> AsyncGenerator[HandlerRunner]:
+        """See `TaskDefinition.open`."""
+        has_survived = checkpoints.state.number in self._last_checkpoints
+        async with context.scope.child(f"run of {self.name.task}") as scope:
+            self._runner = self._create_runner(context, scope, checkpoints, has_survived=has_survived)
+            try:
+                yield self._runner
+            finally:
+                self._runner = None
+                self._last_checkpoints = checkpoints.state.number, checkpoints.last_sent
+
+    def local_counters(self) -> dict[str, Any]:
+        """See `Handler.counters`."""
+        runner = self._runner
+        return {"dropped": dict(+self.dropped)} if runner is None else runner.local_counters()
+
+    def offset(self, saved: Mapping[str, bytes]) -> Position | None:
+        """See `TaskDefinition.offset`."""
+        return HandlerHead.of(self.name, saved).offset_in(self.route, SavedOffset(saved).position)
+
+    async def hand_over(
+        self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None
+    ) -> dict[str, bytes]:
+        """See `TaskDefinition.hand_over`."""
+        head = HandlerHead.of(self.name, checkpoints.state.parts)
+        if checkpoints.lost:
+            head.counters["lost_commits"] = head.counters.get("lost_commits", 0) + checkpoints.lost
+        if offset is None:
+            return head.parts
+        head = HandlerHead(self.route.address, head.counters, exact=False, skipped=head.skipped)
+        return head.parts | SavedOffset.parts_of(offset.position)
+
+
+def handler_tasks(options: ConsumerOptions, route: Route[Any], spec: HandlerSpec) -> list[HandlerDefinition]:
+    """Return the tasks of a handler.
+
+    :raises WiringError: if `by` is no key
+    """
+    partitioner = Partitioner(options, [route], {route: spec.by}) if options.partitions else None
+    names = task_names(options.partitions or 0)
+    return [HandlerDefinition(options, route, spec, name, partitioner) for name in names]
+
+
+class HandlerRunner(TaskRunner):
+    """Runs a handler that was restored from its last checkpoint. Implements `EventSource`.
+
+    :param scope: closes at the end of the run
+    :param has_survived: see `CrashGuard`
+    """
+
+    definition: HandlerDefinition
+    flush_s = CLOSE_S + LAST_CHECKPOINT_S
+    has_effects = True
+
+    def __init__(
+        self,
+        context: RunContext,
+        scope: Scope,
+        definition: HandlerDefinition,
+        checkpoints: Checkpoints,
+        *,
+        has_survived: bool,
+    ) -> None:
+        route = definition.route
+        self.definition = definition  # pyright: ignore[reportIncompatibleVariableOverride]
+        self.checkpoints = checkpoints
+        self._outputs = HandlerOutputs(context.durable.attributions)
+        self._state: HandlerState = HandlerState(
+            context,
+            definition.name,
+            route,
+            checkpoints,
+            lambda: self._inputs.found_position(),
+            lambda: self._outputs.take(is_calling=self._calls.is_calling),
+        )
+        self.counters = self._state.counters
+        self.totals = Totals(definition.name.task, context.counters_of)
+        reading = context, route, definition.options, self._state, definition.dropped
+        self._inputs: HandlerInputs = (
+            HandlerInputs(*reading, reads_outboxes=checkpoints.is_local)
+            if definition.partitioner is None
+            else HandlerPartitionInputs(*reading, int(definition.name.task))
+        )
+        self._guard = CrashGuard(self._state.head.crashes, self._state.commit, has_survived=has_survived)
+        scope.defer(self._state.end)
+        #: has the reading and the calls, so that both end before the last checkpoint
+        self._working = scope.child("working")
+        self._working.defer(self._inputs.close)
+        self._calls: HandlerCalls[Ticket] = self._create_calls(context, definition.spec)
+        self._reading: asyncio.Task[object] | None = None
+        #: the numbers of the dead letters whose events wait for a call
+        self._redriving: set[int] = set()
+        #: open events that wait for room in the dead-letter store
+        self._given_up: deque[_GivenUp] = deque()
+        self._newest: Event[Any] | None = None
+        self._has_room = asyncio.Event()
+        self._has_started = asyncio.Event()
+        self._is_delivering = False
+        self._is_stopping = False
+        #: has the error that ends the run, or None if it is to be restored
+        self._outcome: asyncio.Future[BaseException | None] = scope.loop.create_future()
+
+    def _create_calls(self, context: RunContext, spec: HandlerSpec) -> HandlerCalls[Ticket]:
+        task = self.definition
+        what = f"the {task.kind} {task.name.work} of {task.route.text}"
+        retry = task.options.retry or FOR_EVER
+        counters = self._state.counters
+        return HandlerCalls[Ticket](
+            context.me.graph, context.records.recorder, self._working, spec, retry, self, what, counters
+        )
+
+    # Running
+
+    async def run(self) -> None:
+        """See `TaskRunner.run`."""
+        state = self._state
+        await first_of(
+            state.checkpoint_regularly(),
+            self._work(),
+            state.acknowledger.run(),
+            self.checkpoints.maintain(state.changed.set),
+        )
+
+    async def _work(self) -> None:
+        # If the process ends from now on, the next run knows.
+        self._state.head.exact = False
+        await self._state.commit()
+        if not self._is_stopping:
+            self._reading = self._working.spawn("reading", self._read_until_error())
+        if (error := await asyncio.shield(self._outcome)) is not None:
+            raise error
+
+    def _end_run(self, error: BaseException | None = None) -> None:
+        if not self._outcome.done():
+            self._outcome.set_result(error)
+
+    async def wait_until_started(self) -> None:
+        """Return when it has read its first events, or found that there are none."""
+        await self._has_started.wait()
+
+    async def _read_until_error(self) -> None:
+        try:
+            await self._read_all()
+        except MeshfoldError as error:
+            self._end_run(error)
+
+    async def _read_all(self) -> NoReturn:
+        inputs = self._inputs
+        self._is_delivering = True
+        self._deliver_again(list(self.dead.redriven()))
+        while True:
+            await self._calls.wait_for_room()
+            while self.dead.is_full or inputs.progress.is_full:
+                self._has_started.set()
+                self._has_room.clear()
+                await self._has_room.wait()
+            was_seeking = inputs.is_seeking
+            read = await self._next()
+            if was_seeking and not inputs.is_seeking:
+                # Otherwise the next run would look for `since` again, and might find a later event.
+                await self._state.commit()
+            if read is not None:
+                self._take(read)
+                self._has_started.set()
+            elif inputs.caught_up:
+                self._has_started.set()
+                if self._guard.finished(0, is_through=inputs.progress.is_idle and not self._redriving):
+                    self._state.changed.set()
+
+    async def _next(self) -> ReadBatch | None:
+        """A refusal does not end the run, because the calls and their retries would begin again. At its start it does, so that `ready` raises it."""
+        try:
+            read = await self._inputs.next()
+        except MeshfoldError as error:
+            if not may_pass(error) or (isinstance(error, GrantDenied) and not self._has_started.is_set()):
+                raise
+            self._working.report("reading", f"{self.definition.route.text} is not read: {error}")
+            await asyncio.sleep(REFUSED_S)
+            return None
+        self._working.clear("reading")
+        return read
+
+    def _take(self, read: ReadBatch) -> None:
+        ticket = read.ticket
+        verdicts = self._verdicts()
+        is_converted = ticket.opened.batch.schema_id != self.definition.route.schema.id
+        for event in read.events:
+            if event.seq in read.shared:
+                self._give_up(_GivenUp(ticket, event.seq, read.shared[event.seq], 0, is_shared=True))
+                continue
+            reason = (
+                read.unusable
+                or (verdicts.get(event.id) if verdicts else "")
+                or self._why_unusable(event, is_converted)
+            )
+            if reason:
+                self._give_up(_GivenUp(ticket, event.seq, reason, 0))
+            else:
+                self._calls.add(event, ticket, read.keys.get(event.seq))
+                self._newest = event
+
+    def _verdicts(self) -> dict[str, str]:
+        """Return the events that must become dead letters without being delivered: the reason for each id."""
+        crashed = dict.fromkeys(
+            self._guard.guilty, f"the process has ended {STRIKES_MAX} times while it was handled"
+        )
+        return crashed | dict.fromkeys(self._state.head.skipped, "an operator has skipped it")
+
+    def _why_unusable(self, event: Event[Any], is_converted: bool) -> str:
+        if event.payload is None and is_converted:
+            return "its value cannot be converted to this schema"
+        if event.payload is None and self.definition.spec.takes_events:
+            return ""
+        try:
+            _ = event.value
+        except MeshfoldError as error:
+            return error.what
+        return ""
+
+    async def _stop(self) -> None:
+        """Read no further, and end the calls. Those that run get some seconds."""
+        self._is_stopping = True
+        self._is_delivering = False
+        if self._reading is not None:
+            self._reading.cancel()
+        await self._stop_calls()
+        await self._working.close()
+
+    async def _stop_calls(self) -> None:
+        await self._calls.stop()
+
+    def _is_exact(self) -> bool:
+        """Whether no event behind the offset was delivered."""
+        return self._inputs.progress.is_idle and not self._inputs.redelivers
+
+    async def flush(self) -> None:
+        """See `TaskRunner.flush`. No event is handled afterwards."""
+        await self._stop()
+        self._state.head.exact = self._is_exact()
+        self._state.head.crashes.running = False
+        async with asyncio.timeout(LAST_CHECKPOINT_S):
+            await self._state.commit()
+
+    # The source of `HandlerCalls`
+
+    def handled(self, events: Sequence[WaitingEvent[Ticket]]) -> None:
+        """Let the offset pass events."""
+        for waiting in events:
+            ticket = waiting.ticket
+            if isinstance(ticket, Letter):
+                self._redriving.discard(ticket.number)
+                self._remove_letters([ticket])
+            else:
+                self._inputs.finish(ticket, waiting.event.seq)
+        self._finished(len(events))
+
+    def given_up(self, waiting: WaitingEvent[Ticket], reason: str) -> None:
+        """Make a dead letter of an event."""
+        ticket = waiting.ticket
+        attempts = waiting.attempts + (waiting.attempts <= (self.definition.options.retry or FOR_EVER).times)
+        if isinstance(ticket, Letter):
+            self._redriving.discard(ticket.number)
+            self._renew_letter(ticket, reason, attempts)
+        else:
+            self._give_up(_GivenUp(ticket, waiting.event.seq, reason, attempts))
+
+    def guard(self, event: Event[Any]) -> AbstractAsyncContextManager[None] | None:
+        """See `CrashGuard.alone`."""
+        if self.definition.kind == "handler":
+            # A sink writes only to its peer.
+            self._outputs.begin_call()
+        return self._guard.alone(event.id) if self._guard.is_careful else None
+
+    def _finished(self, events: int) -> None:
+        self._guard.finished(events)
+        self._state.may_have_published = True
+        self._state.changed.set()
+        self._has_room.set()
+
+    # Dead letters
+
+    @property
+    def dead(self) -> DeadLetters:
+        """See `TaskRunner.dead`."""
+        return self._state.dead
+
+    def _give_up(self, event: _GivenUp | None = None) -> None:
+        """Make dead letters of an event and of those that have waited, as far as the store has room."""
+        if event is not None:
+            self._given_up.append(event)
+        while self._given_up and self.dead.has_reserve:
+            self._inputs.give_up(*self._given_up.popleft())
+            self._finished(1)
+
+    def _remove_letters(self, letters: Sequence[Letter]) -> None:
+        self.dead.remove(letters)
+        self._give_up()
+        self._has_room.set()
+
+    def _renew_letter(self, letter: Letter, reason: str, attempts: int, *, is_shared: bool = False) -> None:
+        if self.dead.has(letter) and (event := self.dead.event_of(letter)) is not None:
+            self.dead.add(
+                event, self.dead.description_of(letter), reason, attempts=attempts, is_shared=is_shared
+            )
+        self._finished(1)
+
+    def _converted(self, letter: Letter) -> Event[Any] | None:
+        """Return the event of a letter in the present schema. None if the handler cannot have it."""
+        route = self.definition.route
+        event = self.dead.event_of(letter)
+        if event is None or event.payload is None or not route.addr.covers(event.route.addr):
+            return None
+        try:
+            convert = route.schema.converter(self.dead.description_of(letter))
+            event = with_payload(event, event.route, convert(event.payload))
+        except MeshfoldError:
+            return None
+        return None if self._why_unusable(event, True) else event
+
+    def _deliver_again(self, letters: Sequence[Letter]) -> None:
+        verdicts = self._verdicts()
+        for letter in (letter for letter in letters if letter.number not in self._redriving):
+            if letter.id in self._guard.guilty or (event := self._converted(letter)) is None:
+                self._renew_letter(
+                    letter, verdicts.get(letter.id, letter.reason), 0, is_shared=letter.is_shared
+                )
+            elif not letter.is_shared or self._owns(letter, event):
+                self._redriving.add(letter.number)
+                self._calls.add(event, letter)
+
+    def _owns(self, letter: Letter, event: Event[Any]) -> bool:
+        """Return whether the event of a shared letter belongs to this partition. Otherwise renew or remove the letter."""
+        partition = self._state.partition
+        assert partition is not None
+        owner = partition.partitioner.partition_of(event)
+        if isinstance(owner, str):
+            self._renew_letter(letter, owner, 0, is_shared=True)
+        elif owner != partition.number:
+            self._remove_letters([letter])
+            self._state.changed.set()
+        return owner == partition.number
+
+    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+        """See `TaskRunner.redrive`."""
+        usable = [letter for letter in letters if self._converted(letter) is not None]
+        for letter in usable:
+            self._state.head.crashes.strikes.pop(letter.id, None)
+        self.dead.redrive(usable)
+        self._state.counters["redriven"] += self.totals.letters(usable)
+        if self._is_delivering:
+            self._deliver_again(usable)
+        return usable
+
+    def discard(self, letters: Sequence[Letter]) -> list[Letter]:
+        """See `TaskRunner.discard`."""
+        self._state.counters["discarded"] += self.totals.letters(letters)
+        self._remove_letters(letters)
+        return list(letters)
+
+    # Commands
+
+    @property
+    def commands(self) -> AppliedCommands:
+        """See `TaskRunner.commands`."""
+        return self._state.commands
+
+    @contextlib.asynccontextmanager
+    async def changing(self) -> AsyncGenerator[None]:
+        """See `TaskRunner.changing`."""
+        self._state.require_running()
+        yield
+        await self._state.commit()
+
+    async def seek(self, command: ConsumerCommand) -> None:
+        """See `TaskRunner.seek`."""
+        await self._stop()
+        state = self._state
+        state.commands.seek = self._skip_event(command) if command.event else self._move(command)
+        state.head.exact = self._is_exact()
+        await state.commit()
+        self._end_run()
+
+    def _skip_event(self, command: ConsumerCommand) -> CommandResult:
+        head = self._state.head
+        producer, incarnation, route_tag, seq = parse_event_id(command.event)
+        letters = [letter for letter in self.dead.redriven() if letter.id == command.event]
+        if letters:
+            self._renew_letter(letters[0], "an operator has skipped it", 0)
+        elif self.position().has(route_tag + producer + incarnation, seq, seq):
+            return CommandResult(command.id, refusal=f"it has finished the event {command.event} already")
+        else:
+            head.skipped = [*head.skipped, command.event][-SKIPPED_MAX:]
+        return CommandResult(command.id, 1)
+
+    def _move(self, command: ConsumerCommand) -> CommandResult:
+        position = self.position()
+        skipped = skipped_events(position, self.definition.inputs, command)
+        if (target := moved(position, command)) is not position:
+            self._given_up.clear()
+            self._inputs.move_to(target, exact=command.action != "rewind")
+            self._state.head.skipped = []
+            if self._state.partition is not None and command.action != "skip":
+                self._state.partition.forget_earlier()
+        if command.action == "reset":
+            self.dead.remove(self.dead.find())
+            del self._state.counters["recovered"]
+        self._state.counters["skipped"] += skipped or 0
+        return CommandResult(command.id, skipped)
+
+    # Reports
+
+    def position(self) -> Position:
+        """See `TaskRunner.position`."""
+        return self._inputs.position()
+
+    def saved_position(self) -> Position:
+        """See `TaskRunner.saved_position`."""
+        return self._state.offset.position or Position()
+
+    def progress(self, position: Position) -> TaskProgress:
+        """See `TaskRunner.progress`."""
+        return TaskProgress(
+            input_counts(position, self.definition.inputs),
+            missed=self.totals.missed(position.missed, self._state.counters["recovered"]),
+            dead=self.dead_events(),
+            caught_up=self._inputs.caught_up and self._inputs.progress.is_idle,
+        )
+
+    def gauges(self) -> dict[str, int]:
+        """See `TaskRunner.gauges`."""
+        return self.dead.gauges() | {
+            "dead_letters": self.dead_events(),
+            "waiting": self._calls.waiting + len(self._given_up),
+        }
+
+    def local_counters(self) -> dict[str, Any]:
+        """Return its part of `HandlerDefinition.local_counters`."""
+        follower = self._inputs.follower
+        return self.gauges() | {
+            "dropped": dict(self.definition.dropped + self._inputs.unseen()),
+            "duplicates": 0 if follower is None else follower.numbering.duplicates,
+            "caught_up": self._inputs.caught_up,
+        }
+
+    def latest(self) -> Event[Any] | None:
+        """See `TaskRunner.latest`."""
+        return self._newest
+
+    def flow(self, node: str) -> list[FlowRow]:
+        """See `TaskRunner.flow`."""
+        return self._inputs.flow(node, self.definition.name.text)
+
+    def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
+        """See `Accounts.ended`."""
+        self._inputs.accounts.ended(tag, incarnation, clean=clean)

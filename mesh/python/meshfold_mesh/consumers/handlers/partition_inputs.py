@@ -1,0 +1,123 @@
+"""`HandlerPartitionInputs`: the input of one partition of a handler. It gets its events from a `PartitionReader`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+from meshfold_core.model.event import Event
+from meshfold_core.model.registry import Taint
+from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.handlers.handler_inputs import HandlerInputs, ReadBatch, StoredTicket
+from meshfold_mesh.consumers.handlers.handler_state import HandlerState
+from meshfold_mesh.consumers.options import ConsumerOptions
+from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader, Share
+from meshfold_mesh.consumers.partitions.totals import Totals
+from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_mesh.store import Position
+from meshfold_mesh.store.progress import OpenBatch
+
+__all__ = ("HandlerPartitionInputs",)
+
+
+class HandlerPartitionInputs(HandlerInputs):
+    """That of one run. It has its reader from the start, because each checkpoint has parts of that."""
+
+    def __init__(
+        self,
+        context: RunContext,
+        route: Route[Any],
+        options: ConsumerOptions,
+        state: HandlerState,
+        dropped: Counter[str],
+        number: int,
+    ) -> None:
+        super().__init__(context, route, options, state, dropped, reads_outboxes=False)
+        assert context.partitions is not None
+        self._totals = Totals(str(number), context.counters_of)
+        self._reader: PartitionReader | None = context.partitions.open(
+            number, state.saved, self._read, self._seeking
+        )
+        state.partition = self._reader
+
+    def position(self) -> Position:
+        """See `HandlerInputs.position`."""
+        return self.progress.position(self._read if self._reader is None else self._reader.position)
+
+    @property
+    def caught_up(self) -> bool:
+        """See `HandlerInputs.caught_up`."""
+        return self._reader is not None and self._reader.caught_up
+
+    async def next(self) -> ReadBatch | None:
+        """See `HandlerInputs.next`."""
+        reader = self._reader
+        assert reader is not None
+        self._is_new = False
+        self.redelivers &= not reader.caught_up
+        share = await reader.poll()
+        if not reader.is_seeking:
+            self._seeking = None
+        if reader.needs_checkpoint:
+            self._state.changed.set()
+        return None if share is None else self._open_share(share)
+
+    def _open_share(self, share: Share) -> ReadBatch | None:
+        batch = share.batch
+        self._count_gaps(batch)
+        if error := share.decoded.error:
+            self._drop(batch, "dead_letter", (batch.count - batch.seen) * self._totals.is_first)
+            self._state.dead.add_undecodable(batch, error, is_shared=True)
+        pieces = share.decoded.pieces
+        events = [event for piece in pieces for event in piece.events]
+        if events and events[0].seq <= getattr(self._start.sources.get(batch.source), "last", 0):
+            # An earlier run has finished these, although not all before them.
+            events = [event for event in events if not self._start.has(batch.source, event.seq, event.seq)]
+        if not events:
+            self._state.changed.set()
+            return None
+        own = [event.seq for event in events]
+        pending = set(own)
+        opened = OpenBatch(batch, share.anchor, pending, own)
+        self.progress.add(opened)
+        shared = {event.seq: piece.unusable for piece in pieces if piece.unusable for event in piece.events}
+        ticket = self._offer(opened, pending, events)
+        if not self._totals.is_first:
+            self._state.counters["read"] -= len(pending & shared.keys())
+        if self.redelivers and len(shared) < len(events):
+            events = self._tainted(share, own)
+        return ReadBatch(ticket, events, "", shared, share.keys())
+
+    def _tainted(self, share: Share, numbers: list[int]) -> list[Event[Any]]:
+        """The events of a share are those of a first delivery."""
+        events = self._intake.events(share.batch, [Taint.DELIVERY_DUPLICATED])
+        return [events[seq - events[0].seq] for seq in numbers]
+
+    def give_up(self, ticket: StoredTicket, seq: int, reason: str, attempts: int, is_shared: bool) -> None:
+        """See `HandlerInputs.give_up`."""
+        super().give_up(ticket, seq, reason, attempts, is_shared)
+        if is_shared and not self._totals.is_first:
+            self._dropped["dead_letter"] += ticket.account.drop("dead_letter", -1)
+
+    def unseen(self) -> Counter[str]:
+        """See `HandlerInputs.unseen`."""
+        if (reader := self._reader) is None or not self._totals.is_first:
+            return Counter()
+        return Counter(epoch_unknown=reader.unreadable, expired=reader.unseen(self._route))
+
+    def flow(self, node: str, task: str) -> list[FlowRow]:
+        """See `HandlerInputs.flow`."""
+        if (reader := self._reader) is None:
+            return super().flow(node, task)
+        now_ns = self._context.me.clock.mono_ns()
+        rows = self.accounts.rows(node, now_ns, reader.lag(), task, reader.unseen(self._route))
+        return self._totals.flow(rows, self._state.counters["missed"])
+
+    async def close(self) -> None:
+        """See `HandlerInputs.close`."""
+        await super().close()
+        if (reader := self._reader) is not None:
+            self._reader = None
+            await reader.close()
+            self._read = reader.position

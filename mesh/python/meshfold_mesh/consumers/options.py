@@ -1,0 +1,93 @@
+"""`ConsumerOptions`: the options that all kinds of consumers have in common."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, Literal, TypeAlias
+
+from meshfold_consensus import LEASE_S
+from meshfold_core.durations import Duration, to_seconds
+from meshfold_core.errors import WiringError
+from meshfold_core.model.failure_policy import Retry
+from meshfold_mesh.member.work_names import is_valid_name
+from meshfold_mesh.store.options import ReadOptions
+
+__all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions", "Since", "name_in_use")
+
+#: Where a consumer without a checkpoint begins.
+Since: TypeAlias = Literal["first", "last"] | int | datetime | None
+
+#: The limit for a checkpoint at the broker: its default and its range. A checkpoint must fit the 64 MiB of a batch.
+STATE_BYTES: Final = 16 * 1024 * 1024
+STATE_BYTES_MIN: Final = 1024 * 1024
+STATE_BYTES_MAX: Final = 60 * 1024 * 1024
+PARTITIONS_MAX: Final = 64
+
+
+def name_in_use(name: str, kind: str) -> WiringError:
+    """Return the error for a second consumer with a name."""
+    several = '; for one function on several routes, name="NAME/{route}" names each after its route'
+    fix = "pass another name=" + (several if kind == "handler" else "")
+    return WiringError(f"this node already has a consumer named {name}", fix=fix, item=name)
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerOptions:
+    """Validated options. `Node.pipeline` describes them."""
+
+    name: str
+    #: None is the default of its kind
+    retry: Retry | None
+    since: Since
+    failover: bool
+    partitions: int | None
+    lease_s: float
+    state_bytes: int
+
+    @classmethod
+    def of(
+        cls,
+        name: str,
+        *,
+        retry: Retry | None = None,
+        since: Since = None,
+        failover: bool = False,
+        partitions: int | None = None,
+        lease: Duration = LEASE_S,
+        state_bytes: int | None = None,
+    ) -> ConsumerOptions:
+        """Return the options. `partitions` implies `failover`.
+
+        :raises WiringError: if one is invalid
+        """
+        if not isinstance(name, str) or not is_valid_name(name):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise WiringError(
+                f"{name!r:.80} is not a valid name of a consumer",
+                fix="use about 40 characters at most, of a-z, 0-9 and . _ / -",
+                item="name",
+            )
+        if retry is not None and not isinstance(retry, Retry):  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise WiringError(f"retry cannot be {retry!r:.80}", fix="pass mf.Retry(times)", item="retry")
+        if partitions is not None and not (type(partitions) is int and 1 <= partitions <= PARTITIONS_MAX):
+            raise WiringError(
+                f"{name} cannot have {partitions} partitions",
+                fix=f"use 1 to {PARTITIONS_MAX}",
+                item="partitions",
+            )
+        state_bytes = STATE_BYTES if state_bytes is None else state_bytes
+        if not STATE_BYTES_MIN <= state_bytes <= STATE_BYTES_MAX:
+            raise WiringError(
+                f"state_bytes of {name} is out of range", fix="use 1 to 60 MiB", item="state_bytes"
+            )
+        has_failover = failover or partitions is not None
+        options = cls(name, retry, since, has_failover, partitions, to_seconds(lease, "lease"), state_bytes)
+        options.reading()
+        return options
+
+    def reading(self) -> ReadOptions:
+        """Return the options for the store.
+
+        :raises WiringError: if `since` is invalid
+        """
+        return ReadOptions("at_least_once", self.since)

@@ -1,0 +1,70 @@
+"""Packed events in the state of a task. They are saved with the description of their schema."""
+
+from __future__ import annotations
+
+import struct
+from typing import Any, Final
+
+from meshfold_core.errors import DecodeError, SchemaMismatch
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_core.schema import rewrite_payloads
+from meshfold_core.schema.contract import Convert
+from meshfold_mesh.consumers.piece import Piece
+from meshfold_native import with_payload
+
+__all__ = ("convert_event", "converted_pieces", "described", "split_described")
+
+_LENGTH: Final = struct.Struct(">I")
+#: A packed event begins with its route, producer and incarnation, and the length of its metadata.
+_EVENT_HEAD: Final = struct.Struct(">24xI")
+
+
+def described(route: Route[Any], packed: bytes) -> bytes:
+    """Return packed events of a route behind the description of its schema."""
+    description = route.schema.description
+    return _LENGTH.pack(len(description)) + description + packed
+
+
+def split_described(data: bytes) -> tuple[bytes, bytes]:
+    """Return the description and the packed events that `described` has joined."""
+    end = _LENGTH.size + int.from_bytes(data[: _LENGTH.size])
+    return data[_LENGTH.size : end], data[end:]
+
+
+def convert_event(packed: bytes, convert: Convert) -> bytes:
+    """Return the result of `pack_event` with its value converted.
+
+    :raises DecodeError: if it is not an event, or as `convert`
+    """
+    if len(packed) < _EVENT_HEAD.size:
+        raise DecodeError("not a packed event", reason="batch")
+    payload_at = _EVENT_HEAD.size + _EVENT_HEAD.unpack_from(packed)[0]
+    return packed[:payload_at] + rewrite_payloads(packed[payload_at:], convert)
+
+
+def converted_pieces(
+    events: list[Event[Any]], description: bytes, convert: Convert | None = None
+) -> list[Piece]:
+    """Return events in the schema of their route. Those that cannot be converted stay as they are, in pieces of their own.
+
+    :param description: of the schema that their values have
+    :param convert: converts from that schema, if the caller has found it already
+    """
+    route = events[0].route
+    if description == route.schema.description:
+        return [Piece(events)]
+    try:
+        convert = convert or route.schema.converter(description)
+    except SchemaMismatch as error:
+        return [Piece(events, error.what, description)]
+    pieces = [Piece([])]
+    for event in events:
+        try:
+            payload = event.payload
+            pieces[-1].events.append(
+                event if payload is None else with_payload(event, route, convert(payload))
+            )
+        except DecodeError as error:
+            pieces += [Piece([event], error.what, description), Piece([])]
+    return [piece for piece in pieces if piece.events]

@@ -1,0 +1,168 @@
+"""`Assignment`: how the keys are spread over the partitions, as a part of each partition's checkpoint. No network, no clock.
+
+When it changes, the old partitions have stopped at different offsets. The new ones begin at the offset that all have in common, and
+skip each event that its old partition has already processed. An `EarlierAssignment` tells them which.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from meshfold_core.model.event import Event
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.store.position import TIMES, Position, Seen
+
+__all__ = (
+    "ASSIGNMENT",
+    "Assignment",
+    "EarlierAssignment",
+    "common_offset",
+    "event_numbers",
+    "has_run",
+    "task_names",
+)
+
+#: The name of its part.
+ASSIGNMENT: Final = "assignment"
+
+
+def task_names(partitions: int) -> list[str]:
+    """Return the names of the tasks of a consumer with so many partitions, or with 0 without any."""
+    return [str(number) for number in range(partitions)] or ["main"]
+
+
+def has_run(saved: Mapping[str, bytes]) -> bool:
+    """Return whether a checkpoint has more than an assignment."""
+    return any(name != ASSIGNMENT for name in saved)
+
+
+def event_numbers(position: Position) -> dict[bytes, list[tuple[int, int]]]:
+    """Return what decides which events are new for a position."""
+    return {
+        source: seen.ranges
+        for source, seen in position.sources.items()
+        if seen.ranges and source[8:16] != TIMES
+    }
+
+
+def _overlap(first: Sequence[tuple[int, int]], second: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+    ranges: list[tuple[int, int]] = []
+    ours = theirs = 0
+    while ours < len(first) and theirs < len(second):
+        low = max(first[ours][0], second[theirs][0])
+        high = min(first[ours][1], second[theirs][1])
+        if low <= high:
+            ranges.append((low, high))
+        if first[ours][1] == high:
+            ours += 1
+        else:
+            theirs += 1
+    return ranges
+
+
+def common_offset(offsets: Sequence[Position]) -> Position:
+    """Return an offset with only the events that all of these have."""
+    slowest = min(offsets, key=lambda offset: max(offset.anchor.time_ns, offset.since_ns or 0))
+    sources: dict[bytes, Seen] = {}
+    for source, seen in slowest.sources.items():
+        ranges = seen.ranges
+        for offset in offsets:
+            # A faster one may have forgotten the source, or skipped beyond it.
+            if source in offset.sources:
+                ranges = _overlap(ranges, offset.sources[source].ranges)
+            elif not _has_passed(offset, source, seen, slowest):
+                ranges = []
+        sources[source] = replace(seen, ranges=ranges)
+    return replace(slowest, sources=sources)
+
+
+def _has_passed(offset: Position, source: bytes, seen: Seen, slowest: Position) -> bool:
+    has_skipped = (offset.since_ns or 0) > slowest.anchor.time_ns
+    return has_skipped or offset.is_of_earlier_run(source, seen.last_hlc)
+
+
+class EarlierAssignment(msgspec.Struct, array_like=True):
+    """What the partitions of an earlier assignment have processed beyond their common offset."""
+
+    epoch: int
+    #: of each partition, with only the sources in which it differs
+    offsets: list[Position]
+    #: by the address of an input whose keys have changed since: its rule at that time
+    rules: dict[str, str] = {}
+
+    @classmethod
+    def of(cls, epoch: int, offsets: Sequence[Position], common: Position) -> EarlierAssignment:
+        """Return that of partitions which have stopped at these offsets."""
+        shared = event_numbers(common)
+        return cls(
+            epoch,
+            [
+                Position(
+                    offset.anchor,
+                    offset.since_ns,
+                    {
+                        source: offset.sources[source]
+                        for source, ranges in event_numbers(offset).items()
+                        if ranges != shared.get(source)
+                    },
+                )
+                for offset in offsets
+            ],
+        )
+
+    def is_passed(self, position: Position) -> bool:
+        """Return whether a reader at a position gets none of the processed events any more."""
+        next_ns = max(position.anchor.time_ns + 1, position.since_ns or 0)
+        for offset in self.offsets:
+            if (offset.since_ns or 0) > next_ns:
+                return False
+            for source, seen in offset.sources.items():
+                has_expired = offset.anchor.time_ns < next_ns and seen.entry_seq <= position.anchor.seq
+                if not has_expired and not position.has(source, *seen.ranges[-1]):
+                    return False
+        return True
+
+    def concerns(self, batch: Batch) -> bool:
+        """Return whether some events of a batch may have been processed."""
+        return any(batch.source in offset.sources or _has_all(offset, batch) for offset in self.offsets)
+
+    def processed(self, batch: Batch, shares: Iterable[list[Event[Any]]]) -> set[int]:
+        """Return the numbers of the processed events, among those that each earlier partition had of a batch."""
+        source = batch.source
+        numbers: set[int] = set()
+        for offset, share in zip(self.offsets, shares, strict=True):
+            has_all = _has_all(offset, batch)
+            numbers.update(
+                event.seq for event in share if has_all or offset.has(source, event.seq, event.seq)
+            )
+        return numbers
+
+
+def _has_all(offset: Position, batch: Batch) -> bool:
+    return batch.stored_ns < (offset.since_ns or 0) or offset.is_of_earlier_run(batch.source, batch.hlc)
+
+
+class Assignment(msgspec.Struct, array_like=True):
+    """The default is that of a consumer without partitions."""
+
+    #: higher after each reassignment
+    epoch: int = 0
+    partitions: int = 0
+    #: as `Partitioner.rules`, also of inputs that only another version has
+    rules: dict[str, str] = {}
+    #: those whose offsets this partition has not passed yet
+    earlier: list[EarlierAssignment] = []
+
+    @classmethod
+    def of(cls, saved: Mapping[str, bytes]) -> Assignment:
+        """Return the one in the parts of a checkpoint."""
+        return msgspec.msgpack.decode(saved[ASSIGNMENT], type=cls) if ASSIGNMENT in saved else cls()
+
+    @property
+    def parts(self) -> dict[str, bytes]:
+        """Its part of a checkpoint."""
+        return {ASSIGNMENT: msgspec.msgpack.encode(self)}

@@ -1,0 +1,202 @@
+"""`Partitioner`: finds the key of an event, and the partition of that key. No network, no state.
+
+An event without a key belongs to partition 0 if `by` is None. If `by` gives no key, its partition is not known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from operator import attrgetter
+from types import CodeType
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from meshfold_core.concurrency.async_functions import require_plain
+from meshfold_core.errors import WiringError
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_core.operators.expressions import Expr
+from meshfold_mesh.base.partition_key import Key
+from meshfold_mesh.consumers.options import ConsumerOptions
+from meshfold_mesh.consumers.turns import STEP_S
+from meshfold_native import expression_keys, plain_scalar, split_by_key
+
+__all__ = ("SIDE_INPUT", "KeyedEvents", "PartitionBy", "Partitioner", "is_function")
+
+#: How events are assigned to partitions: for the only input, or for each input that is partitioned.
+PartitionBy: TypeAlias = Key | Mapping[Route[Any], Key]
+
+#: A **rule** is a `Key` as text: one of these, `_FUNCTION` with a digest, or an expression as JSON.
+SIDE_INPUT: Final = "side input"
+_EVENT_KEY: Final = "event key"
+_FUNCTION: Final = "function "
+#: Events for which a function is called between two looks at the clock.
+CALLS_MAX: Final = 256
+_NO_KEY: Final = "`by` gives no key for it"
+
+
+def is_function(rule: str) -> bool:
+    """Return whether a rule stands for a function, which only its own version of the program can evaluate."""
+    return rule.startswith(_FUNCTION)
+
+
+class KeyedEvents(NamedTuple):
+    """Events of one route, with all that is needed to split them."""
+
+    events: list[Event[Any]]
+    rule: str
+    #: the results of a function, and its errors by the number of the event
+    keys: list[str | None] | None = None
+    errors: Mapping[int, str] = {}
+
+    def split(self, partitions: int) -> tuple[list[list[Event[Any]]], list[Event[Any]]]:
+        """Return the events of each partition, and those whose partition is not known."""
+        form = None if self.rule == _EVENT_KEY or self.keys is not None else self.rule
+        *shares, keyless = split_by_key(
+            self.events, partitions, self.events[0].route.schema.kind, form, self.keys
+        )
+        if keyless and self.rule == _EVENT_KEY:
+            shares[0] = sorted([*shares[0], *keyless], key=attrgetter("seq"))
+            return shares, []
+        return shares, keyless
+
+    def keys_of(self, events: list[Event[Any]]) -> dict[int, str | None]:
+        """Return the keys that `by` gives for those of some events that it has, by their numbers."""
+        first = self.events[0].seq
+        own = [event for event in events if first <= event.seq <= self.events[-1].seq]
+        if self.keys is not None:
+            return {event.seq: self.keys[event.seq - first] for event in own}
+        if self.rule == _EVENT_KEY:
+            return {}
+        keys = expression_keys(own, self.events[0].route.schema.kind, self.rule)
+        return {event.seq: key for event, key in zip(own, keys, strict=True)}
+
+    def why_keyless(self, event: Event[Any]) -> str:
+        """Return the reason for the dead letter of an event whose partition is not known."""
+        return self.errors.get(event.seq, _NO_KEY)
+
+
+class Partitioner:
+    """The partitions of a consumer, as this version of the program declares them.
+
+    :param keys: of the inputs that are partitioned. Every partition gets all events of the others, the **side inputs**
+    :param timed_inputs: those whose event time all partitions need
+    :raises WiringError: for a key of a route that is no input, or an async function
+    """
+
+    def __init__(
+        self,
+        options: ConsumerOptions,
+        inputs: Sequence[Route[Any]],
+        keys: Mapping[Route[Any], Key],
+        timed_inputs: Sequence[Route[Any]] = (),
+    ) -> None:
+        require_plain("by=", *keys.values())
+        if not keys or not keys.keys() <= set(inputs):
+            reads = ", ".join(route.text for route in inputs)
+            raise WiringError(
+                f"{options.name} must be partitioned by a route that it reads: {reads}", item="by"
+            )
+        self.options = options
+        self.partitions = options.partitions or 1
+        self.inputs = tuple(inputs)
+        self.routes = RouteFinder(inputs)
+        self.timed_inputs = frozenset(route for route in timed_inputs if route in keys)
+        self._keys = {route.address: key for route, key in keys.items()}
+        #: by the address of each input
+        self.rules = {
+            route.address: _rule_of(keys[route], options.name) if route in keys else SIDE_INPUT
+            for route in inputs
+        }
+
+    def rule(self, route: Route[Any]) -> str:
+        """Return the rule of an input, or of a match of one."""
+        return self.rules[self.routes.given(route).address]
+
+    def _function(self, route: Route[Any]) -> Callable[[Any], object] | None:
+        key = self._keys.get(self.routes.given(route).address)
+        return None if isinstance(key, Expr) else key
+
+    def with_keys(self, events: list[Event[Any]], keys: list[str | None]) -> KeyedEvents:
+        """Return events with the keys that a function has given earlier. They are ignored if the input has no function."""
+        rule = self.rule(events[0].route)
+        return KeyedEvents(events, rule, keys if is_function(rule) else None)
+
+    async def keyed(self, events: list[Event[Any]]) -> KeyedEvents:
+        """Return events of a partitioned input with their keys. A slow function continues in a thread, so that the node keeps its leases."""
+        route = events[0].route
+        if (function := self._function(route)) is None:
+            return KeyedEvents(events, self.rule(route))
+        now = asyncio.get_running_loop().time
+        end = now() + STEP_S
+        errors: dict[int, str] = {}
+        keys: list[str | None] = []
+        while len(keys) < len(events) and now() < end:
+            keys += _call(function, events[len(keys) : len(keys) + min(len(keys) + 1, CALLS_MAX)], errors)
+        if len(keys) < len(events):
+            keys += await asyncio.to_thread(_call, function, events[len(keys) :], errors)
+        elif now() >= end:
+            await asyncio.sleep(0)
+        return KeyedEvents(events, self.rule(route), keys, errors)
+
+    def partition_of(self, event: Event[Any]) -> int | str | None:
+        """Return the partition of an event, or why that is not known. None if it is of no partitioned input."""
+        if self.routes.get(event.route.address) is None or self.rule(event.route) == SIDE_INPUT:
+            return None
+        errors: dict[int, str] = {}
+        function = self._function(event.route)
+        keys = None if function is None else _call(function, [event], errors)
+        shares, _ = KeyedEvents([event], self.rule(event.route), keys).split(self.partitions)
+        return next((number for number, share in enumerate(shares) if share), errors.get(event.seq, _NO_KEY))
+
+
+def _call(
+    function: Callable[[Any], object], events: list[Event[Any]], errors: dict[int, str]
+) -> list[str | None]:
+    """Return each key as the text that an expression with the same value has."""
+    keys: list[str | None] = []
+    for event in events:
+        try:
+            key = function(event.value)
+        except Exception as error:  # noqa: BLE001 - the event becomes a dead letter
+            errors[event.seq] = f"`by` has raised {type(error).__name__}: {error}"
+            key = None
+        if not isinstance(key, int | str):
+            key = plain_scalar(key)
+        if isinstance(key, str):
+            keys.append(key if key.isascii() else key.encode(errors="replace").decode())
+        elif type(key) is int:
+            keys.append(str(key))
+        else:
+            keys.append(json.dumps(key) if isinstance(key, int) else None)
+    return keys
+
+
+def _rule_of(key: Key, name: str) -> str:
+    if key is None:
+        return _EVENT_KEY
+    if isinstance(key, Expr):
+        return json.dumps(key.form)
+    if not callable(key):
+        raise WiringError(
+            f"{name} cannot be partitioned by {key!r:.80}",
+            fix='pass an expression such as mf.field("id"), or a function of the value',
+            item="by",
+        )
+    code = getattr(key, "__code__", None)
+    words = _words_of(code) if code else [getattr(key, "__qualname__", type(key).__qualname__)]
+    return _FUNCTION + hashlib.sha256(repr(list(words)).encode()).hexdigest()[:16]
+
+
+def _words_of(code: CodeType) -> Iterator[object]:
+    """Yield what the code of a function consists of, as far as that is the same in each process."""
+    yield code.co_code
+    yield code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _words_of(constant)
+        elif isinstance(constant, str | bytes | int | float):
+            yield constant

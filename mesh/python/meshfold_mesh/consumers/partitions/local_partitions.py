@@ -1,0 +1,128 @@
+"""`LocalPartitions`: what the partitions of a consumer on one node have in common: readers, key samples and acknowledgements."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_mesh.consumers.batch_decoder import BatchDecoder
+from meshfold_mesh.consumers.partitions.key_samples import KeySamples
+from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, KeyedEvents, Partitioner
+from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
+from meshfold_mesh.consumers.partitions.shared_reader import ReaderPool
+from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, pieces_by_partition
+from meshfold_mesh.consumers.piece import Piece
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.protocol.store import AcknowledgingPartitions, Anchor
+from meshfold_mesh.store import DurableLog, Position
+from meshfold_mesh.store.acknowledger import Acknowledger
+from meshfold_mesh.store.seeking import Seeking
+
+__all__ = ("LocalPartitions",)
+
+#: Seconds between two questions whether a producer waits for `until="stored"`.
+ASK_S: Final = 1.0
+
+
+class LocalPartitions:
+    """Use it in the node's event loop.
+
+    :param reject: counts a refusal, by its reason and its route
+    """
+
+    def __init__(
+        self,
+        scope: Scope,
+        log: DurableLog,
+        partitioner: Partitioner,
+        reject: Callable[[str, str], object],
+        now_ms: Callable[[], int],
+    ) -> None:
+        inputs = partitioner.inputs
+        self.partitioner = partitioner
+        self.now_ms = now_ms
+        self.samples = KeySamples(partitioner)
+        self.pool = ReaderPool(scope, log, inputs, self._split)
+        self._decoder = BatchDecoder(log, inputs, reject)
+        self._open: dict[int, PartitionReader] = {}
+        #: the last saved offset of each partition that runs here
+        self._offsets: dict[int, Position] = {}
+        self._saved = [Acknowledger(log, route) for route in inputs]
+        self._unsaved = [Acknowledger(log, route, on_awaited=self._save_offsets) for route in inputs]
+        self._has_read = asyncio.Event()
+
+    def open(
+        self, number: int, saved: Mapping[str, bytes], position: Position, seeking: Seeking | None
+    ) -> PartitionReader:
+        """Return the reader of a partition for one run. The caller closes it."""
+        reader = self._open[number] = PartitionReader(self, number, saved, position, seeking)
+        return reader
+
+    def closed(self, reader: PartitionReader) -> None:
+        """Learn that the run of a partition has ended."""
+        del self._open[reader.number]
+        self._offsets.pop(reader.number, None)
+
+    async def _split(self, batch: Batch, anchor: Anchor) -> SplitBatch:
+        self._has_read.set()
+        partitioner = self.partitioner
+        route = partitioner.routes.given(batch.route)
+        decoded = await self._decoder.decode(batch)
+        is_side_input = partitioner.rules[route.address] == SIDE_INPUT
+        if is_side_input or not decoded.pieces:
+            pieces = [
+                Piece(piece.events, piece.unusable, piece.description, is_shared=bool(piece.unusable))
+                for piece in decoded.pieces
+            ]
+            return SplitBatch(batch, anchor, decoded._replace(pieces=pieces), {}, is_for_all=True)
+        keyed = [
+            piece if piece.unusable else await partitioner.keyed(piece.events) for piece in decoded.pieces
+        ]
+        usable = [part for part in keyed if isinstance(part, KeyedEvents)]
+        if any([self.samples.add(route, part) for part in usable]):  # noqa: C419 - each is added
+            # From now on, no partition can be restored by a version with other keys.
+            for reader in self._open.values():
+                reader.request_checkpoint()
+        shares, letters = pieces_by_partition(keyed, partitioner.partitions)
+        time = None
+        if usable and route in partitioner.timed_inputs:
+            time = max(event.time for part in usable for event in part.events)
+        is_for_all = bool(letters or batch.missed or batch.late)
+        return SplitBatch(batch, anchor, decoded._replace(pieces=letters), shares, is_for_all, time, usable)
+
+    # Acknowledgements
+
+    def saved(self, number: int, position: Position) -> None:
+        """Learn that a partition has saved an offset."""
+        offsets = self._offsets | {number: position}
+        if number in self._open:
+            self._offsets = offsets
+        options = self.partitioner.options
+        partitions = AcknowledgingPartitions(options.name, self.partitioner.partitions, sorted(offsets))
+        for acknowledger in self._saved:
+            acknowledger.saved(*offsets.values(), partitions=partitions)
+
+    def _save_offsets(self) -> None:
+        for reader in self._open.values():
+            if reader.has_moved:
+                reader.request_checkpoint()
+
+    async def acknowledge(self) -> None:
+        """Talk to the producers until cancelled."""
+        await first_of(
+            self._ask_producers(), *(acknowledger.run() for acknowledger in (*self._saved, *self._unsaved))
+        )
+
+    async def _ask_producers(self) -> None:
+        while True:
+            await self._has_read.wait()
+            await asyncio.sleep(ASK_S)
+            if all(reader.caught_up and not reader.has_times for reader in self._open.values()):
+                self._has_read.clear()
+            if any(reader.has_moved for reader in self._open.values()):
+                slowest = max(self._open.values(), key=lambda reader: reader.queued_bytes)
+                for acknowledger in self._unsaved:
+                    acknowledger.saved(slowest.position)

@@ -1,0 +1,363 @@
+"""`PartitionReader`: gives one partition its events, and passes those of other keys.
+
+A batch without its events costs a partition no step and no checkpoint. It saves its offset only now and then, early enough to stay
+within the retention of its inputs.
+
+Invariant: it tells an event time only after the partition has got its share of the events up to that time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter, deque
+from collections.abc import Callable, Mapping, Sequence
+from itertools import takewhile
+from typing import Any, Final, NamedTuple, Protocol
+
+from msgspec import structs
+
+from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_core.durations import to_seconds
+from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.batch_decoder import DecodedBatch
+from meshfold_mesh.consumers.partitions.assignment import Assignment
+from meshfold_mesh.consumers.partitions.key_samples import KeySamples
+from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, KeyedEvents, Partitioner
+from meshfold_mesh.consumers.partitions.shared_reader import QUEUE_BYTES, ReaderPool, SharedReader
+from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_events
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.protocol.store import SIZE_BYTES, Anchor
+from meshfold_mesh.store import Position
+from meshfold_mesh.store.entry_reader import Lag
+from meshfold_mesh.store.seeking import Seeking
+
+__all__ = ("PartitionReader", "ProducerTime", "Share")
+
+#: Seconds after which `poll` returns at the latest. So long an event time may wait.
+POLL_S: Final = 1.0
+#: Seconds after which an offset that has moved is saved. It is shorter than the default timeout of a producer.
+IDLE_CHECKPOINT_S: Final = 20.0
+#: It is saved sooner if this part of an input's retention has passed: by time, size or events.
+RETENTION_PART: Final = 0.25
+
+
+class Share(NamedTuple):
+    """What a partition has to do for a batch."""
+
+    batch: Batch
+    #: the last entry that was read completely before it
+    anchor: Anchor
+    decoded: DecodedBatch
+    keyed: Sequence[KeyedEvents]
+
+    def keys(self) -> dict[int, str | None]:
+        """Return the keys that `by` has given to its events, by their numbers."""
+        events = [event for piece in self.decoded.pieces for event in piece.events]
+        return {seq: key for keyed in self.keyed for seq, key in keyed.keys_of(events).items()}
+
+
+class ProducerTime(NamedTuple):
+    """A producer has reached an event time on an input."""
+
+    route: Route[Any]
+    producer: bytes
+    incarnation: bytes
+    time: int
+
+
+class _Group(Protocol):
+    """See `LocalPartitions`."""
+
+    partitioner: Partitioner
+    pool: ReaderPool
+    samples: KeySamples
+    now_ms: Callable[[], int]
+
+    def saved(self, number: int, position: Position) -> None: ...
+
+    def closed(self, reader: PartitionReader) -> None: ...
+
+
+class _UnsavedOffset:
+    """How far an offset has moved since its last checkpoint."""
+
+    def __init__(self, inputs: Sequence[Route[Any]]) -> None:
+        ages_s = [to_seconds(r.keep, "keep") for r in inputs if r.keep is not None and r.keep != "forever"]
+        self._interval_s = min(IDLE_CHECKPOINT_S, RETENTION_PART * min(ages_s, default=math.inf))
+        self._bytes_max = RETENTION_PART * min(route.keep_bytes or SIZE_BYTES for route in inputs)
+        self._events_max = RETENTION_PART * min(route.keep_events or math.inf for route in inputs)
+        self._now = asyncio.get_running_loop().time
+        self.clear()
+
+    def clear(self) -> None:
+        self.due_at = math.inf
+        self._bytes = 0
+        self._events = 0
+
+    def add(self, batch: Batch) -> bool:
+        """Return whether it has moved too far."""
+        if self.due_at == math.inf:
+            self.due_at = self._now() + self._interval_s
+        self._bytes += len(batch.meta) + len(batch.payload or b"") + 512
+        self._events += batch.count
+        return self._bytes >= self._bytes_max or self._events >= self._events_max
+
+    @property
+    def is_due(self) -> bool:
+        return self._now() >= self.due_at
+
+
+class PartitionReader:
+    """The inputs of a partition in one run. It is used in place of a `Follower`. Implements `ReaderMember`.
+
+    :param saved: the parts of its last checkpoint
+    :param position: its offset. It is changed
+    """
+
+    def __init__(
+        self,
+        group: _Group,
+        number: int,
+        saved: Mapping[str, bytes],
+        position: Position,
+        seeking: Seeking | None,
+    ) -> None:
+        self.number = number
+        self.partitioner = group.partitioner
+        self._group = group
+        assignment = self._assignment = Assignment.of(saved)
+        assignment.rules = assignment.rules | group.partitioner.rules
+        self._reader = SharedReader(group.pool, position, seeking)
+        self._reader.members.append(self)
+        self._queue = deque[SplitBatch]()
+        self.queued_bytes = 0
+        #: the batches in the queue that it has to do something for
+        self._own = 0
+        self._woken = asyncio.Event()
+        self._unsaved = _UnsavedOffset(group.partitioner.inputs)
+        #: what to add to the counts of the present reader: `missed`, `unreadable`, and the expired events of each input
+        self._carried = Counter[str | Route[Any]]()
+        self._has_caught_up = False
+        self._read_until_s: float | None = None
+        #: its offset when it was closed
+        self._last_position: Position | None = None
+
+    # As a member of a reader
+
+    @property
+    def needs_events(self) -> bool:
+        """See `ReaderMember`."""
+        return not self._own
+
+    def _is_own(self, split: SplitBatch) -> bool:
+        return split.is_for_all or self.number in split.shares
+
+    def add(self, split: SplitBatch) -> None:
+        """See `ReaderMember`."""
+        is_own = self._is_own(split)
+        if not (is_own or self._queue or split.time is not None):
+            self._pass(split)
+            return
+        self._queue.append(split)
+        self.queued_bytes += split.size_bytes
+        self._own += is_own
+        if is_own or self.queued_bytes > QUEUE_BYTES // 8:
+            self._woken.set()
+
+    def move_to(self, reader: SharedReader, batches: Sequence[SplitBatch]) -> None:
+        """See `ReaderMember`."""
+        old = self._reader.follower
+        self._carried["missed"] += old.position.missed - reader.position_before(batches).missed
+        self._carried["unreadable"] += old.unreadable - reader.follower.unreadable
+        for route in self.partitioner.inputs:
+            self._carried[route] += old.unseen(route) - reader.follower.unseen(route)
+        self._reader = reader
+        reader.members.append(self)
+        for split in batches:
+            self.add(split)
+        self.wake()
+
+    def wake(self) -> None:
+        """See `ReaderMember`."""
+        reader = self._reader
+        if not self._has_caught_up or reader.error or reader.has_stopped:
+            self._woken.set()
+
+    def request_checkpoint(self) -> None:
+        """See `ReaderMember`."""
+        self._unsaved.due_at = 0.0
+        self._woken.set()
+
+    # Reading
+
+    def _pass(self, split: SplitBatch) -> None:
+        if self._unsaved.add(split.batch):
+            self.request_checkpoint()
+
+    def _pop(self) -> SplitBatch:
+        split = self._queue.popleft()
+        self.queued_bytes -= split.size_bytes
+        self._own -= self._is_own(split)
+        self._pass(split)
+        self._reader.demand.set()
+        return split
+
+    async def poll(self) -> Share | None:
+        """Return its part of the next batch. None if there is none for a while, or if `times` has to be called first.
+
+        Cancelling it loses nothing. Raises as `Follower.poll` and `BatchDecoder.decode`.
+        """
+        if not self._own:
+            if self._reader.error is not None and not self._queue:
+                raise self._reader.error
+            if self._has_caught_up or not self.caught_up:
+                await wait_for_event(self._woken, POLL_S)
+            self._woken.clear()
+            self._has_caught_up |= self.caught_up
+        self._pass_others()
+        if not self._queue or not self._is_own(split := self._queue[0]):
+            return None
+        pieces = split.shares.get(self.number, split.common.pieces)
+        if self._assignment.earlier and split.shares:
+            pieces = without_events(pieces, await self._processed_earlier(split))
+        self._pop()
+        if split.time is not None:
+            rest = split.time_from(pieces[-1].events[-1].seq + 1 if pieces else split.batch.last_seq)
+            self._queue.appendleft(rest)
+            self.queued_bytes += rest.size_bytes
+        self._pass_others()
+        return Share(split.batch, split.anchor, split.common._replace(pieces=pieces), split.keyed)
+
+    def _pass_others(self) -> None:
+        queue = self._queue
+        while queue and queue[0].time is None and not self._is_own(queue[0]):
+            self._pop()
+
+    async def _processed_earlier(self, split: SplitBatch) -> set[int]:
+        """Return the numbers of its events that a partition of an earlier assignment has processed."""
+        batch = split.batch
+        pieces = split.shares.get(self.number, ())
+        events = [event for piece in pieces if not piece.unusable for event in piece.events]
+        address = self.partitioner.routes.given(batch.route).address
+        numbers: set[int] = set()
+        for earlier in self._assignment.earlier:
+            rule = earlier.rules.get(address)
+            if events and rule != SIDE_INPUT and earlier.concerns(batch):
+                keyed = await self.partitioner.keyed(events) if rule is None else KeyedEvents(events, rule)
+                numbers |= earlier.processed(batch, keyed.split(len(earlier.offsets))[0])
+        return numbers
+
+    def times(self) -> tuple[list[ProducerTime], int]:
+        """Return the event times that are next, and the argument of `times_done`. The slowest is first, so that none overtakes it."""
+        newest: dict[tuple[Route[Any], bytes], ProducerTime] = {}
+        others = list(takewhile(lambda split: not self._is_own(split), self._queue))
+        for split in others:
+            if split.time is not None:
+                batch = split.batch
+                route = self.partitioner.routes.given(batch.route)
+                time = ProducerTime(route, batch.producer, batch.incarnation, split.time)
+                known = newest.get((route, batch.producer))
+                if known is None or known.incarnation != time.incarnation or known.time < time.time:
+                    newest[route, batch.producer] = time
+        return sorted(newest.values(), key=lambda time: time.time), len(others)
+
+    @property
+    def has_times(self) -> bool:
+        """Whether `times` has something."""
+        return bool(self._queue) and not self._is_own(self._queue[0])
+
+    def times_done(self, batches: int) -> None:
+        """Let the offset pass the batches of these times."""
+        for _ in range(batches):
+            self._pop()
+
+    # As a follower
+
+    @property
+    def position(self) -> Position:
+        """Its offset after the last share. Do not change it."""
+        if self._last_position is not None:
+            return self._last_position
+        position = self._reader.position_before(self._queue)
+        return structs.replace(position, missed=max(0, position.missed + self._carried["missed"]))
+
+    @property
+    def is_seeking(self) -> bool:
+        """Whether it looks for the event that `since` names."""
+        return self._reader.seeking is not None
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether it has returned all its events that the broker is known to have."""
+        return not self._own and self._reader.caught_up
+
+    @property
+    def read_until_s(self) -> float | None:
+        """See `Follower.read_until_s`."""
+        if not self._own and self._reader.unsplit is None:
+            self._read_until_s = self._reader.follower.read_until_s or self._read_until_s
+        return self._read_until_s
+
+    @property
+    def unreadable(self) -> int:
+        """See `Follower.unreadable`."""
+        return self._carried["unreadable"] + self._reader.follower.unreadable
+
+    def unseen(self, route: Route[Any]) -> int:
+        """See `Follower.unseen`."""
+        return max(0, self._carried[route] + self._reader.follower.unseen(route))
+
+    def lag(self) -> Lag:
+        """See `Follower.lag`."""
+        split = next(filter(self._is_own, self._queue), None)
+        if split is None:
+            return self._reader.follower.lag()
+        return Lag(round(max(0, self._group.now_ms() - (split.batch.hlc >> 16)) / 1e3, 1))
+
+    # Checkpoints
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether its offset differs from that in the last call of `parts`."""
+        return self._unsaved.due_at != math.inf
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """Whether its offset should be saved now."""
+        return self._unsaved.is_due
+
+    def parts(self, saved: Mapping[str, bytes]) -> dict[str, bytes]:
+        """Return its parts of the next checkpoint, which has its present offset.
+
+        :param saved: those of the last one
+        """
+        self._unsaved.clear()
+        return self._assignment.parts | self._group.samples.parts(saved, self._group.now_ms())
+
+    def committed(self, position: Position) -> None:
+        """Learn that a checkpoint with an offset is stored."""
+        earlier = self._assignment.earlier
+        self._assignment.earlier = [older for older in earlier if not older.is_passed(position)]
+        self._group.saved(self.number, position)
+
+    def forget_earlier(self) -> None:
+        """Learn that a command has moved its offset back, so that it gets all events from there on."""
+        self._assignment.earlier = []
+
+    def stop_reading(self) -> None:
+        """Let all partitions on this node end at the same offset."""
+        self._group.pool.stop()
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether it has reached that offset."""
+        return self._reader.has_stopped and not self._queue
+
+    async def close(self) -> None:
+        """Stop reading. Its offset stays valid. Idempotent."""
+        if self._last_position is None:
+            self._last_position = Position.decode(self.position.encode())
+            self._reader.remove(self)
+            self._queue.clear()
+            self._group.closed(self)

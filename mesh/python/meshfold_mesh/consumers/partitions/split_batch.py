@@ -1,0 +1,132 @@
+"""`SplitBatch`: a stored batch with the events of each partition. It is computed once for all partitions on a reader.
+
+If the partition of an event is not known, because `by` fails or its schema cannot be read, every partition gets it as a **shared dead
+letter**. So it is not lost if the versions of two partitions disagree, and a redrive after a fix reaches the partition of its key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby
+from operator import attrgetter
+from typing import Any, Final
+
+from msgspec import structs
+
+from meshfold_core.model.event import Event
+from meshfold_mesh.consumers.batch_decoder import DecodedBatch
+from meshfold_mesh.consumers.partitions.keys import KeyedEvents
+from meshfold_mesh.consumers.piece import Piece
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.store.position import Position, Unfinished
+
+__all__ = ("SplitBatch", "pieces_by_partition", "without_batches", "without_events")
+
+#: About what a decoded event and a batch take in memory, besides their bytes in the store.
+EVENT_BYTES: Final = 200
+BATCH_BYTES: Final = 2048
+_SEQ: Final = attrgetter("seq")
+
+
+@dataclass(frozen=True, slots=True)
+class SplitBatch:
+    """A batch, and what the partitions have to do for it."""
+
+    batch: Batch
+    #: the last entry that was read completely before it
+    anchor: Anchor
+    #: what a partition gets that has no entry in `shares`
+    common: DecodedBatch
+    shares: Mapping[int, list[Piece]]
+    #: whether every partition has to look at it: it has a side input, shared dead letters, or a gap before it
+    is_for_all: bool = False
+    #: its highest event time, if the partitions need that
+    time: int | None = None
+    keyed: Sequence[KeyedEvents] = ()
+
+    @property
+    def size_bytes(self) -> int:
+        """About what it takes in memory."""
+        batch = self.batch
+        return 2 * (len(batch.meta) + len(batch.payload or b"")) + EVENT_BYTES * batch.count + BATCH_BYTES
+
+    def starting_at(self, seq: int) -> SplitBatch:
+        """Return it for a reader that has the events before a number."""
+        earlier = range(seq)
+        shares = {number: without_events(pieces, earlier) for number, pieces in self.shares.items()}
+        return replace(
+            self,
+            batch=structs.replace(self.batch, seen=seq - self.batch.first_seq, missed=0),
+            common=self.common._replace(pieces=without_events(self.common.pieces, earlier)),
+            shares={number: pieces for number, pieces in shares.items() if pieces},
+        )
+
+    def time_from(self, seq: int) -> SplitBatch:
+        """Return what is left for a partition that has its events, which end before a number: the event time."""
+        batch = structs.replace(self.batch, seen=seq - self.batch.first_seq, missed=0)
+        return SplitBatch(batch, self.anchor, DecodedBatch([]), {}, time=self.time)
+
+
+def without_events(pieces: Sequence[Piece], numbers: range | set[int]) -> list[Piece]:
+    """Return pieces without the events that have these numbers."""
+    kept = (
+        replace(piece, events=[event for event in piece.events if event.seq not in numbers])
+        for piece in pieces
+    )
+    return [piece for piece in kept if piece.events]
+
+
+def without_batches(position: Position, batches: Sequence[tuple[Batch, Anchor]]) -> Position:
+    """Return the position before some of the last batches that a reader has read. Each comes with the entry before it."""
+    unread = [(batch, anchor) for batch, anchor in batches if batch.seen < batch.count]
+    if not unread:
+        return position
+    before = position.without(
+        unread[0][1],
+        [
+            Unfinished(batch.source, batch.first_seq + batch.seen, batch.last_seq, batch.seq)
+            for batch, _ in unread
+        ],
+    )
+    # The next reader finds these gaps again.
+    before.missed = max(0, before.missed - sum(batch.missed for batch, _ in unread if batch.previous_seq))
+    return before
+
+
+def pieces_by_partition(
+    pieces: Sequence[Piece | KeyedEvents], partitions: int
+) -> tuple[dict[int, list[Piece]], list[Piece]]:
+    """Return the pieces of each partition that has events, and the shared dead letters. Those are among the pieces, too.
+
+    :param pieces: in order: the events that cannot be converted, and the others with their keys
+    """
+    shares: dict[int, list[Piece]] = {}
+    shared: list[Piece] = []
+    for piece in pieces:
+        if isinstance(piece, Piece):
+            letters = [replace(piece, is_shared=True)]
+            own_pieces = {}
+        else:
+            own, keyless = piece.split(partitions)
+            letters = list(_with_letters(piece, [], keyless))
+            own_pieces = {
+                number: list(_with_letters(piece, events, keyless)) if keyless else [Piece(events)]
+                for number, events in enumerate(own)
+                if events
+            }
+        for number in own_pieces.keys() - shares.keys():
+            shares[number] = list(shared)
+        for number, share in shares.items():
+            share += own_pieces.get(number, letters)
+        shared += letters
+    return shares, shared
+
+
+def _with_letters(keyed: KeyedEvents, own: list[Event[Any]], keyless: list[Event[Any]]) -> Iterator[Piece]:
+    reasons = {event.seq: keyed.why_keyless(event) for event in keyless}
+    description = keyed.events[0].route.schema.description
+    for reason, run in groupby(sorted([*own, *keyless], key=_SEQ), lambda event: reasons.get(event.seq)):
+        events = list(run)
+        yield Piece(events, reason, description, is_shared=True) if reason else Piece(events)

@@ -1,0 +1,31 @@
+"""`Piece`: the unit in which a task gets its inputs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from meshfold_core.model.event import Event
+
+__all__ = ("Piece",)
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """The next thing for a task to do: take some events, make dead letters of them, or call `action`."""
+
+    events: list[Event[Any]]
+    #: why the events cannot be used, if so, and the description of the schema that their values have then
+    unusable: str = ""
+    description: bytes = b""
+    action: Callable[[], None] | None = None
+    #: whether every partition makes dead letters of these events
+    is_shared: bool = False
+    #: False if the next run does not need to know of it
+    needs_checkpoint: bool = True
+
+    @property
+    def size(self) -> int:
+        """How far it moves the task on."""
+        return 1 if self.action else len(self.events)

@@ -1,0 +1,82 @@
+"""`CheckpointPace`: how long a pipeline may postpone a checkpoint that no output waits for, and what it tells its producers.
+
+Its inputs can be read again, so such a checkpoint only shortens the recovery after a crash. The more it writes, the rarer it is.
+It is taken sooner if a producer waits for `until="stored"`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.model.route import Route
+from meshfold_mesh.store import DurableLog, Position
+from meshfold_mesh.store.acknowledger import Acknowledger
+
+__all__ = ("QUIET_S_MIN", "CheckpointPace")
+
+#: The range of the interval, in seconds. The longest is shorter than the default timeout of a producer.
+QUIET_S_MIN: Final = 1.0
+QUIET_S_MAX: Final = 20.0
+#: Within that range, such checkpoints write so many bytes in a second.
+BYTES_PER_S: Final = 1024
+
+
+class CheckpointPace:
+    """That of one run.
+
+    :param routes: the inputs whose producers get acknowledgements
+    :param position: returns the events that are done
+    :param request_checkpoint: called when a producer waits
+    :param delay_s: the least interval, because a checkpoint also ends the `delay` of the outputs
+    """
+
+    def __init__(
+        self,
+        log: DurableLog,
+        routes: Sequence[Route[Any]],
+        position: Callable[[], Position],
+        request_checkpoint: Callable[[], object],
+        delay_s: float,
+    ) -> None:
+        self._position = position
+        self._saved = [Acknowledger(log, route) for route in routes]
+        self._unsaved = [Acknowledger(log, route, on_awaited=request_checkpoint) for route in routes]
+        self._is_postponed = asyncio.Event()
+        #: the present interval, in seconds
+        self.quiet_s = max(QUIET_S_MIN, delay_s)
+        self._least_s = self.quiet_s
+
+    def postpone(self) -> float:
+        """Learn that something is done which no checkpoint has. Return the seconds until one is due."""
+        if self.quiet_s > QUIET_S_MIN:
+            self._is_postponed.set()
+        return self.quiet_s
+
+    def committed(self, position: bytes, changed_bytes: int | None) -> None:
+        """Learn that a checkpoint is stored.
+
+        :param changed_bytes: what it has written of the state; None if that says nothing about the next one
+        """
+        if changed_bytes is not None:
+            self.quiet_s = max(min(changed_bytes / BYTES_PER_S, QUIET_S_MAX), self._least_s)
+        if position and self._saved:
+            saved = Position.decode(position)
+            for acknowledger in self._saved:
+                acknowledger.saved(saved)
+
+    async def run(self) -> None:
+        """Talk to the producers until cancelled."""
+        await first_of(
+            self._ask_producers(), *(acknowledger.run() for acknowledger in (*self._saved, *self._unsaved))
+        )
+
+    async def _ask_producers(self) -> None:
+        while True:
+            await self._is_postponed.wait()
+            await asyncio.sleep(QUIET_S_MIN)
+            self._is_postponed.clear()
+            for acknowledger in self._unsaved:
+                acknowledger.saved(self._position())

@@ -1,0 +1,67 @@
+"""Turns the declaration of a pipeline into its tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from meshfold_core.errors import WiringError
+from meshfold_core.model.route import Route
+from meshfold_mesh.base.partition_key import Key
+from meshfold_mesh.consumers.options import ConsumerOptions
+from meshfold_mesh.consumers.partitions.assignment import task_names
+from meshfold_mesh.consumers.partitions.keys import PartitionBy, Partitioner
+from meshfold_mesh.consumers.pipelines.graph_definition import GraphDefinition
+from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring, pipeline_spec
+
+__all__ = ("pipeline_tasks",)
+
+
+def pipeline_tasks(
+    options: ConsumerOptions, wiring: OperatorWiring, by: PartitionBy
+) -> list[GraphDefinition]:
+    """Return the tasks of a pipeline.
+
+    :raises WiringError: if `by` does not fit the inputs or the stages
+    """
+    wiring = replace(wiring, retry=options.retry or wiring.retry)
+    if wiring.remote_ports and options.failover:
+        raise WiringError(
+            f"the actors of {options.name} are placed on nodes, so it cannot move to another one",
+            fix="leave out failover= and partitions=, or the placement",
+            item="failover",
+        )
+    if options.partitions is not None:
+        partitioner = Partitioner(options, wiring.inputs, _keys(options, wiring, by), wiring.timed_inputs)
+        names = task_names(options.partitions)
+        return [GraphDefinition(pipeline_spec(options, wiring, name, partitioner)) for name in names]
+    if by is not None:
+        raise WiringError(
+            f"{options.name} has no partitions", fix="pass partitions=, or remove by=", item="by"
+        )
+    return [GraphDefinition(pipeline_spec(options, wiring))]
+
+
+def _keys(options: ConsumerOptions, wiring: OperatorWiring, by: PartitionBy) -> Mapping[Route[Any], Key]:
+    if not wiring.inputs:
+        raise WiringError(
+            f"{options.name} reads no durable route that could be partitioned",
+            fix="pass failover=True instead",
+            item="partitions",
+        )
+    if isinstance(by, Mapping):
+        return dict(by)  # pyright: ignore[reportUnknownArgumentType, reportUnknownVariableType]
+    if len(wiring.inputs) > 1:
+        raise WiringError(
+            f"{options.name} reads several routes, so it is not clear which of them are partitioned",
+            fix="pass by={route: key} for those; every partition gets all events of the others",
+            item="by",
+        )
+    if by is None and wiring.changes_keys:
+        raise WiringError(
+            f"{options.name} uses key_by, so the events of one key would be spread over several partitions",
+            fix="pass the same key as by=",
+            item="by",
+        )
+    return dict.fromkeys(wiring.inputs, by)

@@ -1,0 +1,200 @@
+"""`GraphDefinition`: restores a task in a graph from its last checkpoint, for each run."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncGenerator, Callable, Mapping
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, NamedTuple
+
+from msgspec import structs
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import TooLarge
+from meshfold_core.kernel.stream import EventStream
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.consumers.pipelines.live_inputs import subscribe
+from meshfold_mesh.consumers.pipelines.partition_inputs import PartitionInputs
+from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
+from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
+from meshfold_mesh.consumers.pipelines.task import TaskSpec
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
+from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
+from meshfold_mesh.consumers.pipelines.whole_inputs import WholeInputs
+from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition
+from meshfold_mesh.store import Origin, Position
+from meshfold_mesh.store.seeking import Seeking
+
+__all__ = ("GraphDefinition",)
+
+
+class _EndedRun(NamedTuple):
+    """How the last run in this process has ended."""
+
+    #: the numbers that its last checkpoint may have
+    checkpoints: tuple[int, ...] = ()
+    #: `StepRunner.was_slow`
+    was_slow: bool = False
+    #: why the step after that checkpoint could not be committed
+    error: str = ""
+
+
+async def _restore(create: Callable[[], TaskGraph]) -> TaskGraph:
+    """Installing operators and restoring their state may take longer than a lease lasts, so a thread does it."""
+    restored = Future[TaskGraph]()
+    try:
+        await asyncio.to_thread(lambda: restored.set_result(create()))
+    except asyncio.CancelledError:
+        # The thread continues.
+        restored.add_done_callback(lambda _: restored.result().close())
+        raise
+    return restored.result()
+
+
+async def _start(graph: TaskGraph, steps: StepRunner, scope: Scope) -> None:
+    def on_exception(source: str, error: BaseException) -> None:
+        scope.call_soon_threadsafe(
+            partial(scope.note_exception, f"{source} in {graph.spec.name.text}", error)
+        )
+
+    start = partial(graph.task.start, partial(scope.call_soon_threadsafe, steps.has_news.set), on_exception)
+    if graph.task.has_workers:
+        await asyncio.to_thread(start)
+    else:
+        start()
+
+
+@contextlib.asynccontextmanager
+async def _closing(graph: TaskGraph) -> AsyncGenerator[None]:
+    try:
+        yield
+    finally:
+        if graph.task.has_workers:
+            await asyncio.shield(asyncio.to_thread(graph.close))
+        else:
+            graph.close()
+
+
+class GraphDefinition(TaskDefinition):
+    """A pipeline, a partition of one, or a queue."""
+
+    has_state = True
+
+    def __init__(self, spec: TaskSpec) -> None:
+        self._spec = spec
+        self.name = spec.name
+        self.kind = spec.kind
+        self.inputs = spec.inputs
+        self.outputs = spec.outputs
+        self.state_bytes = spec.state_bytes
+        self.partitioner = spec.partitioner
+        self.resets_state = spec.resets_state
+        self.live_inputs = spec.live_inputs
+        self.remote_ports = spec.remote_ports
+        self._last_run = _EndedRun()
+        #: of its live inputs, if they outlast its runs
+        self._streams: list[EventStream[Any]] | None = None
+
+    def prepare(self, context: RunContext) -> None:
+        """Subscribe to the live inputs now, so that the task gets what the program publishes next."""
+        self._streams = self._subscribe(context, context.scope)
+
+    def _subscribe(self, context: RunContext, scope: Scope) -> list[EventStream[Any]]:
+        streams = subscribe(context.me.graph, self.live_inputs)
+        for stream in streams:
+            scope.defer(stream.close)
+        return streams
+
+    def offset(self, saved: Mapping[str, bytes]) -> Position | None:
+        """See `TaskDefinition.offset`."""
+        head = TaskHead.of(self._spec, saved, 0)
+        return head.position_in(self.inputs, 0) if head.position else None
+
+    async def hand_over(
+        self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None
+    ) -> dict[str, bytes]:
+        """See `TaskDefinition.hand_over`. The outputs keep their numbers."""
+        head = self._head(context, checkpoints)
+        declared = {route.address for route in self.outputs}
+        outputs = [output for output in checkpoints.state.outputs if output.address in declared]
+        await checkpoints.send(outputs, Origin.logical(checkpoints.origin_name, head.incarnation))
+        if offset is not None:
+            head.position = b"" if offset.position is None else offset.position.encode()
+            head.inputs = [route.address for route in self.inputs]
+            head.trial = None
+            if self.name.task in ("0", "main"):
+                head.counters["states_dropped"] = head.counters.get("states_dropped", 0) + 1
+        return head.parts
+
+    def _follow(self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph) -> TaskInputs:
+        spec = self._spec
+        head = graph.head
+        seeking = None if head.position or spec.start is None else Seeking.of(spec.start)
+        position = head.position_in(spec.inputs, 0 if spec.start is None else spec.start.since_ns)
+        if context.partitions is None:
+            follower = context.log.follow(spec.inputs, position, own=checkpoints.is_local)
+            return WholeInputs(context, graph, follower, seeking)
+        reader = context.partitions.open(int(self.name.task), checkpoints.state.parts, position, seeking)
+        return PartitionInputs(context, graph, reader)
+
+    @contextlib.asynccontextmanager
+    async def open(self, context: RunContext, checkpoints: Checkpoints) -> AsyncGenerator[GraphRunner]:
+        """See `TaskDefinition.open`."""
+        spec = self._spec
+        head = self._head(context, checkpoints)
+        clock = context.me.clock.physical
+        graph = await _restore(partial(TaskGraph, spec, head, checkpoints, clock, context.records.problems))
+        async with (
+            _closing(graph),
+            contextlib.aclosing(self._follow(context, checkpoints, graph)) as inputs,
+            context.scope.child("run") as scope,
+        ):
+            if self.live_inputs:
+                streams = self._subscribe(context, scope) if self._streams is None else self._streams
+                await inputs.live.start(
+                    context, scope, self.live_inputs, streams, lambda: inputs.reader.read_until_s
+                )
+            inputs.start(scope)
+            steps = StepRunner(
+                context.scope, context.turns, graph, inputs, self._judge_trial(head, checkpoints)
+            )
+            graph.task.windows = [
+                ReaderWindow(context, scope, graph.graph, port.route, *port.window)
+                for port in spec.remote_ports
+                if port.window is not None
+            ]
+            await _start(graph, steps, scope)
+            error = ""
+            try:
+                with context.records.recorder.including(graph.graph):
+                    yield GraphRunner(context, self, checkpoints, graph, inputs, steps)
+            except TooLarge as too_large:
+                error = too_large.what if too_large.fields.get("because") == "step" else ""
+                raise
+            finally:
+                numbers = checkpoints.state.number, checkpoints.last_sent
+                self._last_run = _EndedRun(numbers, steps.was_slow, error)
+
+    def _head(self, context: RunContext, checkpoints: Checkpoints) -> TaskHead:
+        head = TaskHead.of(self._spec, checkpoints.state.parts, context.me.clock.physical.now()[0])
+        if checkpoints.needs_new_incarnation:
+            head.incarnation = os.urandom(8)
+            head.numbers = dict.fromkeys(head.numbers, 0)
+        if checkpoints.lost:
+            head.counters["lost_commits"] = head.counters.get("lost_commits", 0) + checkpoints.lost
+        return head
+
+    def _judge_trial(self, head: TaskHead, checkpoints: Checkpoints) -> str:
+        """Return why the last trial has failed, if it was ours. It does not count if only the lease or the broker was lost."""
+        last = self._last_run
+        if head.trial is None or checkpoints.state.number not in last.checkpoints:
+            return ""
+        if not last.error:
+            tries = max(0, head.trial.tries - 1)
+            # Its events stay suspect only after an earlier crash, or if one of them may need a thread.
+            head.trial = structs.replace(head.trial, tries=tries) if tries or last.was_slow else None
+        return last.error

@@ -1,0 +1,443 @@
+"""`GraphRunner`: one run of a task in a graph. It reads the inputs, takes checkpoints, and releases their outputs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Sequence
+from typing import Final
+
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.errors import NotLeader, SchemaMismatch, WiringError
+from meshfold_core.graph import Graph
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
+from meshfold_mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
+from meshfold_mesh.consumers.dead_letters import DeadLetters, Letter
+from meshfold_mesh.consumers.packed import converted_pieces
+from meshfold_mesh.consumers.partitions.totals import Totals
+from meshfold_mesh.consumers.pipelines.checkpoint_pace import QUIET_S_MIN, CheckpointPace
+from meshfold_mesh.consumers.pipelines.step_attempts import RESULT_PREFIX
+from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
+from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
+from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
+from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner, report_missed
+from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, QueueDetails, TaskProgress
+from meshfold_mesh.protocol.node_queries import WAITS_FOR_MAX, AskPosition, ReadPosition
+from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_mesh.store import Position
+
+__all__ = ("GraphRunner",)
+
+#: Seconds between two checkpoints while a timer waits, because the next run should know for how long.
+TIMER_COMMIT_S: Final = 5.0
+#: Seconds that a closing task may still spend on the events of its own node, or on reaching the offset of the other partitions.
+DRAIN_S: Final = 1.0
+#: Seconds that `Consumer.ready` waits for the last event to be found. Without a broker, that may not be possible.
+SEEK_S: Final = 3.0
+
+
+class GraphRunner(TaskRunner):
+    """Runs a task that was restored from its last checkpoint.
+
+    :param inputs: reads from the offset of that checkpoint
+    """
+
+    def __init__(
+        self,
+        context: RunContext,
+        definition: TaskDefinition,
+        checkpoints: Checkpoints,
+        graph: TaskGraph,
+        inputs: TaskInputs,
+        steps: StepRunner,
+    ) -> None:
+        self._context = context
+        self.definition = definition
+        self.checkpoints = checkpoints
+        #: the task in its graph, as of now. Change it only within `changing`, or right after `step`
+        self.state = graph
+        self.inputs = inputs
+        self._steps = steps
+        self.counters = dict(graph.counters)
+        self._wake = asyncio.Event()
+        self._room = asyncio.Event()
+        self._waiting: list[asyncio.Future[None]] = []
+        self._ended = False
+        #: when the next checkpoint is due, by the clock of the event loop; None if nothing has changed
+        self._commit_at: float | None = 0.0
+        #: the bytes of inputs that the last checkpoint has, and the events that the steps had taken by then
+        self._committed_bytes = 0
+        self._committed_events = 0
+        #: where the next run begins, if that is to be elsewhere
+        self._moved_to: bytes | None = None
+        self._committed_letters = len(graph.dead)
+        self.totals = Totals(graph.spec.name.task, context.counters_of)
+        # Partitions acknowledge together.
+        acknowledged = (
+            graph.spec.inputs if graph.spec.kind == "pipeline" and context.partitions is None else ()
+        )
+        self._pace = CheckpointPace(
+            context.log, acknowledged, inputs.position, self._commit_now, graph.shortest_delay_s
+        )
+
+    @property
+    def spec(self) -> TaskSpec:
+        """The declaration of the task."""
+        return self.state.spec
+
+    @property
+    def graph(self) -> Graph:
+        """The graph of the task."""
+        return self.state.graph
+
+    @property
+    def task(self) -> Task:
+        """The task, with its state."""
+        return self.state.task
+
+    def gauges(self) -> dict[str, int]:
+        """See `TaskRunner.gauges`."""
+        return self.task.gauges()
+
+    def flow(self, node: str) -> list[FlowRow]:
+        """See `TaskRunner.flow`."""
+        return self.totals.flow(self.inputs.flow(node), self.counters.get("missed", 0))
+
+    def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
+        """See `Accounts.ended`."""
+        self.inputs.producer_ended(tag, incarnation, clean=clean)
+
+    async def run(self) -> None:
+        """See `TaskRunner.run`."""
+        checkpoints = self.checkpoints
+        try:
+            await self._send(checkpoints.state.outputs)
+            await first_of(
+                self._commit_all(),
+                self._read_all(),
+                self._steps.run_actors(self._actors_changed),
+                self._pace.run(),
+                *(
+                    window.run(self._steps.between_steps, self.task.has_room, self._window_opened)
+                    for window in self.task.windows
+                ),
+                checkpoints.maintain(self._commit_now),
+            )
+        finally:
+            self._ended = True
+            for waiter in self._waiting:
+                if not waiter.done():
+                    waiter.set_exception(self._over())
+
+    async def wait_until_started(self) -> None:
+        """With `since="last"`, return when that event is found. Otherwise a later one could take its place."""
+        if self.spec.start is not None and self.spec.start.since == "last":
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SEEK_S):
+                    await poll_until(lambda: not self.inputs.is_seeking)
+
+    def step(self) -> None:
+        """Bring the time of the task to the present, before it is changed from outside.
+
+        :raises NotLeader: if the run has ended
+        """
+        if self._ended:
+            raise self._over()
+        self.state.advance()
+        if self.task.has_room():
+            self.check_room()
+
+    @contextlib.asynccontextmanager
+    async def changing(self) -> AsyncGenerator[None]:
+        """Let a block change the task between two steps, and commit that. Raises as `commit`."""
+        async with self._steps.between_steps:
+            self.step()
+            yield
+        await self.commit()
+
+    @property
+    def dead(self) -> DeadLetters:
+        """See `TaskRunner.dead`."""
+        return self.state.dead
+
+    @property
+    def commands(self) -> AppliedCommands:
+        """See `TaskRunner.commands`."""
+        return self.state.commands
+
+    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+        """See `TaskRunner.redrive`."""
+        position = self.position()
+        read_ns = max(position.anchor.time_ns, position.since_ns or 0)
+        if letters and read_ns < self.commands.rewound_from_ns and not self.inputs.caught_up:
+            name = self.spec.name.work
+            raise WiringError(
+                f"{name} is reading events again after a rewind, so a redrive could count them twice",
+                fix="wait until it has caught up. If its dead-letter store is full, discard the letters that the rewind covers",
+                item=name,
+            )
+        redriven = self.task.redrive([letter for letter in letters if self._can_take(letter)])
+        self.state.counters["redriven"] += self.totals.letters(redriven)
+        return redriven
+
+    def _can_take(self, letter: Letter) -> bool:
+        spec = self.spec
+        event = self.dead.event_of(letter)
+        if event is None or event.payload is None:
+            return False
+        known = RouteFinder((*spec.inputs, *spec.routes)).get(letter.address)
+        return (
+            event.route == known
+            and not converted_pieces([event], self.dead.description_of(letter))[0].unusable
+        )
+
+    def discard(self, letters: Sequence[Letter]) -> list[Letter]:
+        """See `TaskRunner.discard`."""
+        self.dead.remove(letters)
+        self.state.counters["discarded"] += self.totals.letters(letters)
+        return list(letters)
+
+    async def seek(self, command: ConsumerCommand) -> None:
+        """See `TaskRunner.seek`. A rewind and a reset empty the operators."""
+        state = self.state
+        async with self.changing():
+            position = self.position()
+            skipped = skipped_events(position, self.spec.inputs, command)
+            if command.action == "skip":
+                state.counters["skipped"] += skipped or 0
+            else:
+                state.clear("all" if command.action == "reset" else "state")
+                self._rewound(position, command.since_ns)
+            if command.action == "reset":
+                del state.counters["missed"], state.counters["recovered"]
+            target = moved(position, command)
+            self._moved_to = b"" if target is None else target.encode()
+            state.commands.seek = CommandResult(command.id, skipped)
+            state.head.trial = None
+            self._steps.stop()
+
+    def _rewound(self, before: Position, since_ns: int) -> None:
+        """The results that were skipped since then are computed again. The letter of an event goes when that is read."""
+        self.inputs.rewound()
+        self.commands.rewound_from_ns = max(self.commands.rewound_from_ns, before.anchor.time_ns)
+        dead = self.dead
+        dead.cancel_redrives()
+        results = (letter for letter in dead.find() if letter.id.startswith(RESULT_PREFIX))
+        dead.remove(letter for letter in results if letter.at_ms >= since_ns // 10**6)
+
+    def position(self) -> Position:
+        """See `TaskRunner.position`."""
+        return self.inputs.position()
+
+    def saved_position(self) -> Position:
+        """See `TaskRunner.saved_position`."""
+        saved = TaskHead.of(self.spec, self.checkpoints.state.parts, 0).position
+        return Position.decode(saved) if saved else Position()
+
+    def progress(self, position: Position) -> TaskProgress:
+        """See `TaskRunner.progress`."""
+        return TaskProgress(
+            input_counts(position, self.definition.inputs),
+            queued=self.task.backlog(),
+            missed=self.totals.missed(position.missed, self.state.counters["recovered"]),
+            dead=self.dead_events(),
+            caught_up=self.inputs.caught_up,
+        )
+
+    def queue_details(self) -> QueueDetails | None:
+        """See `TaskRunner.queue_details`."""
+        if self.spec.kind == "queue":
+            self.step()
+        return self.task.queue_details()
+
+    async def commit(self) -> None:
+        """Return when all changes so far are in a checkpoint.
+
+        :raises NotLeader: if the run has ended; they may be in one or not
+        """
+        if self._ended:
+            raise self._over()
+        self._waiting.append(done := asyncio.get_running_loop().create_future())
+        self._commit_in(0.0)
+        await done
+
+    async def flush(self) -> None:
+        """See `TaskRunner.flush`. First it processes what `TaskInputs.drain` waits for."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(DRAIN_S):
+                if self.checkpoints.is_local:
+                    await self._context.durable.committer.wait_for_outputs(
+                        lambda route: any(own.addr.covers(route.addr) for own in self.spec.inputs)
+                    )
+                await self.inputs.drain()
+        if self._commit_at is not None or self.state.has_outputs or self.inputs.has_moved:
+            await self.commit()
+
+    def check_room(self) -> None:
+        """Continue to read if the task has room again."""
+        self._room.set()
+
+    def _window_opened(self) -> None:
+        self._steps.has_news.set()
+        self._wake.set()
+        self.check_room()
+
+    def read_position(self, asked: AskPosition) -> ReadPosition | None:
+        """See `TaskRunner.read_position`."""
+        for port in self.spec.remote_ports:
+            if not port.is_output and port.route.address == asked.route:
+                seen = self.inputs.position().sources.get(port.route.tag + asked.producer + asked.incarnation)
+                full = [] if self.task.has_room() else [own for own in self.task.windows if own.is_full]
+                waits_for = sorted({name for window in full for name in window.waits_for})
+                return ReadPosition(
+                    0 if seen is None else seen.last, self.inputs.caught_up, waits_for[:WAITS_FOR_MAX]
+                )
+        return None
+
+    def _over(self) -> NotLeader:
+        name = self.spec.name
+        return NotLeader(
+            f"{self._context.me.name} no longer runs {name.text}", group=name.election, leader=None
+        )
+
+    def _commit_in(self, seconds: float) -> None:
+        at = asyncio.get_running_loop().time() + seconds
+        self._commit_at = at if self._commit_at is None else min(at, self._commit_at)
+        self._wake.set()
+
+    def _commit_now(self) -> None:
+        self._commit_in(0.0)
+
+    def _actors_changed(self) -> None:
+        self._commit_in(0.0 if self.state.is_full else self._pace.postpone())
+
+    @property
+    def _has_new_dead_letters(self) -> bool:
+        """Whether commands would show a count that a crash takes back."""
+        return len(self.state.dead) != self._committed_letters
+
+    def _is_full(self) -> bool:
+        """Whether the next checkpoint has as much as it should."""
+        read_bytes = self.inputs.done_bytes - self._committed_bytes
+        has_read_enough = read_bytes >= self.checkpoints.input_bytes_max(self._committed_bytes)
+        return has_read_enough or self._room_events() <= 0 or self.state.is_full
+
+    def _room_events(self) -> int:
+        """How many more events the next checkpoint may have."""
+        return self.checkpoints.events_max - (self._steps.taken - self._committed_events)
+
+    async def _read_all(self) -> None:
+        steps = self._steps
+        while True:
+            while steps.has_stopped or self._is_full() or not self.task.has_room():
+                self._room.clear()
+                await self._room.wait()
+            done_bytes = self.inputs.done_bytes
+            try:
+                piece = await self.inputs.next()
+            except SchemaMismatch:
+                # What was before it is done, whoever reads on.
+                await self.commit()
+                raise
+            was_on_trial = self.state.head.trial is not None
+            if piece is not None:
+                was_on_trial |= await steps.work_on(piece, self.commit, max(1, self._room_events()))
+            elif self.inputs.caught_up:
+                steps.caught_up()
+            has_passed_trial = was_on_trial and self.state.head.trial is None
+            if steps.has_stopped or self._is_full() or has_passed_trial or self.inputs.needs_checkpoint:
+                self._commit_in(0.0)
+            elif (piece is not None and piece.needs_checkpoint) or done_bytes != self.inputs.done_bytes:
+                self._commit_in(self._pace.postpone())
+            elif piece is not None and (self.state.has_outputs or self._has_new_dead_letters):
+                self._wake.set()
+
+    async def _commit_all(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            async with self._steps.between_steps:
+                timer_s = self.state.advance()
+            if timer_s is not None:
+                self._commit_in(max(TIMER_COMMIT_S, self._pace.quiet_s))
+            if self._has_new_dead_letters:
+                self._commit_in(QUIET_S_MIN)
+            if (delay_s := self.state.output_delay_s) is not None:
+                self._commit_in(delay_s)
+            self._wake.clear()
+            self.check_room()
+            commit_s = None if self._commit_at is None else self._commit_at - loop.time()
+            if commit_s is not None and commit_s <= 0:
+                is_last = self._steps.has_stopped
+                began = loop.time()
+                hurries = self._is_full() or self._steps.is_on_trial or is_last or self.checkpoints.is_local
+                await self._checkpoint()
+                if is_last:
+                    return
+                await asyncio.sleep(0 if hurries else began + self.spec.commit_s - loop.time())
+                continue
+            waits = [max(0.001, wait_s) for wait_s in (timer_s, commit_s) if wait_s is not None]
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(waits, default=None)):
+                    await self._wake.wait()
+
+    async def _checkpoint(self) -> None:
+        """Take one checkpoint. Reading continues while it is stored."""
+        # 1. Capture offset, state, dead letters and outputs. Nothing is awaited, so all are of the same moment.
+        position = self.inputs.encoded_position() if self._moved_to is None else self._moved_to
+        parts, outputs = self._capture(position)
+        counters = dict(self.state.counters)
+        waiting = len(self._waiting)
+        read_bytes = self.inputs.done_bytes - self._committed_bytes
+        events = self._steps.taken - self._committed_events
+        self._committed_bytes += read_bytes
+        self._committed_events += events
+        self._committed_letters = len(self.state.dead)
+        changed_bytes = self.checkpoints.state.changed_bytes(parts) if events else None
+        self._commit_at = None
+        self.check_room()
+
+        # 2. Store them in one write.
+        await self.checkpoints.commit(parts, outputs, self.state.origin, events)
+
+        # 3. Answer those who wait for it.
+        self._report_missed(counters)
+        self.counters = counters
+        self.task.committed(outputs)
+        for waiter in self._waiting[:waiting]:
+            if not waiter.done():
+                waiter.set_result(None)
+        del self._waiting[:waiting]
+
+        # 4. Release the outputs.
+        await self._send(outputs)
+        if self.checkpoints.state.outputs:
+            # Record that they are sent, so that no later run sends them again after they have expired.
+            self._commit_in(QUIET_S_MIN)
+
+        # 5. Release the inputs.
+        self.inputs.committed(position)
+        self._pace.committed(position, changed_bytes)
+
+    def _capture(self, position: bytes) -> tuple[SavedParts, list[OutputBatch]]:
+        checkpoints = self.checkpoints
+        parts, outputs = self.state.capture(position, whole=checkpoints.wants_snapshot())
+        if checkpoints.wants_snapshot(parts):
+            parts, more = self.state.capture(position, whole=True)
+            outputs += more
+        self.state.leave_room(checkpoints.state.sizes(parts)[0])
+        return {**parts, **self.inputs.parts(checkpoints.state.parts)}, outputs
+
+    async def _send(self, outputs: list[OutputBatch]) -> None:
+        declared = {route.address for route in self.spec.outputs}
+        if refused := sum(output.count for output in outputs if output.address not in declared):
+            self.state.counters["refused"] += refused
+        known = [output for output in outputs if output.address in declared]
+        await self.checkpoints.send(known, self.state.origin)
+
+    def _report_missed(self, counters: dict[str, int]) -> None:
+        if counters.get("missed", 0) > self.counters.get("missed", 0):
+            report_missed(self._context, self.spec.name)

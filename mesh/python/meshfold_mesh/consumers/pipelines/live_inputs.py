@@ -1,0 +1,142 @@
+"""`LiveInputs`: the inputs of a task that have no offset: live routes, latest values, and its read time.
+
+They cannot be read again, so a crash loses their effect since the last checkpoint. Each run gets all latest values again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import TransportTimeout
+from meshfold_core.graph import Graph
+from meshfold_core.kernel.stream import EventStream
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.piece import Piece
+from meshfold_mesh.consumers.pipelines.read_time import is_read_time, tell_read_time
+from meshfold_mesh.consumers.runner import RunContext
+
+__all__ = ("LiveInputs", "subscribe")
+
+#: Events of a live route that wait for the task. Beyond that the oldest are dropped, and counted.
+STREAM_EVENTS_MAX: Final = 65_536
+#: Events that are taken from the streams in advance.
+AHEAD_MAX: Final = 1024
+#: Seconds that a run waits for the latest values before it reads its other inputs.
+LOAD_S: Final = 5.0
+
+
+def subscribe(graph: Graph, routes: Iterable[Route[Any]]) -> list[EventStream[Any]]:
+    """Return a stream for each live route among these. The caller closes them."""
+    return [
+        graph.stream(route, capacity=STREAM_EVENTS_MAX, overflow="drop_oldest")
+        for route in routes
+        if not route.latest and not is_read_time(route)
+    ]
+
+
+class LiveInputs:
+    """Those of one run.
+
+    :param graph: that of the task
+    """
+
+    def __init__(self, graph: Graph) -> None:
+        self._graph = graph
+        #: what the task has to do, in order
+        self.pieces = deque[Piece]()
+        #: called when there is a new piece
+        self.on_arrival: Callable[[], object] = int
+        #: how many of them come before the next durable events
+        self.turn = 0
+        self._room = asyncio.Event()
+        self._read_ns: int | None = None
+        #: by route and key: the last piece with a latest value
+        self._latest: dict[tuple[Route[Any], str | None], Piece] = {}
+
+    async def start(
+        self,
+        context: RunContext,
+        scope: Scope,
+        routes: Iterable[Route[Any]],
+        streams: Iterable[EventStream[Any]],
+        read_until_s: Callable[[], float | None],
+    ) -> None:
+        """Collect pieces until the scope closes.
+
+        :param streams: from `subscribe`
+        :raises GrantDenied: if this node may not read the latest values of a route
+        """
+        for stream in streams:
+            scope.spawn("reading a live input", self._collect(stream))
+        if read_times := [route for route in routes if is_read_time(route)]:
+            scope.spawn(
+                "telling the read time", tell_read_time(partial(self._tell, read_times), read_until_s)
+            )
+        for route in routes:
+            if route.latest:
+                values = Graph()
+                scope.defer(values.close)
+                # The first values must all fit, because the task does not take any before it has them.
+                values.observe(route, self._add_latest)
+                reader = context.durable.read_latest(scope, route, values)
+                if context.log.policy_sync.hears_voters:
+                    with contextlib.suppress(TransportTimeout):
+                        await reader.ready(LOAD_S)
+        self.begin_turn()
+
+    def begin_turn(self) -> None:
+        """Let the pieces that wait now come before the next durable events. Later ones come after those."""
+        self.turn = len(self.pieces)
+
+    async def _collect(self, stream: EventStream[Any]) -> None:
+        while True:
+            while len(self.pieces) >= AHEAD_MAX:
+                self._room.clear()
+                await self._room.wait()
+            if (event := await anext(stream, None)) is None:
+                return
+            self._add(Piece([event]))
+
+    def _tell(self, routes: list[Route[int]], read_ns: int) -> None:
+        def publish() -> None:
+            self._read_ns = None
+            for route in routes:
+                self._graph.publish(route, read_ns)
+
+        # One at a time. A later one must not overtake the events that wait.
+        if self._read_ns is None:
+            self._read_ns = read_ns
+            self._add(Piece([], action=publish, needs_checkpoint=False))
+
+    def _add_latest(self, event: Event[Any]) -> None:
+        """If the task is far behind, a value replaces the one of its key that waits. So their number is bounded by the keys."""
+        waiting = self._latest.get((event.route, event.key))
+        if waiting is not None and len(self.pieces) >= AHEAD_MAX and waiting is not self.pieces[0]:
+            waiting.events[0] = event
+        else:
+            piece = self._latest[event.route, event.key] = Piece([event])
+            self._add(piece)
+
+    def _add(self, piece: Piece) -> None:
+        self.pieces.append(piece)
+        self.on_arrival()
+
+    def done(self, count: int) -> None:
+        """Learn that so much of the first piece is done."""
+        piece = self.pieces.popleft()
+        for event in piece.events:
+            if self._latest.get((event.route, event.key)) is piece:
+                del self._latest[event.route, event.key]
+        if count < piece.size:
+            self.pieces.appendleft(replace(piece, events=piece.events[count:]))
+        else:
+            self.turn -= 1
+        self._room.set()

@@ -1,0 +1,406 @@
+"""The task that runs the operators which a function of the application installs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import combinations
+from typing import Any, Final
+
+from meshfold_core.concurrency.async_functions import is_async
+from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
+from meshfold_core.graph import Graph
+from meshfold_core.kernel.consumer_hooks import ConsumerHooks, RemotePort
+from meshfold_core.kernel.kernel import set_hooks
+from meshfold_core.logs import get_logger
+from meshfold_core.model.clocks import ManualClock
+from meshfold_core.model.event import Event
+from meshfold_core.model.failure_policy import Retry
+from meshfold_core.model.route import Route
+from meshfold_core.operators.savepoints import Savepoints
+from meshfold_mesh.consumers.checkpoints.records import SavedParts
+from meshfold_mesh.consumers.options import ConsumerOptions
+from meshfold_mesh.consumers.packed import convert_event, described, split_described
+from meshfold_mesh.consumers.partitions.keys import Partitioner
+from meshfold_mesh.consumers.pipelines.program import SavedOperators
+from meshfold_mesh.consumers.pipelines.step_attempts import DEFAULT_RETRY, StepAttempts
+from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH, STEP_S
+from meshfold_mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec
+from meshfold_mesh.consumers.pipelines.task_actors import TaskActors
+from meshfold_mesh.member.work_names import TaskName
+from meshfold_native import (
+    StageInfo,
+    has_busy_operator,
+    has_results,
+    is_busy,
+    known_routes,
+    now_ns,
+    pack_event,
+    published,
+    restore,
+    room_for,
+    wants_progress,
+)
+from meshfold_security.capability import pattern_overlap
+
+__all__ = ("Build", "OperatorWiring", "OperatorsTask", "pipeline_spec")
+
+_log = get_logger("meshfold.mesh")
+
+#: Installs operators in a graph.
+Build = Callable[[Graph], object]
+#: The latest event of a route is saved only up to this size, and not if it is shreddable. Operators save the values that they need themselves.
+LATEST_BYTES_MAX: Final = 256 * 1024
+_LATEST: Final = "latest "
+#: The most steps with results of actors before the task returns to its inputs.
+RESULT_STEPS_MAX: Final = 16
+
+
+@dataclass(frozen=True, slots=True)
+class OperatorWiring:
+    """A function that installs operators, and the routes that they use."""
+
+    build: Build
+    inputs: tuple[Route[Any], ...]
+    outputs: tuple[Route[Any], ...]
+    routes: tuple[Route[Any], ...]
+    #: whether a saved state that does not fit is dropped. Otherwise the consumer fails
+    reset_state: bool = False
+    #: returns further counters
+    measure: Callable[[Graph], Mapping[str, int]] | None = None
+    #: the inputs that a stage on event time reads
+    timed_inputs: tuple[Route[Any], ...] = ()
+    #: the ports and reports of its networks of actors. Their latest events are not saved
+    inner: frozenset[Route[Any]] = frozenset()
+    #: whether a stage gives events another key
+    changes_keys: bool = False
+    #: the inputs without a history. `inputs` has the others
+    live_inputs: tuple[Route[Any], ...] = ()
+    retry: Retry = DEFAULT_RETRY
+    #: the ports of its networks that are connected to other nodes
+    remote_ports: tuple[RemotePort, ...] = ()
+
+    @classmethod
+    def of(
+        cls,
+        name: str,
+        build: Build,
+        outputs: Iterable[Route[Any]] | None,
+        *,
+        reset_state: bool = False,
+        inputs: Iterable[Route[Any]] | None = None,
+    ) -> OperatorWiring:
+        """Call the function on an empty graph, to see what it installs. No actor starts.
+
+        :param inputs: None is all routes of the mesh that it reads
+        :raises WiringError: if it reads no durable route, or installs something whose state cannot be saved
+        """
+        if is_async(build):
+            raise WiringError(f"the function of {name} is async", fix="use a plain function", item=name)
+        with Graph(clock=ManualClock()) as graph:
+            set_hooks(graph, hooks := ConsumerHooks(DEFAULT_RETRY))
+            with graph.part("work") as part:
+                build(graph)
+            _refuse_queues(name, graph, hooks)
+            actors = TaskActors(graph, hooks, {})
+            remote = tuple(dict.fromkeys(hooks.remote_ports))
+            debug = {r for r in known_routes(graph) if r.addr.plane == "debug"}
+            inner = frozenset(actors.routes | debug | {port.route for port in remote})
+            public = [r for r in part.output_routes if _is_public(r) and r not in inner]
+            leaving = (port.route for port in remote if port.is_output)
+            written = tuple(dict.fromkeys((*leaving, *(public if outputs is None else outputs))))
+            public = [r for r in part.input_routes if _is_public(r) and r not in (*written, *inner)]
+            arriving = (port.route for port in remote if not port.is_output)
+            read = tuple(dict.fromkeys((*arriving, *(public if inputs is None else inputs))))
+            live = tuple(r for r in read if not r.has_history)
+            inputs = tuple(r for r in read if r.has_history)
+            if live and not inputs and not actors.has_sources:
+                raise WiringError(
+                    f"{live[0].text} has no history, so {name} would have no offset",
+                    fix='declare the route with keep="7d"',
+                    item=live[0].text,
+                )
+            if not inputs and not actors.has_sources:
+                raise WiringError(
+                    f"{name} reads no route",
+                    fix="install operators on the graph that the function gets",
+                    item=name,
+                )
+            _check_placeholders(name, read, written)
+            timed = tuple(r for r in inputs if wants_progress(graph, r))
+            changes_keys = any(
+                _sets_key(stage) for operator in graph.operators() for stage in operator.stages
+            )
+            routes = tuple(known_routes(graph))
+            return cls(
+                build,
+                inputs,
+                written,
+                routes,
+                reset_state,
+                None,
+                timed,
+                inner,
+                changes_keys,
+                live,
+                remote_ports=remote,
+            )
+
+
+def _sets_key(stage: StageInfo) -> bool:
+    functions: list[str] = stage.config.get("functions", []) if stage.kind == "foreign" else []
+    return stage.kind == "key" or any(function.startswith("key ") for function in functions)
+
+
+def _is_public(route: Route[Any]) -> bool:
+    return route.addr.layer not in ("internal", "ephemeral")
+
+
+def _check_placeholders(name: str, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
+    for output in outputs:
+        if output.placeholders:
+            raise WiringError(
+                f"{name} cannot write {output.text}, which has placeholders",
+                fix="write one route: each result has the name as its key",
+                item=output.text,
+            )
+    for first, second in combinations(inputs, 2):
+        if pattern_overlap(first.addr.pattern, second.addr.pattern):
+            raise WiringError(
+                f"{name} reads {first.text} and {second.text}, which have events in common",
+                fix="read one route with placeholders, and filter by the key",
+                item=second.text,
+            )
+
+
+def _refuse_queues(name: str, graph: Graph, hooks: ConsumerHooks) -> None:
+    queued = {row.edge for row in graph.flow.credit()} - hooks.stream_queues
+    for edge in graph.flow.edges():
+        # The reports of a network wait in a stream that no result depends on.
+        if edge.id in queued and edge.operator is None and not edge.name.startswith("stream debug."):
+            raise WiringError(
+                f"{edge.name} has a queue, whose events {name} would lose in a takeover",
+                fix="use operators and observers without `capacity`, or `node.queue`",
+                item=name,
+            )
+
+
+def pipeline_spec(
+    options: ConsumerOptions,
+    wiring: OperatorWiring,
+    task: str = "main",
+    partitioner: Partitioner | None = None,
+) -> TaskSpec:
+    """Return a task of a pipeline: its only one, or a partition."""
+    return TaskSpec(
+        TaskName(options.name, task),
+        lambda context: OperatorsTask(context, wiring),
+        wiring.inputs,
+        wiring.outputs,
+        wiring.routes,
+        "a pipeline",
+        options.state_bytes,
+        live_inputs=wiring.live_inputs,
+        remote_ports=wiring.remote_ports,
+        partitioner=partitioner,
+        resets_state=wiring.reset_state,
+        start=options.reading(),
+    )
+
+
+class OperatorsTask(Task):
+    """Its state is that of each operator, by name, and the latest event of each route."""
+
+    def __init__(self, context: TaskContext, wiring: OperatorWiring) -> None:
+        super().__init__(context)
+        self._is_cleared = False
+        self._graph = context.graph
+        self._counters = context.counters
+        self._wiring = wiring
+        self._routes = dict.fromkeys((*wiring.routes, *wiring.outputs))
+        self._failures = 0
+        self._late = 0
+        self._hooks = hooks = ConsumerHooks(wiring.retry)
+        set_hooks(self._graph, hooks)
+        wiring.build(self._graph)
+        self._actors = actors = TaskActors(self._graph, hooks, context.saved)
+        self.has_workers = actors.has_workers
+        #: by their numbers. The queue of a connection does nothing by itself
+        self._operator_outputs = {
+            info.id: [] if info.sink is None else [info.sink]
+            for info in self._graph.operators()
+            if info.label != "connect"
+        } | actors.outputs
+        savepoints = Savepoints(self._graph, hooks, actors.exempt, actors.templates)
+        listed_under = (*wiring.inputs, *wiring.outputs, *wiring.routes)[0]
+        self._attempts = StepAttempts(context, savepoints, hooks, actors.policies, listed_under)
+        #: how many results of actors the next step may deliver
+        self._results_max = 1
+        self._operators = SavedOperators(self._graph, context.saved, reset_state=wiring.reset_state)
+        if self._operators.dropped:
+            self._counters["states_dropped"] += self._operators.dropped
+        for route in self._routes:
+            if (event := context.saved.get(_LATEST + route.address)) is not None:
+                self._restore_latest(route, *split_described(event))
+
+    def _restore_latest(self, route: Route[Any], description: bytes, event: bytes) -> None:
+        try:
+            converted = convert_event(event, route.schema.converter(description))
+        except (SchemaMismatch, DecodeError) as error:
+            _log.warning(
+                "%s begins without the latest event of %s: %s", self._graph.name, route.text, error.what
+            )
+        else:
+            restore(self._graph, route, [converted], 0)
+
+    def start(
+        self, on_change: Callable[[], object], on_exception: Callable[[str, BaseException], object]
+    ) -> None:
+        """See `Task.start`."""
+        self._hooks.on_change = on_change
+        self._hooks.on_exception = on_exception
+        self._actors.start()
+
+    def stop(self) -> None:
+        """See `Task.stop`."""
+        self._hooks.on_change = int
+        self._actors.halt()
+
+    def has_room(self) -> bool:
+        """Whether the actors have room, or wait for further events themselves. A full store needs its redrives."""
+        graph = self._graph
+        if self._context.dead.is_full:
+            return True
+        if self._next_initial() is not None:
+            return False
+        inputs = (*self._wiring.inputs, *self._wiring.live_inputs)
+        return all(room_for(graph, route) for route in inputs) or not self._makes_room()
+
+    def _makes_room(self) -> bool:
+        """Whether a full input can get room without further events.
+
+        An operator whose results have no room does not count. They may wait for an actor that needs the next event of another input.
+        """
+        graph = self._graph
+        if any(window.is_full for window in self.windows):
+            return True
+        return has_busy_operator(graph) and (
+            has_results(graph)
+            or any(
+                is_busy(graph, number) and all(room_for(graph, route) for route in outputs)
+                for number, outputs in self._operator_outputs.items()
+            )
+        )
+
+    def _next_initial(self) -> tuple[Route[Any], list[Event[Any]]] | None:
+        """Return an input, and those of its initial events that no reader on another node holds up."""
+        for port, events in self._actors.initial.items():
+            room = room_for(self._graph, port) if self.windows else 0
+            if room or not any(window.is_full for window in self.windows):
+                return port, events[: min(room or EVENTS_MAX, self._results_max)]
+        return None
+
+    def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
+        """Deliver events of one producer to the operators, in one step. See `StepAttempts`."""
+        if self._context.clock.paused_s:
+            return 0
+        graph = self._graph
+        room = room_for(graph, route) or (1 if self._makes_room() else len(events))
+        deliver = self._actors.redelivery(events[0])
+        count = self._attempts.push("input", route, events[:room], deliver)
+        self._counters["read"] += count
+        self.work()
+        return count
+
+    def act(self, action: Callable[[], None]) -> bool:
+        """See `Task.act`."""
+        return not self._context.clock.paused_s and self._attempts.run("action", action)
+
+    def caught_up(self) -> None:
+        """See `Task.caught_up`."""
+        self._attempts.forget("input")
+
+    @property
+    def _is_held(self) -> bool:
+        return self._context.dead.is_full or bool(self._context.clock.paused_s)
+
+    def has_work(self) -> bool:
+        """See `Task.has_work`."""
+        return (has_results(self._graph) or self._next_initial() is not None) and not self._is_held
+
+    def work(self) -> None:
+        """Deliver initial events and results of actors, for about as long as a step should take."""
+        ends_s = time.monotonic() + STEP_S
+        for _ in range(RESULT_STEPS_MAX):
+            if not self.has_work() or (begun_s := time.monotonic()) > ends_s:
+                break
+            if (initial := self._next_initial()) is not None:
+                port, events = initial
+                count = self._attempts.push("initial", port, events)
+                self._actors.initial_done(port, count)
+            else:
+                count = self._attempts.send_results(self._results_max)
+            by_time = max(1, count) * STEP_S / max(time.monotonic() - begun_s, 1e-9)
+            self._results_max = max(1, int(min(by_time, max(self._results_max, GROWTH * count), EVENTS_MAX)))
+        self._actors.collect(self._context.dead)
+
+    def run_timers(self) -> int | None:
+        """See `Task.run_timers`. They wait during a pause, and while the dead letters are full."""
+        graph = self._graph
+        # Outside of a step this fires nothing.
+        due_ns = graph.advance()
+        if due_ns is not None and due_ns <= now_ns(graph) and not self._is_held:
+            self._attempts.run("timers", graph.advance)
+            due_ns = graph.advance()
+        self._actors.collect(self._context.dead)
+        self._actors.check_retries()
+        if self.has_work():
+            self._hooks.announce_change()
+        return None if self._is_held else due_ns
+
+    def late_events(self) -> int:
+        """Return how many events its operators have dropped as late since it was made."""
+        return sum(operator.dropped.get("late", 0) for operator in self._graph.operators())
+
+    def clear(self, clearing: Clearing) -> None:
+        """Save no operator any more."""
+        self._is_cleared = True
+
+    def save(self, *, whole: bool) -> SavedParts:
+        """Return the state.
+
+        :raises WiringError: if an operator's state cannot be saved, or events were published that would reach nobody
+        """
+        graph = self._graph
+        parts = self._operators.save(whole=whole, meanwhile=lambda: self._actors.collect(self._context.dead))
+        parts |= self._actors.save()
+        for route in known_routes(graph):
+            if route in self._wiring.inner:
+                continue
+            if route in self._routes and (event := graph.latest(route)) is not None:
+                if event.payload_size <= LATEST_BYTES_MAX and not (route.placeholders or route.shreddable):
+                    parts[_LATEST + route.address] = described(route, pack_event(event))
+            elif route not in self._routes and published(graph, route):
+                raise WiringError(
+                    f"{graph.name} published on {route.text}, which is not one of its outputs",
+                    fix="list all output routes in `outputs`",
+                    item=route.text,
+                )
+        self._count()
+        return {} if self._is_cleared else parts
+
+    def _count(self) -> None:
+        self._actors.report_drops()
+        count, last = self._graph.failures()
+        if count > self._failures:
+            if count.bit_length() > self._failures.bit_length():
+                _log.warning("%s, failure %d: %s: %s", self._graph.name, count, *last[-1])
+            self._counters["failed"] += count - self._failures
+            self._failures = count
+        if (late := self.late_events()) > self._late:
+            self._counters["late"] += late - self._late
+            self._late = late
+        if self._wiring.measure is not None:
+            for name, value in self._wiring.measure(self._graph).items():
+                self._counters[name] = value

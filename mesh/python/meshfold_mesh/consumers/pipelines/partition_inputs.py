@@ -1,0 +1,105 @@
+"""`PartitionInputs`: the inputs of one partition of a pipeline: its own events, the side inputs, and the event time of all others."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.consumers.dead_letters import Letter
+from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader, ProducerTime
+from meshfold_mesh.consumers.piece import Piece
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.pipelines.task_inputs import BatchInHand, TaskInputs
+from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.store import Position
+from meshfold_mesh.store.position import Unfinished
+from meshfold_native import tell_progress
+
+__all__ = ("PartitionInputs",)
+
+
+def _nothing() -> None:
+    return
+
+
+class PartitionInputs(TaskInputs):
+    """Those of one run."""
+
+    def __init__(self, context: RunContext, graph: TaskGraph, reader: PartitionReader) -> None:
+        super().__init__(context, graph, reader)
+        self._partition = reader
+        #: the batches whose event times are in the last piece
+        self._timed_batches = 0
+
+    @property
+    def caught_up(self) -> bool:
+        """See `TaskInputs.caught_up`."""
+        return self._in_hand is None and self._partition.caught_up
+
+    @property
+    def is_seeking(self) -> bool:
+        """See `TaskInputs.is_seeking`."""
+        return self._partition.is_seeking
+
+    async def drain(self) -> None:
+        """Wait for the offset at which all partitions of this node end. A successor then needs only one reader for them."""
+        self._partition.stop_reading()
+        await poll_until(lambda: self._in_hand is None and self._partition.is_at_end)
+
+    def _position_before(self, in_hand: BatchInHand, read: Position) -> Position:
+        batch = in_hand.batch
+        return read.without(in_hand.anchor, [Unfinished(batch.source, *in_hand.unfinished, batch.seq)])
+
+    async def _poll(self) -> None:
+        if (share := await self._partition.poll()) is not None:
+            self._in_hand = BatchInHand(share.batch, share.anchor)
+            self._begin(self._in_hand, share.decoded, counts_all=not self._partition.number)
+
+    def _piece_between_batches(self) -> Piece | None:
+        if not self._partition.has_times:
+            return None
+        times, self._timed_batches = self._partition.times()
+        return Piece([], action=partial(self._tell, times), needs_checkpoint=False)
+
+    def _tell(self, times: list[ProducerTime]) -> None:
+        for time in times:
+            tell_progress(self._graph.graph, *time)
+
+    def _done_between_batches(self) -> None:
+        self._partition.times_done(self._timed_batches)
+
+    def _redriven_piece(self, letter: Letter, piece: Piece) -> Piece:
+        """Only the partition of its key takes the event of a shared letter. The others remove the letter."""
+        if not letter.is_shared:
+            return piece
+        if piece.unusable:
+            return replace(piece, is_shared=True)
+        owner = self._partition.partitioner.partition_of(piece.events[0])
+        if isinstance(owner, str):
+            return Piece(piece.events, owner, piece.events[0].route.schema.description, is_shared=True)
+        return piece if owner in (None, self._partition.number) else Piece([], action=_nothing)
+
+    @property
+    def has_moved(self) -> bool:
+        """See `TaskInputs.has_moved`."""
+        return self._partition.has_moved
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """See `TaskInputs.needs_checkpoint`."""
+        return self._partition.needs_checkpoint
+
+    def parts(self, saved: Mapping[str, bytes]) -> dict[str, bytes]:
+        """See `TaskInputs.parts`."""
+        return self._partition.parts(saved)
+
+    def committed(self, position: bytes) -> None:
+        """See `TaskInputs.committed`."""
+        if position:
+            self._partition.committed(Position.decode(position))
+
+    def rewound(self) -> None:
+        """See `TaskInputs.rewound`."""
+        self._partition.forget_earlier()

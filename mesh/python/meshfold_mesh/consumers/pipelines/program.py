@@ -1,0 +1,117 @@
+"""`SavedOperators`: gives the saved state of operators to the version of the program that runs now.
+
+Invariants
+- An operator gets only a state that was saved with its name, and with the same stages.
+- A state that does not fit is refused, unless the user has passed `reset_state`.
+- An actor that had nothing to lose may be replaced or removed.
+- The state of an operator that this version does not have is kept for a month. So a rollback loses none.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+
+from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
+from meshfold_core.graph import Graph
+from meshfold_core.logs import get_logger
+from meshfold_core.operators.graph_state import named_operators
+from meshfold_core.operators.state_changes import Increment, StateChanges
+from meshfold_native import wall_ns
+
+__all__ = ("SavedOperators",)
+
+_log = get_logger("meshfold.mesh")
+
+KEPT_NS: Final = 30 * 86_400 * 10**9
+_OPERATOR: Final = "operator "
+_PROGRAM: Final = "program"
+_EMPTY: Final = "empty actors"
+
+
+class _Known(NamedTuple):
+    """An operator of this version, or of an earlier one."""
+
+    #: the addresses of its first input and of its output
+    ends: tuple[str, str]
+    #: since when no version has had it, in ns since 1970; 0 while one does
+    absent_ns: int = 0
+
+
+class SavedOperators:
+    """Restores the operators that are installed in a graph.
+
+    :param reset_state: whether an operator whose state does not fit begins without one
+    :raises WiringError, SchemaMismatch: if one does not fit
+    """
+
+    def __init__(self, graph: Graph, saved: Mapping[str, bytes], *, reset_state: bool) -> None:
+        self._graph = graph
+        self._reset_state = reset_state
+        self._changes = StateChanges(graph)
+        #: how many states were dropped because they did not fit
+        self.dropped = 0
+        self._known = {
+            name: _Known((info.inputs[0].route.address, info.sink.address if info.sink else ""))
+            for name, info in named_operators(graph).items()
+            if info.inputs
+        }
+        self._absent: dict[str, bytes] = {}
+        self._empty = msgspec.msgpack.decode(saved[_EMPTY], type=set[str]) if _EMPTY in saved else set[str]()
+        earlier = msgspec.msgpack.decode(saved[_PROGRAM], type=dict[str, _Known]) if _PROGRAM in saved else {}
+        new = {known.ends: name for name, known in self._known.items() if name not in earlier}
+        for part, data in saved.items():
+            if part.startswith(_OPERATOR):
+                name = part.removeprefix(_OPERATOR)
+                if not self._restore(name, data) and name in earlier and name not in self._empty:
+                    self._keep(name, data, earlier[name], new)
+        self._program = msgspec.msgpack.encode(self._known)
+
+    def _restore(self, name: str, data: bytes) -> bool:
+        """Return whether this version has the operator."""
+        try:
+            return self._changes.restore(name, data)
+        except (WiringError, SchemaMismatch, DecodeError) as error:
+            if name not in self._empty:
+                self._drop_or_refuse(name, error.what, error)
+            return True
+
+    def _keep(self, name: str, data: bytes, known: _Known, new: Mapping[tuple[str, str], str]) -> None:
+        now_ns = wall_ns(self._graph)
+        if not known.absent_ns and known.ends in new:
+            self._drop_or_refuse(
+                name, f'the operator "{name}" has a saved state, and is now "{new[known.ends]}"'
+            )
+        elif now_ns - (known.absent_ns or now_ns) < KEPT_NS:
+            if not known.absent_ns:
+                _log.warning(
+                    "%s no longer has the operator %s; its state is kept for 30 days", self._graph.name, name
+                )
+            self._known[name] = _Known(known.ends, known.absent_ns or now_ns)
+            self._absent[_OPERATOR + name] = data
+
+    def _drop_or_refuse(self, name: str, why: str, cause: Exception | None = None) -> None:
+        work = self._graph.name
+        if self._reset_state:
+            _log.warning("%s resets the state of %s: %s", work, name, why)
+            self.dropped += 1
+            return
+        is_actor = cause is not None and named_operators(self._graph)[name].label == "actor"
+        what = f"{work} cannot continue: {why}"
+        fix = "go back to the earlier version, or declare the pipeline with reset_state=True, so that this operator begins empty"
+        if is_actor:
+            fix = "undo the change, or give the actor a new name, with which it begins empty"
+        if isinstance(cause, SchemaMismatch):
+            fix += "; or, if its sums and keys stay right, accept the old schema with keep_state=True"
+            raise SchemaMismatch(what, fix=fix, **cause.fields) from None
+        raise WiringError(what, fix=fix, item=name) from None
+
+    def save(self, *, whole: bool, meanwhile: Callable[[], object]) -> dict[str, bytes | Increment]:
+        """Return the parts of the state. Takes and raises what `StateChanges.capture` does."""
+        states = self._changes.capture(whole=whole, meanwhile=meanwhile)
+        parts = {_OPERATOR + name: data for name, data in states.items()}
+        if self._changes.empty_actors:
+            parts[_EMPTY] = msgspec.msgpack.encode(self._changes.empty_actors)
+        return {**self._absent, **parts, _PROGRAM: self._program}

@@ -1,0 +1,236 @@
+"""`StepAttempts`: the failure policy of a pipeline. It runs each step after a savepoint, and decides what becomes of one that fails.
+
+Invariants
+- A step that is tried again, and an event that becomes a dead letter, have left no trace in state or outputs.
+- An attempt counts only if its event was the first of its step. What came before it in a failed step is done again, without a pause.
+- A window or a timer has no event to blame. Its last attempt is kept, so only its result is missing.
+- The count of attempts is not saved: a new run begins at 1.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from typing import Any, Final, Literal
+
+from meshfold_core.kernel.consumer_hooks import ConsumerHooks
+from meshfold_core.model.event import Event
+from meshfold_core.model.failure_policy import Retry
+from meshfold_core.model.route import Route
+from meshfold_core.operators.savepoints import Savepoints, StepFailure, StepOutcome
+from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH
+from meshfold_mesh.consumers.pipelines.task import TaskContext
+from meshfold_native import push_events, take_result, wall_ns
+
+__all__ = ("DEFAULT_RETRY", "RESULT_PREFIX", "StepAttempts", "StepKind")
+
+#: Few attempts, because an error that repeats holds up all later events.
+DEFAULT_RETRY: Final = Retry(3)
+#: The results of one step that get a dead letter each. Further ones share a letter.
+RESULT_LETTERS_MAX: Final = 100
+#: Characters of an error in the letter of a result, so that its advice is not cut off.
+_ERROR_CHARS_MAX: Final = 400
+#: The id of the letter of a skipped result begins with this.
+RESULT_PREFIX: Final = "result-"
+_RETRYING: Final = "retrying"
+
+#: What a step works on: input events, initial events, the results of actors, the time, or an action such as the progress of a source.
+StepKind = Literal["input", "initial", "results", "timers", "action"]
+
+
+@dataclass(slots=True)
+class _Failing:
+    """What is tried again."""
+
+    subject: str
+    attempts: int = 0
+    #: the failed attempts of each result
+    results: Counter[object] = field(default_factory=Counter[object])
+
+
+class StepAttempts:
+    """Those of one run.
+
+    :param policies: of the operators that have their own, by number
+    :param route: the letters of results are listed under it
+    """
+
+    def __init__(
+        self,
+        context: TaskContext,
+        savepoints: Savepoints,
+        hooks: ConsumerHooks,
+        policies: Mapping[int, Retry],
+        route: Route[Any],
+    ) -> None:
+        self._context = context
+        self._savepoints = savepoints
+        self._hooks = hooks
+        self._policies = policies
+        self._route = route
+        self._failing: dict[StepKind, _Failing] = {}
+        #: the most events or results in the next step, if that is limited after a failure
+        self._limits: dict[StepKind, int] = {}
+
+    def push(
+        self,
+        kind: StepKind,
+        route: Route[Any],
+        events: list[Event[Any]],
+        deliver: Callable[[], object] | None = None,
+    ) -> int:
+        """Give the graph some events. Return how many of the first ones are done or dead letters.
+
+        :param deliver: what to do instead, for a single event
+        """
+        context = self._context
+        if len(events) > (limit := self._limits.get(kind, EVENTS_MAX)):
+            events = events[:limit]
+        refused: list[int] = []
+        outcome = self._attempt(
+            deliver or (lambda: refused.append(push_events(context.graph, route, events)))
+        )
+        count = len(events)
+        if outcome.failures and any(refused) and count > 1:
+            # It is not known how far the step has come.
+            return self._narrow(kind, 1)
+        first = events[0]
+        done = self._settle(
+            kind, outcome, max(1, count - outcome.skipped), count, f"the event {first.id}", lambda: first
+        )
+        if done and any(refused):
+            context.counters["refused"] += refused[0]
+        return done
+
+    def send_results(self, most: int) -> int:
+        """Let results leave their actors. Return how many are done or dead letters."""
+        most = min(most, self._limits.get("results", most))
+        outcome = self._attempt(int, most)
+        return self._settle(
+            "results",
+            outcome,
+            outcome.sent,
+            most,
+            "a result of an actor",
+            lambda: take_result(self._context.graph, *outcome.last_sender),
+        )
+
+    def run(self, kind: StepKind, action: Callable[[], object]) -> bool:
+        """Run a step that has no events. Return whether it is done."""
+        return bool(self._settle(kind, self._attempt(action), 1, 1, "", lambda: None))
+
+    def forget(self, kind: StepKind) -> None:
+        """Learn that nothing of a kind is tried again."""
+        if self._failing.pop(kind, None) is not None and not self._failing:
+            self._context.graph.problems.clear(_RETRYING)
+
+    def _attempt(self, action: Callable[[], object], results: int = 0) -> StepOutcome:
+        outcome = self._savepoints.attempt(action, results)
+        if stray := self._savepoints.stray:
+            self._log(stray)
+            self._skip_results(stray, 1)
+            stray.clear()
+        self._log(outcome.failures)
+        return outcome
+
+    def _log(self, failures: list[StepFailure]) -> None:
+        for failure in failures[:RESULT_LETTERS_MAX]:
+            if failure.error is not None and not failure.is_final:
+                self._hooks.on_exception(failure.name, failure.error)
+
+    def _settle(
+        self,
+        kind: StepKind,
+        outcome: StepOutcome,
+        begun: int,
+        offered: int,
+        subject: str,
+        take_culprit: Callable[[], Event[Any] | None],
+    ) -> int:
+        """End a step of which so many events have begun their turns, and return how many are done."""
+        failures = outcome.failures
+        if not failures:
+            if self._limits and (limit := self._limits.pop(kind, EVENTS_MAX)) * GROWTH < EVENTS_MAX:
+                self._limits[kind] = limit * GROWTH
+            self.forget(kind)
+            return begun
+        blamed = [failure for failure in failures if failure.is_blamed]
+        if begun > 1 and (blamed or not all(failure.is_final for failure in failures)):
+            return self._narrow(kind, begun - 1 if blamed or begun < offered else begun // 2)
+        failing = self._failing.get(kind)
+        if failing is None or failing.subject != subject:
+            failing = self._failing[kind] = _Failing(subject)
+        failing.attempts += 1
+        if (retried := self._to_retry(failing, blamed, failures)) is not None:
+            self._narrow(kind, 1)
+            what = subject if blamed else _result_text(retried)
+            text = f"{retried.name} has failed for {what} (attempt {failing.attempts}), and tries again"
+            self._context.graph.problems.report(_RETRYING, f"{text}: {retried.why}")
+            self._context.clock.pause(self._policy(retried).pause(failing.attempts))
+            return 0
+        self.forget(kind)
+        if not blamed:
+            self._savepoints.keep()
+            self._skip_results(failures, failing.attempts)
+            return begun
+        self._narrow(kind, 1)
+        if (event := take_culprit()) is not None:
+            reason = f"{blamed[0].name}: {blamed[0].why}"
+            self._context.dead.add(event, event.route.schema.description, reason, attempts=failing.attempts)
+        return 1
+
+    def _narrow(self, kind: StepKind, limit: int) -> int:
+        self._savepoints.roll_back()
+        self._limits[kind] = limit
+        return 0
+
+    def _policy(self, failure: StepFailure) -> Retry:
+        return self._policies.get(failure.number, self._hooks.retry)
+
+    def _to_retry(
+        self, failing: _Failing, blamed: list[StepFailure], failures: list[StepFailure]
+    ) -> StepFailure | None:
+        """Return the failure for which the step is tried again, if there is one."""
+        if blamed:
+            is_over = any(
+                failure.is_final or failing.attempts > self._policy(failure).times for failure in blamed
+            )
+            return None if is_over else blamed[0]
+        failing.results.update({(failure.number, failure.result) for failure in failures})
+        for failure in failures:
+            times = self._policy(failure).times
+            # A result that fails only later gets its attempts, too. But among many results, some new one may fail each time.
+            has_attempts = (
+                failing.results[failure.number, failure.result] <= times and failing.attempts <= 2 * times
+            )
+            if has_attempts and not failure.is_final:
+                return failure
+        return None
+
+    def _skip_results(self, failures: list[StepFailure], attempts: int) -> None:
+        for failure in failures[:RESULT_LETTERS_MAX]:
+            self._skip(failure, _result_text(failure), 1, attempts)
+        if more := failures[RESULT_LETTERS_MAX:]:
+            self._skip(more[0], f"{_result_text(more[0])} and {len(more) - 1} more", len(more), attempts)
+
+    def _skip(self, failure: StepFailure, what: str, count: int, attempts: int) -> None:
+        result = failure.result or (wall_ns(self._context.graph), len(self._context.dead))
+        digest = hashlib.sha256(repr((failure.name, result)).encode()).hexdigest()
+        reason = (
+            f"{failure.name}: {failure.why[:_ERROR_CHARS_MAX]} ({what} was skipped, and cannot be redriven: "
+            "rewind the consumer to compute it again)"
+        )
+        self._context.dead.add_without_event(
+            RESULT_PREFIX + digest[:24], self._route, reason, events=count, attempts=attempts
+        )
+
+
+def _result_text(failure: StepFailure) -> str:
+    if failure.result is None:
+        return "a result"
+    key, time_ns = failure.result
+    time = datetime.fromtimestamp(time_ns / 1e9, UTC).isoformat(timespec="milliseconds")
+    return f"the result at {time}" if key is None else f"the result of the key {key!r:.100} at {time}"

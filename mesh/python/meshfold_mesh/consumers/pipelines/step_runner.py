@@ -1,0 +1,197 @@
+"""`StepRunner`: gives a task its events in the steps that `StepPlanner` plans."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import Subtasks
+from meshfold_core.model.event import Event
+from meshfold_mesh.consumers.piece import Piece
+from meshfold_mesh.consumers.pipelines.step_planner import SLOW_S, TRIES_MAX, StepPlanner
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
+from meshfold_mesh.consumers.turns import Turns
+
+__all__ = ("StepRunner",)
+
+#: Seconds after which a function that has not returned is a problem.
+HANGS_S: Final = 30.0
+#: The shortest sleep, in seconds.
+SLEEP_S_MIN: Final = 0.001
+
+
+class StepRunner:
+    """Runs the steps of one term.
+
+    :param last_error: why the last trial has failed, if this node knows
+    """
+
+    def __init__(
+        self, scope: Scope, turns: Turns, graph: TaskGraph, inputs: TaskInputs, last_error: str
+    ) -> None:
+        #: held while a step runs
+        self.between_steps = asyncio.Lock()
+        #: set it when the task may have work that needs no input
+        self.has_news = asyncio.Event()
+        #: whether it takes no more events, because the task has to be made anew
+        self.has_stopped = False
+        #: whether the last step was announced
+        self.is_on_trial = False
+        #: the events of all its steps
+        self.taken = 0
+        self._longest_s = 0.0
+        self._is_in_step = False
+        self._scope = scope
+        self._turns = turns
+        self._graph = graph
+        self._inputs = inputs
+        self._last_error = last_error
+        self._planner = StepPlanner(graph.head.trial)
+
+    @property
+    def was_slow(self) -> bool:
+        """Whether a step may have cost the term its lease: it has taken long, or has not ended."""
+        return self._is_in_step or self._longest_s > SLOW_S
+
+    def stop(self) -> None:
+        """Take no more events."""
+        self.has_stopped = True
+
+    def caught_up(self) -> None:
+        """Note that no event waits."""
+        self._planner.caught_up()
+        self._graph.task.caught_up()
+        self._graph.head.trial = None
+        self.is_on_trial = False
+
+    async def work_on(self, piece: Piece, commit: Callable[[], Awaitable[None]], events_max: int) -> bool:
+        """Do a piece, or its beginning. Return whether that was announced in a commit. Raises as `commit`."""
+        if self.has_stopped:
+            return False
+        if paused_s := self._graph.paused_s:
+            # A command may change what is next meanwhile, so the caller has to ask again.
+            await asyncio.sleep(max(paused_s, SLEEP_S_MIN))
+        elif piece.action is not None:
+            await self._in_loop(partial(self._act, piece.action))
+        elif piece.unusable:
+            events = piece.events[: self._graph.dead.room_for(piece.events)]
+            await self._in_loop(
+                partial(self._bury, events, piece.description, piece.unusable, piece.is_shared)
+            )
+        elif self._graph.task.calls_functions:
+            return await self._step(piece.events[:events_max], commit)
+        else:
+            await self._in_loop(partial(self._take_in_loop, piece.events[:events_max]))
+        return False
+
+    async def run_actors(self, changed: Callable[[], object]) -> None:
+        """Let the task do what needs no input, until cancelled.
+
+        :param changed: called when the task has changed
+        """
+        task = self._graph.task
+        loop = self._scope.loop
+        is_slow = False
+        while True:
+            await self.has_news.wait()
+            self.has_news.clear()
+            if not self.has_stopped and task.has_work() and not self._graph.is_full:
+                begun_s = loop.time()
+                await (self._work_in_thread() if is_slow else self._in_loop(self._work))
+                is_slow = loop.time() - begun_s > SLOW_S
+                self.has_news.set()
+                changed()
+            elif task.has_workers:
+                changed()
+            await asyncio.sleep(0)
+
+    def _work(self) -> None:
+        self._graph.advance()
+        self._graph.task.work()
+
+    async def _work_in_thread(self) -> None:
+        async with self.between_steps:
+            if not self.has_stopped:
+                await asyncio.to_thread(self._work)
+
+    async def _in_loop(self, step: Callable[[], object]) -> None:
+        async with self.between_steps:
+            if not self.has_stopped:
+                await self._turns.run(step)
+
+    def _act(self, action: Callable[[], None]) -> None:
+        self._graph.advance()
+        if self._graph.task.act(action):
+            self._inputs.done(1)
+
+    def _bury(
+        self, events: list[Event[Any]], description: bytes, reason: str, is_shared: bool = False
+    ) -> None:
+        for event in events:
+            if is_shared:
+                self._graph.dead.add(event, description, reason, is_shared=True)
+            else:
+                self._graph.task.bury(event, description, reason)
+        self._inputs.done(len(events))
+
+    async def _step(self, waiting: list[Event[Any]], commit: Callable[[], Awaitable[None]]) -> bool:
+        graph = self._graph
+        step = self._planner.next(graph.dead.room_for(waiting))
+        events = waiting[: step.events]
+        self.is_on_trial = step.trial is not None
+        graph.head.trial = step.trial
+        if step.gives_up:
+            reason = self._last_error or f"its process has ended {TRIES_MAX} times while it alone was handled"
+            await self._in_loop(partial(self._bury, events, events[0].route.schema.description, reason))
+            self._planner = StepPlanner(None)
+            return True
+        if step.trial is not None:
+            await commit()
+        if step.in_thread:
+            await self._take_in_thread(events)
+        else:
+            await self._in_loop(partial(self._take_in_loop, events))
+        return step.trial is not None
+
+    def _take_in_loop(self, events: list[Event[Any]]) -> None:
+        self._graph.advance()
+        self._done(*self._take(events))
+
+    async def _take_in_thread(self, events: list[Event[Any]]) -> None:
+        name = self._graph.spec.name.text
+        async with self.between_steps, Subtasks() as subtasks:
+            if self.has_stopped:
+                return
+            self._graph.advance()
+            taking = subtasks.start(asyncio.to_thread(self._take, events))
+            try:
+                await asyncio.wait([taking], timeout=HANGS_S)
+                if not taking.done():
+                    text = f"a function of {name} has not returned from the event {events[0].id} for {HANGS_S:g} s"
+                    self._scope.report(f"{name} hangs", text)
+                self._done(*await taking)
+            finally:
+                self._scope.clear(f"{name} hangs")
+
+    def _take(self, events: list[Event[Any]]) -> tuple[int, float, int]:
+        """Return the events, the seconds and the bytes of outputs that it has taken."""
+        graph = self._graph
+        begun_s = self._scope.loop.time()
+        output_bytes = graph.output_bytes
+        self._is_in_step = True
+        count = graph.task.take(events[0].route, events)
+        return count, self._scope.loop.time() - begun_s, graph.output_bytes - output_bytes
+
+    def _done(self, count: int, seconds: float, output_bytes: int) -> None:
+        self._graph.head.trial = None
+        self._last_error = ""
+        self.taken += count
+        self._longest_s = max(self._longest_s, seconds)
+        self._is_in_step = False
+        if count:
+            self._inputs.done(count)
+        self._planner.done(count, seconds, output_bytes, self._graph.room_bytes)

@@ -1,0 +1,184 @@
+"""What a `GraphRunner` needs from the task that it runs."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Literal
+
+from meshfold_core.graph import Graph
+from meshfold_core.kernel.consumer_hooks import RemotePort
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
+from meshfold_mesh.consumers.dead_letters import DeadLetters, Letter
+from meshfold_mesh.consumers.partitions.keys import Partitioner
+from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
+from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
+from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.protocol.consumers import ConsumerKind, QueueDetails
+from meshfold_mesh.store.options import ReadOptions
+
+__all__ = (
+    "Clearing",
+    "Task",
+    "TaskContext",
+    "TaskSpec",
+)
+
+#: The shortest time between two commits of a graph, in seconds. Outputs of this time share a commit.
+COMMIT_S: Final = 0.02
+
+#: What a task forgets in a rewind or a reset: the state of its operators, or its dead letters too.
+Clearing = Literal["state", "all"]
+
+
+class Task(ABC):
+    """A state machine that reads events, and publishes its outputs in a graph.
+
+    Its methods run in the node's event loop, one at a time. Only `take` and `work` may run in a thread, if it `calls_functions`.
+    """
+
+    #: whether `take` calls functions of the user, which may be slow or end the process
+    calls_functions = True
+    #: whether it has actors with queues. `start` and `stop` may then take long, and its clock flows
+    has_workers = False
+
+    def __init__(self, context: TaskContext) -> None:
+        self._context = context
+        #: of its outputs that wait for a reader on another node
+        self.windows: list[ReaderWindow] = []
+
+    @abstractmethod
+    def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
+        """Process the next events of an input. Return how many of the first ones are done; it gets the others again."""
+
+    def act(self, action: Callable[[], None]) -> bool:
+        """Call the action of a piece. Return whether it is done."""
+        action()
+        return True
+
+    def start(
+        self, on_change: Callable[[], object], on_exception: Callable[[str, BaseException], object]
+    ) -> None:
+        """Start what runs by itself.
+
+        :param on_change: called in any thread when the task may have work, or has changed outside of a step
+        :param on_exception: called in any thread with what a function of the user has raised, and its source
+        """
+        return
+
+    def stop(self) -> None:
+        """Undo `start`, before the graph is closed."""
+        return
+
+    def has_work(self) -> bool:
+        """Whether `work` has something to do now."""
+        return False
+
+    def work(self) -> None:
+        """Do some of what needs no input: deliver the results of actors."""
+        return
+
+    def caught_up(self) -> None:
+        """Learn that no event waits."""
+        return
+
+    def run_timers(self) -> int | None:
+        """Fire the timers of the graph that are due. Return when the next one is, in ns of its time."""
+        return self._context.graph.advance()
+
+    @abstractmethod
+    def save(self, *, whole: bool) -> SavedParts:
+        """Return the state in named parts. Only parts that have changed are written.
+
+        :param whole: return no increments
+        """
+
+    @abstractmethod
+    def clear(self, clearing: Clearing) -> None:
+        """Begin empty. The task is saved once more, and then made anew from that.
+
+        :raises WiringError: if this kind of task cannot
+        """
+
+    def bury(self, event: Event[Any], description: bytes, reason: str, attempts: int = 0) -> None:
+        """Make a dead letter of an event whose value has the described schema."""
+        self._context.dead.add(event, description, reason, attempts=attempts)
+
+    def late_events(self) -> int:
+        """Return how many events its operators have dropped as late since it was made."""
+        return 0
+
+    def has_room(self) -> bool:
+        """Whether `take` may be called."""
+        return True
+
+    def advance(self) -> int | None:
+        """Act on the time of the graph. Return when to call this next, in ns of that time."""
+        return None
+
+    def gauges(self) -> dict[str, int]:
+        """Return figures of the present, for the metrics."""
+        return self._context.dead.gauges()
+
+    def backlog(self) -> int:
+        """Return what its lag has besides the events that it has not read."""
+        return 0
+
+    def queue_details(self) -> QueueDetails | None:
+        """See `TaskRunner.queue_details`."""
+        return None
+
+    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+        """Have dead letters taken again. Their events can be converted. Return those for which that works."""
+        self._context.dead.redrive(letters)
+        return list(letters)
+
+    def committed(self, outputs: list[OutputBatch]) -> None:
+        """Note that the last `save` was committed with these outputs."""
+        return
+
+
+@dataclass(frozen=True, slots=True)
+class TaskContext:
+    """What a task is made from."""
+
+    graph: Graph
+    #: the parts of the last commit; empty for a new task
+    saved: Mapping[str, bytes]
+    #: saved with the state, and reported to the other candidates
+    counters: Counter[str]
+    #: saved with the state, too
+    dead: DeadLetters
+    #: that of the graph. The task gets no event while it is paused
+    clock: TaskClock
+
+
+@dataclass(frozen=True, slots=True)
+class TaskSpec:
+    """The declaration of a task."""
+
+    name: TaskName
+    make: Callable[[TaskContext], Task]
+    inputs: tuple[Route[Any], ...]
+    outputs: tuple[Route[Any], ...]
+    #: further routes of its graph
+    routes: tuple[Route[Any], ...]
+    #: the settings that cannot change once there is a state, in words
+    shape: str
+    #: limit for the state and the outputs of one commit
+    state_bytes: int
+    commit_s: float = COMMIT_S
+    #: the inputs without an offset; see `live_inputs.py`
+    live_inputs: tuple[Route[Any], ...] = ()
+    #: the inputs and outputs that connect its actors to other nodes
+    remote_ports: tuple[RemotePort, ...] = ()
+    kind: ConsumerKind = "pipeline"
+    #: see `TaskDefinition`
+    partitioner: Partitioner | None = None
+    resets_state: bool = False
+    #: where it begins without a checkpoint; None is the first stored event
+    start: ReadOptions | None = None

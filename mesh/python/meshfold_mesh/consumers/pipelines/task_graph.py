@@ -1,0 +1,291 @@
+"""The graph of a task, with what must continue after a takeover: its clock, its event numbers and its counters."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from meshfold_core.durations import to_seconds
+from meshfold_core.errors import StoreDamaged, TooLarge, WiringError
+from meshfold_core.graph import Graph
+from meshfold_core.links.tap import Tap
+from meshfold_core.model.problems import Problems
+from meshfold_core.model.route import Route
+from meshfold_core.ports.clock import Clock
+from meshfold_core.schema import Schema
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
+from meshfold_mesh.consumers.commands import AppliedCommands
+from meshfold_mesh.consumers.dead_letters import DeadLetters
+from meshfold_mesh.consumers.partitions.assignment import has_run
+from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
+from meshfold_mesh.consumers.pipelines.step_planner import Trial
+from meshfold_mesh.consumers.pipelines.task import Clearing, TaskContext, TaskSpec
+from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
+from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.store import Origin, Position
+from meshfold_native import declare, guard_batch, known_routes, published, restore
+
+__all__ = ("TaskGraph", "TaskHead")
+
+#: Events that a task may publish on one route between two commits.
+OUTPUT_EVENTS_MAX: Final = 1 << 20
+BATCH_EVENTS_MAX: Final = 4096
+BATCH_BYTES_MAX: Final = 512 * 1024
+UNKNOWN_EVENT_BYTES: Final = 16 * 1024
+#: The room for the outputs of one step, if checkpoints have no limit.
+ROOM_BYTES: Final = 2 * 1024 * 1024
+_HEAD: Final = "head"
+_STAND_INS: Final = ("work", "removed")
+
+
+class TaskHead(msgspec.Struct, array_like=True):
+    """The part of the state that every task has."""
+
+    shape: str
+    incarnation: bytes
+    steady_ns: int
+    #: in the inputs; empty before the first event
+    position: bytes = b""
+    #: the last event number of each route, in the order in which the graph got to know them
+    numbers: dict[str, int] = {}
+    counters: dict[str, int] = {}
+    #: the addresses of the inputs that the position is about
+    inputs: list[str] = []
+    #: the step that follows this commit, if it is a trial
+    trial: Trial | None = None
+
+    @classmethod
+    def of(cls, spec: TaskSpec, saved: Mapping[str, bytes], wall_ns: int) -> TaskHead:
+        """Return the head of a saved state, or that of a new task.
+
+        :raises WiringError: if the state is that of another kind of consumer
+        :raises StoreDamaged: if it has no valid head
+        """
+        if not has_run(saved):
+            return cls(spec.shape, os.urandom(8), wall_ns)
+        if _HEAD not in saved:
+            name = spec.name.work
+            raise WiringError(
+                f"the checkpoint of {name} is that of a handler or a sink",
+                fix="pass another name=",
+                item=name,
+            )
+        try:
+            head = msgspec.msgpack.decode(saved[_HEAD], type=cls)
+        except msgspec.MsgspecError as error:
+            path = spec.name.journal.text
+            raise StoreDamaged(f"the state in {path} is not valid: {error}", path=path, offset=0) from None
+        if head.shape != spec.shape:
+            raise WiringError(
+                f"the saved state of {spec.name.work} is that of {head.shape}, not of {spec.shape}",
+                fix="declare it as before, or under a new name",
+                item=spec.name.work,
+            )
+        return head
+
+    @property
+    def parts(self) -> dict[str, bytes]:
+        """Its part of a checkpoint."""
+        return {_HEAD: msgspec.msgpack.encode(self)}
+
+    def position_in(self, inputs: Sequence[Route[Any]], since_ns: int | None) -> Position:
+        """Return where to read on. With a new input that is the first stored event; those that were read are left out.
+
+        :param since_ns: where a new task begins, as in `Position`
+        """
+        position = Position.decode(self.position) if self.position else Position(since_ns=since_ns)
+        addresses = [route.address for route in inputs]
+        if not set(addresses) <= set(self.inputs):
+            position.anchor = Anchor()
+        self.inputs = addresses
+        return position
+
+
+class TaskGraph:
+    """A task in its graph, as of a commit.
+
+    :param problems: those of its node
+    """
+
+    def __init__(
+        self,
+        spec: TaskSpec,
+        head: TaskHead,
+        checkpoints: Checkpoints,
+        clock: Clock,
+        problems: Problems | None = None,
+    ) -> None:
+        saved = checkpoints.state.joined() if has_run(checkpoints.state.parts) else {}
+        self.spec = spec
+        self.head = head
+        self._checkpoints = checkpoints
+        self._clock = TaskClock(clock, head.steady_ns)
+        origin = self.origin = Origin.logical(checkpoints.origin_name, head.incarnation)
+        graph = Graph(
+            name=spec.name.work, clock=self._clock, producer=origin.producer, incarnation=origin.incarnation
+        )
+        self.graph = graph
+        if problems is not None:
+            graph.problems = problems.part(spec.name.text)
+        self.counters = Counter(head.counters)
+        self.dead = DeadLetters(
+            (*spec.inputs, *spec.routes), saved, checkpoints.limit_bytes, lambda: clock.now()[0] // 1_000_000
+        )
+        self.commands = AppliedCommands.of(saved)
+        #: bytes for the outputs of one step. A commit is due when they are used, so it has at most twice as many
+        self.room_bytes = 0
+        self.leave_room(sum(map(len, saved.values())))
+        #: the mean size of an event in the last commit that had some, by route
+        self._event_bytes = dict.fromkeys(spec.outputs, UNKNOWN_EVENT_BYTES)
+        self._delays_s = {
+            route: to_seconds(route.delay or 0, "delay") if route.is_durable else 0.0
+            for route in spec.outputs
+        }
+        self._clock.step()
+        routes = self._declare_routes()
+        # What a task publishes while it is made counts only the first time.
+        self._taps = {} if saved else self._attach_taps()
+        self.task = spec.make(TaskContext(graph, saved, self.counters, self.dead, self._clock))
+        self._clock.flows = self.task.has_workers
+        if saved:
+            for route, number in routes:
+                restore(graph, route, [], number + 1)
+            self._taps = self._attach_taps()
+
+    def _declare_routes(self) -> list[tuple[Route[Any], int]]:
+        """Declare the routes in their earlier order, because saved values refer to routes by index."""
+        spec = self.spec
+        known = {route.address: route for route in (*spec.inputs, *spec.outputs, *spec.routes)}
+        routes = [
+            (known.get(address) or _stand_in(at), number)
+            for at, (address, number) in enumerate(self.head.numbers.items())
+        ]
+        for route, _ in routes:
+            declare(self.graph, route)
+        return [(route, number) for route, number in routes if route.address in known]
+
+    def _attach_taps(self) -> dict[Route[Any], Tap]:
+        links = self.graph.links
+        return {route: links.tap(route, capacity=OUTPUT_EVENTS_MAX, own=True) for route in self.spec.outputs}
+
+    @property
+    def has_outputs(self) -> bool:
+        """Whether events wait for a commit."""
+        return any(tap.pending for tap in self._taps.values())
+
+    @property
+    def output_delay_s(self) -> float | None:
+        """How long they may wait, by the `delay` of their routes. None if there are none."""
+        return min((self._delays_s[route] for route, tap in self._taps.items() if tap.pending), default=None)
+
+    @property
+    def shortest_delay_s(self) -> float:
+        """The shortest `delay` of its outputs."""
+        return min(self._delays_s.values(), default=0.0)
+
+    @property
+    def output_bytes(self) -> int:
+        """About how many bytes they have."""
+        return sum(tap.pending * self._event_bytes[route] for route, tap in self._taps.items())
+
+    @property
+    def is_full(self) -> bool:
+        """Whether they should be committed before the next step."""
+        return self.output_bytes > self.room_bytes
+
+    def clear(self, clearing: Clearing) -> None:
+        """Have the task begin empty after the next commit. Raises as `Task.clear`."""
+        self.task.clear(clearing)
+        if clearing == "all":
+            self.dead.remove(self.dead.find())
+
+    def close(self) -> None:
+        """End the task and its graph. It may take long if the task `has_workers`."""
+        self.task.stop()
+        self.graph.problems.close()
+        self.graph.close()
+
+    @property
+    def paused_s(self) -> float:
+        """How long the task still waits before its next attempt."""
+        return self._clock.paused_s
+
+    def advance(self) -> float | None:
+        """Move the clock to the present. Return the seconds until the next timer, or until the end of a pause."""
+        now_ns = self._clock.step()
+        due = [at for at in (self.task.run_timers(), self.task.advance()) if at is not None]
+        return self.paused_s or ((min(due) - now_ns) / 1e9 if due else None)
+
+    def leave_room(self, state_bytes: int) -> None:
+        """Note how large the state is, without increments."""
+        limit_bytes = self._checkpoints.limit_bytes
+        self.room_bytes = ROOM_BYTES if limit_bytes is None else max(0, limit_bytes - state_bytes) // 4
+
+    def capture(self, position: bytes, *, whole: bool) -> tuple[SavedParts, list[OutputBatch]]:
+        """Return the state, and take the outputs that belong to it.
+
+        :param whole: return no increments
+        :raises TooLarge: if there were too many outputs
+        :raises WiringError: if the state cannot be saved
+        """
+        parts = self.task.save(whole=whole)
+        head = self.head
+        outputs = [batch for route, tap in self._taps.items() for batch in self._drain(route, tap)]
+        head.steady_ns = self._clock.now()[1]
+        head.position = position
+        if self.spec.partitioner is not None:
+            self.counters[SHARED_LETTERS] = self.dead.shared_events
+        head.counters = dict(self.counters)
+        # The numbers of routes that only another version has are kept for it.
+        routes = (route for route in known_routes(self.graph) if self._is_numbered(route))
+        head.numbers = head.numbers | {route.address: published(self.graph, route) for route in routes}
+        return {
+            **parts,
+            **self.dead.save(whole=whole),
+            **self.commands.parts,
+            **head.parts,
+        }, outputs
+
+    def _is_numbered(self, route: Route[Any]) -> bool:
+        """The matches of an input with placeholders come last in the graph, and no saved value refers to them."""
+        is_match = any(given.addr.key_of(route.addr) is not None for given in self.spec.inputs)
+        return route.addr.tokens[2:4] != _STAND_INS and not is_match
+
+    def _drain(self, route: Route[Any], tap: Tap) -> list[OutputBatch]:
+        if tap.counters().dropped:
+            raise TooLarge(
+                f"{self.spec.name.work} published more than {OUTPUT_EVENTS_MAX} events, or 128 MiB, on {route.text} at once",
+                fix="emit fewer events for each input",
+                item=route.text,
+                because="step",
+            )
+        guard = self._checkpoints.guard
+        outputs: list[OutputBatch] = []
+        while (batch := tap.drain(BATCH_EVENTS_MAX, BATCH_BYTES_MAX)) is not None:
+            meta = guard_batch(batch.meta, guard) if guard else batch.meta
+            outputs.append(
+                OutputBatch(
+                    route.address,
+                    batch.first_seq,
+                    batch.count,
+                    meta,
+                    batch.payload,
+                    route.schema.id,
+                    batch.mixed_sources,
+                )
+            )
+            self.counters["published"] += batch.count
+        if outputs:
+            size = sum(output.size_bytes for output in outputs)
+            self._event_bytes[route] = size // sum(output.count for output in outputs)
+        return outputs
+
+
+def _stand_in(index: int) -> Route[bytes]:
+    """Return a route that takes the index of one which this version does not have."""
+    return Route.parse(f"{'/'.join(_STAND_INS)}/r{index}", schema=Schema.bytes())

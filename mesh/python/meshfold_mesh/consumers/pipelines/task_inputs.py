@@ -1,0 +1,305 @@
+"""`TaskInputs`: what a task has to do next. It turns stored batches into pieces, and accounts for each event.
+
+Invariant: the saved position has exactly the events that are done. So a commit can happen after any event, and a successor need not get the
+same batches.
+
+Live and durable inputs take turns: the live pieces that wait when a batch is read come before it, and later ones after it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any, Final, NamedTuple
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.model.event import Event
+from meshfold_core.model.ids import parse_event_id
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.consumers.batch_decoder import DecodedBatch
+from meshfold_mesh.consumers.checkpoints.records import FRAME_BYTES
+from meshfold_mesh.consumers.dead_letters import Letter
+from meshfold_mesh.consumers.packed import converted_pieces
+from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
+from meshfold_mesh.consumers.piece import Piece
+from meshfold_mesh.consumers.pipelines.live_inputs import LiveInputs
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
+from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.store import Follower, Position
+from meshfold_mesh.store.accounts import Accounts
+
+__all__ = ("BatchInHand", "TaskInputs")
+
+#: Seconds between two checks of a full dead-letter store.
+FULL_S: Final = 0.2
+TOO_LATE: Final = (
+    "it was redriven after its window had closed: `meshfold consumer rewind` computes the windows anew"
+)
+
+
+class _Redriven(NamedTuple):
+    letter: Letter
+    event: Event[Any]
+    description: bytes
+    #: `Task.late_events` before it was taken
+    late_before: int
+
+
+@dataclass(slots=True)
+class BatchInHand:
+    """A batch that was read, and is not done."""
+
+    batch: Batch
+    #: of the position before it was read
+    anchor: Anchor
+    #: None until it is decoded
+    pieces: deque[Piece] | None = None
+    #: the task's part of its bytes
+    size_bytes: int = 0
+
+    @property
+    def unfinished(self) -> tuple[int, int]:
+        """The numbers of the first and the last event that the task has yet to take."""
+        if not self.pieces:
+            return self.batch.first_seq + self.batch.seen, self.batch.last_seq
+        return self.pieces[0].events[0].seq, self.pieces[-1].events[-1].seq
+
+
+class TaskInputs(ABC):
+    """The inputs of a task in one run. Close it with `aclose`."""
+
+    def __init__(self, context: RunContext, graph: TaskGraph, reader: Follower | PartitionReader) -> None:
+        inputs = graph.spec.inputs
+        self.reader = reader
+        self.live = LiveInputs(graph.graph)
+        #: whether the last piece is from there
+        self._is_live = False
+        #: of all batches that are done
+        self.done_bytes = 0
+        self._graph = graph
+        self._clock = context.me.clock
+        self._routes = RouteFinder(inputs)
+        self._accounts = {route: Accounts(route, self._clock.mono_ns()) for route in inputs}
+        self._in_hand: BatchInHand | None = None
+        #: the dead letter that the last piece is from
+        self._redriven: _Redriven | None = None
+        #: events without a key that are counted already
+        self._unreadable = 0
+        graph.dead.on_failed = self._account_failure
+
+    @property
+    @abstractmethod
+    def caught_up(self) -> bool:
+        """Whether all is done that the broker is known to have."""
+
+    @property
+    @abstractmethod
+    def is_seeking(self) -> bool:
+        """Whether it looks for the event that `since` names."""
+
+    @abstractmethod
+    async def _poll(self) -> None:
+        """Read on, and perhaps put a batch in hand. Cancelling it loses nothing."""
+
+    async def _decode(self, in_hand: BatchInHand) -> None:
+        """Call `_begin`, if `_poll` has not."""
+        return
+
+    @abstractmethod
+    async def drain(self) -> None:
+        """Return when the task has done what it should before it closes."""
+
+    @abstractmethod
+    def _position_before(self, in_hand: BatchInHand, read: Position) -> Position:
+        """Return the position without the unfinished events."""
+
+    def position(self) -> Position:
+        """Return where a successor has to read on."""
+        position = self.reader.position
+        if position.missed:
+            self._graph.counters["missed"] = position.missed
+        return position if self._in_hand is None else self._position_before(self._in_hand, position)
+
+    def encoded_position(self) -> bytes:
+        """Return the position for a checkpoint. It is empty until the first event is found."""
+        return b"" if self.is_seeking else self.position().encode()
+
+    async def next(self) -> Piece | None:
+        """Return what is to be done, until `done` says that it is. None if there is nothing to do yet.
+
+        Raises as `Follower.poll` and `BatchDecoder.decode`.
+        """
+        self._redriven = None
+        self._is_live = False
+        dead = self._graph.dead
+        if (letter := next(dead.redriven(), None)) is not None and (
+            event := dead.event_of(letter)
+        ) is not None:
+            description = dead.description_of(letter)
+            self._redriven = _Redriven(letter, event, description, self._graph.task.late_events())
+            return self._redriven_piece(letter, converted_pieces([event], description)[0])
+        if dead.is_full:
+            await asyncio.sleep(FULL_S)
+            return None
+        if self._in_hand is None and not self.live.turn:
+            if (piece := self._piece_between_batches()) is not None:
+                return piece
+            await (self._poll_until_live() if self._graph.spec.live_inputs else self._poll())
+        if self.live.turn:
+            self._is_live = True
+            return self.live.pieces[0]
+        if (in_hand := self._in_hand) is not None and in_hand.pieces is None:
+            await self._decode(in_hand)
+        return in_hand.pieces[0] if in_hand is not None and in_hand.pieces else None
+
+    def _redriven_piece(self, letter: Letter, piece: Piece) -> Piece:
+        return piece
+
+    def _piece_between_batches(self) -> Piece | None:
+        return None
+
+    def start(self, scope: Scope) -> None:
+        """Start the background work, which ends with the scope."""
+        return
+
+    async def _poll_until_live(self) -> None:
+        """Poll until there is a live piece, and begin their turn. A poll that need not wait is not interrupted."""
+        loop = asyncio.get_running_loop()
+
+        def interrupt() -> None:
+            self.live.on_arrival = int
+            if not timeout.expired():
+                timeout.reschedule(loop.time())
+
+        try:
+            async with asyncio.timeout(0 if self.live.pieces else None) as timeout:
+                self.live.on_arrival = interrupt
+                await self._poll()
+        except TimeoutError:
+            return
+        finally:
+            self.live.on_arrival = int
+            self.live.begin_turn()
+
+    def _begin(self, in_hand: BatchInHand, decoded: DecodedBatch, *, counts_all: bool = True) -> None:
+        """Account for the batch in hand, and let its pieces follow.
+
+        :param counts_all: False if another partition counts the events that cannot be used
+        """
+        batch = in_hand.batch
+        graph = self._graph
+        usable = sum(piece.size for piece in decoded.pieces if not piece.unusable)
+        events = sum(piece.size for piece in decoded.pieces)
+        if decoded.error:
+            graph.dead.add_undecodable(batch, decoded.error, is_shared=graph.spec.partitioner is not None)
+            events = batch.count - batch.seen
+        if not decoded.is_refused:
+            self._account(batch, usable, (events - usable) * counts_all)
+        elif counts_all:
+            graph.counters["refused"] += batch.count
+        for piece in decoded.pieces:
+            graph.dead.remove_those_of(piece.events)
+        size_bytes = len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
+        in_hand.size_bytes = 1 + size_bytes * events // max(1, batch.count - batch.seen)
+        in_hand.pieces = deque(decoded.pieces)
+        self._advance(in_hand, 0)
+
+    def done(self, count: int) -> None:
+        """Note that so much of the last piece is done."""
+        if (redriven := self._redriven) is not None:
+            if self._graph.task.late_events() > redriven.late_before:
+                self._graph.task.bury(redriven.event, redriven.description, TOO_LATE)
+            self._graph.dead.remove([redriven.letter])
+        elif self._is_live:
+            self.live.done(count)
+        elif self._in_hand is not None:
+            self._advance(self._in_hand, count)
+        else:
+            self._done_between_batches()
+            self.live.begin_turn()
+
+    def _done_between_batches(self) -> None:
+        return
+
+    def _advance(self, in_hand: BatchInHand, count: int) -> None:
+        pieces = in_hand.pieces
+        while pieces and count >= pieces[0].size:
+            count -= pieces.popleft().size
+        if not pieces:
+            self._in_hand = None
+            self.done_bytes += in_hand.size_bytes
+        elif count:
+            pieces[0] = replace(pieces[0], events=pieces[0].events[count:])
+
+    def _account(self, batch: Batch, usable: int, unusable: int) -> None:
+        """Count the events of a batch, and what is missing before it."""
+        accounts = self._accounts[self._routes.given(batch.route)]
+        account = accounts.of(batch)
+        account.drop(batch.loss_reason, batch.missed)
+        account.drop("epoch_unknown", self.reader.unreadable - self._unreadable)
+        self._unreadable = self.reader.unreadable
+        if batch.is_recovered:
+            self._graph.counters["recovered"] += batch.count - batch.seen
+            account.drop("link_loss", batch.seen - batch.count)
+        account.drop("dead_letter", unusable)
+        account.offered += usable
+        account.delivered += usable
+        accounts.rate.note(self._clock.mono_ns(), usable, None)
+
+    def _account_failure(self, event: Event[Any]) -> None:
+        """The event is an input, or its copy in the queue of an actor. If a later result fails, its input stays delivered."""
+        given = self._routes.get(event.route.address)
+        for event_id in event.parents if given is None else [event.id]:
+            producer, incarnation, tag, _ = parse_event_id(event_id)
+            for route, accounts in self._accounts.items():
+                if route.addr.tag == tag or (given is not None and route == self._routes.given(given)):
+                    accounts.count_dead_letter(producer, incarnation)
+                    return
+
+    def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
+        """See `Accounts.ended`."""
+        for accounts in self._accounts.values():
+            accounts.ended(tag, incarnation, clean=clean)
+
+    def flow(self, reader: str) -> list[FlowRow]:
+        """The accounting of each input."""
+        now_ns = self._clock.mono_ns()
+        lag = self.reader.lag()
+        name = self._graph.spec.name.text
+        return [
+            row
+            for route, accounts in self._accounts.items()
+            for row in accounts.rows(reader, now_ns, lag, name, self.reader.unseen(route))
+        ]
+
+    @property
+    def has_moved(self) -> bool:
+        """Whether its position has changed without a piece."""
+        return False
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """Whether such a change should be saved now."""
+        return False
+
+    def parts(self, saved: Mapping[str, bytes]) -> dict[str, bytes]:
+        """Return its parts of the checkpoint that follows one with these parts."""
+        return {}
+
+    def committed(self, position: bytes) -> None:
+        """Learn that a checkpoint with an `encoded_position` is stored."""
+        return
+
+    def rewound(self) -> None:
+        """Learn that the next run reads events again."""
+        return
+
+    async def aclose(self) -> None:
+        """Stop reading. Idempotent."""
+        await self.reader.close()

@@ -1,0 +1,53 @@
+"""The ids of cancelled jobs that the queue has not read from their route yet."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from meshfold_core.model.event import Event
+
+__all__ = ("Cancellations",)
+
+CANCELLATIONS_MAX: Final = 10_000
+_PART: Final = "cancelled"
+
+
+class Cancellations:
+    """The newest ids that were cancelled in advance, oldest first."""
+
+    def __init__(self, saved: Mapping[str, bytes]) -> None:
+        self._encoded = saved.get(_PART, b"")
+        self._ids = dict.fromkeys(
+            msgspec.msgpack.decode(self._encoded, type=list[str]) if self._encoded else ()
+        )
+
+    @property
+    def parts(self) -> dict[str, bytes]:
+        """The parts of the state."""
+        self._encoded = self._encoded or msgspec.msgpack.encode(list(self._ids))
+        return {_PART: self._encoded}
+
+    def add(self, ids: Iterable[str]) -> int:
+        """Remember ids. Return how many older ones were forgotten for them."""
+        self._ids |= dict.fromkeys(ids)
+        self._encoded = b""
+        forgotten = list(self._ids)[:-CANCELLATIONS_MAX]
+        for job_id in forgotten:
+            del self._ids[job_id]
+        return len(forgotten)
+
+    def without_cancelled(self, jobs: list[Event[Any]]) -> list[Event[Any]]:
+        """Return the jobs that are not cancelled, and forget the ids of the others."""
+        if not self._ids:
+            return jobs
+        wanted: list[Event[Any]] = []
+        for job in jobs:
+            if job.id in self._ids:
+                del self._ids[job.id]
+                self._encoded = b""
+            else:
+                wanted.append(job)
+        return wanted

@@ -1,0 +1,253 @@
+"""`QueueConsumer`: leases jobs from the host of a queue, for threads and for asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Generator, Iterator
+from types import TracebackType
+from typing import Final, Generic, Self, TypeVar
+
+from meshfold_core.concurrency.iteration import Wake
+from meshfold_core.concurrency.scope import Scope, error_text
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.durations import Duration, to_seconds
+from meshfold_core.errors import MeshfoldError, TransportClosed, WiringError
+from meshfold_mesh.base.reply import Reply
+from meshfold_mesh.consumers.queues.host_client import HostClient
+from meshfold_mesh.consumers.queues.job import Job
+from meshfold_mesh.consumers.queues.leases import Leases
+from meshfold_mesh.consumers.queues.settings import QueueSettings
+from meshfold_mesh.consumers.queues.settlements import Settlements, refuse_in_loop
+from meshfold_mesh.protocol.queues import (
+    JOBS_MAX,
+    QUEUE_LEASE,
+    QUEUE_LEAVE,
+    LeaseQuery,
+    LeaveQuery,
+    MemberQuery,
+)
+
+__all__ = ("QueueConsumer",)
+
+T = TypeVar("T")
+
+#: Seconds between two signs of life of a consumer that wants no job.
+ALIVE_S: Final = 1.0
+#: Seconds that closing waits for the queue.
+CLOSE_S: Final = 5.0
+
+
+class QueueConsumer(Generic[T]):
+    """A member of a consumer group. Made by `WorkQueue.consumer`. Several threads and tasks may share it.
+
+    `for` and `async for` wait for jobs until the consumer is closed. Close it with `with` or `async with`. While no node runs the
+    queue, the consumer waits. It also waits, as a problem in `meshfold status`, while that node has schemas that do not fit
+    this one's.
+    """
+
+    def __init__(
+        self,
+        host: HostClient,
+        settings: QueueSettings,
+        who: MemberQuery,
+        prefetch: int,
+        job_timeout_s: float | None,
+        scope: Scope,
+    ) -> None:
+        self._host = host
+        self._settings = settings
+        self._who = who
+        self._prefetch = prefetch
+        self._loop = scope.loop
+        self.group = who.group
+        self.member = who.member
+        #: whether `close` was called
+        self.closed = False
+        self._settlements = Settlements(host, who, settings.results_schema, scope.loop)
+        self._changed = threading.Condition()
+        self._arrived = Wake()
+        self._demand = asyncio.Event()
+        self._leases = Leases[T](settings, self._settlements, job_timeout_s, self._notify)
+        #: calls that wait for a job
+        self._waiting = 0
+        self._error: BaseException | None = None
+        #: until when closing waits for the queue, by the clock of the event loop
+        self._close_by_s = 0.0
+        self._scope = scope.child(f"consumer {who.member} of {who.queue}", on_failure=self._on_failure)
+        self._scope.defer(self._leave)
+        self._scope.child("jobs").spawn_threadsafe("leasing and settling", self._run)
+        self._scope.defer(self._flush)
+
+    @property
+    def counters(self) -> dict[str, int]:
+        """Outcomes that were `committed`, and those that came after their lease had `expired`."""
+        return {
+            "committed": self._settlements.committed,
+            "expired": self._settlements.expired,
+        }
+
+    def receive(self, timeout: Duration | None = None) -> Job[T] | None:
+        """Lease the next job, and wait for one if necessary. None after `timeout` seconds without a job.
+
+        :raises WiringError: if the consumer is closed, the queue does not admit it, or in the node's event loop
+        :raises GrantDenied: if this node may no longer consume the jobs
+        :raises SchemaMismatch: if this node has declared results, and the host has not
+        """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
+        if (job := self._take()) is not None:
+            return job
+        refuse_in_loop(self._loop, "use areceive, or `async for`")
+        with self._changed, self._wanting():
+            return self._changed.wait_for(self._take, timeout)
+
+    async def areceive(self) -> Job[T]:
+        """Lease the next job, and wait for one without blocking the event loop. Raises as `receive`."""
+        if (job := self._take()) is not None:
+            return job
+        with self._wanting():
+            return await self._arrived.until(self._take)
+
+    def close(self) -> Reply[None]:
+        """Send the outcomes so far, return the other jobs, and leave the group. Waits at most 5 s for the queue. Idempotent."""
+        return Reply(self._scope.close(), self._loop)
+
+    def _take(self) -> Job[T] | None:
+        with self._changed:
+            if self._error is not None:
+                raise self._error
+            before = self._leases.waiting
+            job = self._leases.take()
+            if before > self._prefetch // 2 >= self._leases.waiting:
+                self._loop.call_soon_threadsafe(self._demand.set)
+            return job
+
+    @contextlib.contextmanager
+    def _wanting(self) -> Generator[None]:
+        with self._changed:
+            self._waiting += 1
+        try:
+            self._loop.call_soon_threadsafe(self._demand.set)
+            yield
+        finally:
+            with self._changed:
+                self._waiting -= 1
+
+    def _wanted(self) -> int:
+        with self._changed:
+            spare = self._leases.waiting - self._waiting
+        return 0 if spare > self._prefetch // 2 or self.closed else min(JOBS_MAX, self._prefetch - spare)
+
+    async def _run(self) -> None:
+        try:
+            await first_of(self._lease_all(), self._settlements.run())
+        except MeshfoldError as error:
+            self._settlements.end(error)
+            self._notify(error=error)
+
+    def _on_failure(self, name: str, error: BaseException) -> None:
+        self._scope.report("failure", f"a consumer of {self._who.queue} has failed: {error_text(error)}")
+        self._settlements.end(error)
+        self._notify(error=error)
+
+    async def _lease_all(self) -> None:
+        who = self._who
+        while True:
+            leased = await self._host.ask(QUEUE_LEASE, self._lease_query())
+            with self._changed:
+                self._leases.give_back_overdue()
+                self._leases.update(leased)
+            self._notify()
+            if mismatch := self._leases.mismatch:
+                text = f"a consumer waits for another version of {who.queue}, or of this node: {mismatch}"
+                self._scope.report("schema", text)
+                await asyncio.sleep(ALIVE_S)
+                continue
+            self._scope.clear("schema")
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ALIVE_S):
+                    while not self._wanted():
+                        await self._demand.wait()
+                        self._demand.clear()
+            # If the next query overtook a returned job, the host would lease later jobs of its key.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ALIVE_S):
+                    await self._settlements.flush_returns()
+
+    def _lease_query(self) -> LeaseQuery:
+        who = self._who
+        settings = self._settings
+        with self._changed:
+            waiting, running = self._leases.tickets()
+        return LeaseQuery(
+            who.queue,
+            who.group,
+            who.member,
+            self._wanted(),
+            self._leases.expected_id,
+            settings.results_schema,
+            self._leases.incarnation,
+            waiting,
+            running,
+        )
+
+    def _notify(self, *, error: BaseException | None = None) -> None:
+        with self._changed:
+            self._error = self._error or error
+            self._changed.notify_all()
+        self._arrived()
+
+    async def _flush(self) -> None:
+        self.closed = True
+        self._close_by_s = self._loop.time() + CLOSE_S
+        self._notify(error=WiringError("this consumer was closed", fix="make a new one", item=self.member))
+        with contextlib.suppress(TimeoutError, MeshfoldError):
+            async with asyncio.timeout_at(self._close_by_s):
+                await self._settlements.flush()
+
+    async def _leave(self) -> None:
+        self._settlements.end(TransportClosed("the consumer was closed", address="", because="closed"))
+        who = self._who
+        with self._changed:
+            _, running = self._leases.tickets()
+        # Without an answer, the queue notices by itself that the consumer is gone.
+        with contextlib.suppress(TimeoutError, MeshfoldError):
+            async with asyncio.timeout_at(self._close_by_s):
+                await self._host.ask(QUEUE_LEAVE, LeaveQuery(who.queue, who.group, who.member, running))
+
+    def __iter__(self) -> Iterator[Job[T]]:
+        try:
+            yield from iter(self.receive, None)
+        except WiringError:
+            if not self.closed:
+                raise
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Job[T]:
+        try:
+            return await self.areceive()
+        except WiringError:
+            if self.closed:
+                raise StopAsyncIteration from None
+            raise
+
+    def __enter__(self) -> Self:
+        refuse_in_loop(self._loop, "use `async with`")
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if not self.closed:
+            self.close().result()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()

@@ -1,0 +1,42 @@
+"""Converts jobs that were saved or sent with another version of their schema."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from meshfold_core.errors import DecodeError, SchemaMismatch
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.protocol.queues import JOB_BYTES_MAX
+from meshfold_native import with_payload
+
+__all__ = ("converted", "obstacle")
+
+
+def obstacle(description: bytes, route: Route[Any]) -> str:
+    """Say why a route cannot take the values of a schema. Empty if it can."""
+    try:
+        route.schema.converter(description)
+    except SchemaMismatch as error:
+        return error.what
+    return ""
+
+
+def converted(job: Event[Any], description: bytes, route: Route[Any]) -> Event[Any]:
+    """Return a job with its payload in the schema of a route.
+
+    :param description: of the schema that the payload has now
+    :raises SchemaMismatch: if the route cannot read that schema
+    :raises DecodeError: if this value cannot be converted
+    """
+    schema = route.schema
+    if description == schema.description or job.payload is None:
+        return job
+    payload = schema.converter(description)(job.payload)
+    if len(payload) > JOB_BYTES_MAX:
+        raise DecodeError(
+            f"as a {schema.name} v{schema.version}, the job has more than {JOB_BYTES_MAX} bytes",
+            reason="size",
+            schema=schema.name,
+        )
+    return with_payload(job, route, payload)

@@ -1,0 +1,164 @@
+"""`Job`: a job that is leased to a consumer."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from types import TracebackType
+from typing import Any, Final, Generic, Literal, Self, TypeVar
+
+from meshfold_core.durations import Duration
+from meshfold_core.errors import MeshfoldError, Rejected, TooLarge, WiringError
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.queues.delay import checked_seconds
+from meshfold_mesh.consumers.queues.settlements import Settlement, Settlements
+from meshfold_mesh.protocol.queues import JOB_BYTES_MAX, REASON_CHARS_MAX, Outcome
+
+__all__ = ("Job", "Lease")
+
+T = TypeVar("T")
+_NO_RESULT: Final = ...
+
+
+class Lease:
+    """What a consumer knows of one delivery. It outlives the `Job` that the program holds. Only its first outcome is sent."""
+
+    __slots__ = ("_lock", "_settlements", "attempt", "event", "incarnation", "lost", "settlement", "ticket")
+
+    def __init__(
+        self, settlements: Settlements, incarnation: bytes, ticket: int, attempt: int, event: Event[Any]
+    ) -> None:
+        self._settlements = settlements
+        self._lock = threading.RLock()
+        self.incarnation = incarnation
+        self.ticket = ticket
+        self.attempt = attempt
+        self.event = event
+        self.settlement: Settlement | None = None
+        #: whether it has ended without an outcome of the program
+        self.lost = False
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the host has nothing more to hear about it."""
+        return self.lost if self.settlement is None else self.settlement.answered
+
+    def settle(self, outcome: Outcome) -> Settlement:
+        """Send an outcome, unless there is one already."""
+        with self._lock:
+            if self.lost:
+                return self._settlements.too_late(self.ticket, self.event)
+            if self.settlement is None:
+                self.settlement = self._settlements.add(self.incarnation, outcome, self.event)
+            return self.settlement
+
+    def fail(self, how: Literal["retry", "poison"], reason: str, delay_s: float | None = None) -> Settlement:
+        """Send a failure, unless there is an outcome already."""
+        text = reason[:REASON_CHARS_MAX].encode(errors="replace").decode()
+        return self.settle(Outcome(self.ticket, how, None, text, delay_s))
+
+    def revoke(self, reason: str) -> None:
+        """Take the job from the program as a failed attempt, unless it has an outcome."""
+        with self._lock:
+            if self.settlement is None:
+                self.fail("retry", reason)
+                self.lost = True
+
+
+class Job(Generic[T]):
+    """A job that is leased to one consumer, like a `Delivery` of a mailbox.
+
+    Use it as a context manager: the end of the block acknowledges the job, an exception returns it for another attempt, and
+    `Rejected` makes it a dead letter. Only
+    the first outcome of a job counts. The lease lasts as long as the program holds this object, and its node is alive.
+    """
+
+    def __init__(self, lease: Lease, results: Route[Any] | None) -> None:
+        self._lease = lease
+        self._results = results
+        self.event: Event[T] = lease.event
+        #: identifies this delivery
+        self.ticket = lease.ticket
+        #: number of this attempt, from 1
+        self.attempt = lease.attempt
+
+    @property
+    def lost(self) -> bool:
+        """Whether no outcome can count any more: the job was cancelled, has timed out, or this node was taken for dead.
+
+        Long jobs can look at it, and stop early. It changes within two seconds, if the queue can be reached.
+        """
+        return self._lease.lost
+
+    @property
+    def id(self) -> str:
+        """The id of the job's event. It is the same in every attempt, so use it to make external effects idempotent."""
+        return self.event.id
+
+    @property
+    def value(self) -> T:
+        """The value of the event."""
+        return self.event.value
+
+    def ack(self, result: object = _NO_RESULT) -> Settlement:
+        """Acknowledge the job. Its group does not receive it again. Returns at once.
+
+        :param result: a value for the queue's route `results`. It is published if and only if this acknowledgement counts
+        :raises EncodeError: if the result does not fit the schema; the job is still leased
+        :raises TooLarge: if it has more than 256 KiB
+        :raises WiringError: if the queue has no route for results
+        :raises TransportClosed: if the consumer is closed
+        """
+        return self._lease.settle(
+            Outcome(self.ticket, "ack", None if result is _NO_RESULT else self._encode(result))
+        )
+
+    def nack(self, *, retryable: bool = True, reason: str = "", delay: Duration | None = None) -> Settlement:
+        """Return the job for another attempt, after the backoff. Later jobs of its key wait with it. Returns at once.
+
+        :param retryable: False makes it a dead letter at once
+        :param reason: the reason that the dead letter shows; the first 500 characters count
+        :param delay: seconds to wait in place of the backoff
+        :raises WiringError: if the delay is negative, or longer than 366 days
+        :raises TransportClosed: if the consumer is closed
+        """
+        delay_s = None if delay is None else checked_seconds(delay)
+        return self._lease.fail("retry" if retryable else "poison", reason, delay_s)
+
+    def postpone(self, delay: Duration) -> Settlement:
+        """Return the job for later, without using up an attempt. Later jobs of its key wait with it. Returns at once.
+
+        :param delay: seconds
+        :raises WiringError: if the delay is negative, or longer than 366 days
+        :raises TransportClosed: if the consumer is closed
+        """
+        return self._lease.settle(Outcome(self.ticket, "release", delay_s=checked_seconds(delay)))
+
+    def _encode(self, result: object) -> bytes:
+        if self._results is None:
+            raise WiringError("this queue has no route for results", fix="pass `results`", item="results")
+        data = self._results.encode_value(result)
+        if len(data) > JOB_BYTES_MAX:
+            raise TooLarge(
+                f"the result has {len(data)} bytes, above the limit of {JOB_BYTES_MAX}",
+                fix="store it elsewhere, and return where",
+                item=self._results.text,
+                size_bytes=len(data),
+                limit_bytes=JOB_BYTES_MAX,
+            )
+        return data
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if error is None:
+            self.ack()
+        else:
+            with contextlib.suppress(MeshfoldError):
+                self.nack(
+                    retryable=not isinstance(error, Rejected), reason=f"{type(error).__name__}: {error}"
+                )

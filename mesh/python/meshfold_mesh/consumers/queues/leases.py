@@ -1,0 +1,162 @@
+"""The leases of one consumer, from the host's answer until their outcomes are committed.
+
+A job *waits* until `take` hands it to the user's code. From then on it is *running*. Each query tells the host all tickets of
+both kinds, so the host sends exactly the jobs that are missing here, and answers which leases it has ended. The host never ends
+the lease of a consumer that it hears. So `give_back_overdue` returns the jobs on which nobody works.
+"""
+
+from __future__ import annotations
+
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+from meshfold_core.durations import to_seconds
+from meshfold_core.errors import DecodeError
+from meshfold_core.schema import Schema
+from meshfold_mesh.consumers.queues.conversion import converted, obstacle
+from meshfold_mesh.consumers.queues.job import Job, Lease
+from meshfold_mesh.consumers.queues.settings import QueueSettings
+from meshfold_mesh.consumers.queues.settlements import Settlement, Settlements
+from meshfold_mesh.protocol.queues import SILENT_S, Leased, Outcome
+from meshfold_native import unpack_events
+
+__all__ = ("Leases",)
+
+T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class _Waiting:
+    lease: Lease
+    #: when it arrived, by `time.monotonic`
+    since_s: float
+    #: whether the host must commit its start before the user's code gets it
+    doubtful: bool
+    start: Settlement | None = None
+
+
+@dataclass(slots=True)
+class _Running:
+    job: weakref.ref[Job[Any]]
+    since_s: float
+
+
+class Leases(Generic[T]):
+    """The jobs that a consumer holds. Not thread-safe.
+
+    :param timeout_s: how long a job may run. None: without limit
+    :param on_started: called when `take` may have a job that it had to hold back
+    """
+
+    def __init__(
+        self,
+        settings: QueueSettings,
+        settlements: Settlements,
+        timeout_s: float | None,
+        on_started: Callable[[], None],
+    ) -> None:
+        self._settings = settings
+        self._settlements = settlements
+        self._timeout_s = timeout_s
+        self._on_started = on_started
+        #: of the queue that gave the tickets
+        self.incarnation = b""
+        #: the schema in which jobs are expected. This node can convert its values
+        self.expected_id = settings.jobs.schema.id
+        self._expected_description = settings.jobs.schema.description
+        #: why this consumer gets no jobs from the present host; empty if it does
+        self.mismatch = ""
+        self._all: dict[int, Lease] = {}
+        self._waiting: deque[_Waiting] = deque()
+        self._running: dict[int, _Running] = {}
+        #: from then on the host may have given the jobs to others
+        self._sure_until_s = 0.0
+        #: when a job was last handed out
+        self._taken_s = 0.0
+
+    @property
+    def waiting(self) -> int:
+        """How many jobs wait."""
+        return len(self._waiting)
+
+    def tickets(self) -> tuple[list[int], list[int]]:
+        """Return the tickets of the jobs that were never handed out, and of those that were."""
+        for ticket in [ticket for ticket, lease in self._all.items() if lease.is_over]:
+            del self._all[ticket]
+            self._running.pop(ticket, None)
+        return [ticket for ticket in self._all if ticket not in self._running], list(self._running)
+
+    def update(self, leased: Leased) -> None:
+        """Take in an answer of the host."""
+        now_s = time.monotonic()
+        self._sure_until_s = now_s + SILENT_S
+        ended = leased.ended if leased.incarnation == self.incarnation else list(self._all)
+        for ticket in ended:
+            lease = self._all.get(ticket)
+            if lease is not None and (lease.settlement is None or leased.incarnation != self.incarnation):
+                lease.lost = True
+                del self._all[ticket]
+                self._running.pop(ticket, None)
+        if ended:
+            self._waiting = deque(waiting for waiting in self._waiting if not waiting.lease.lost)
+        self.incarnation = leased.incarnation
+        route = self._settings.jobs
+        unreadable = obstacle(leased.schema, route) if leased.schema else ""
+        if leased.schema and not unreadable:
+            self.expected_id = Schema.from_description(leased.schema).id
+            self._expected_description = leased.schema
+        self.mismatch = unreadable or leased.mismatch
+        for event, given in zip(unpack_events(route, leased.jobs), leased.leases, strict=False):
+            lease = Lease(self._settlements, leased.incarnation, given.ticket, given.attempt, event)
+            self._all[given.ticket] = lease
+            try:
+                lease.event = converted(event, self._expected_description, route)
+            except DecodeError as error:
+                lease.fail("poison", error.what)
+            else:
+                self._waiting.append(_Waiting(lease, now_s, given.doubtful))
+
+    def take(self) -> Job[T] | None:
+        """Hand the next job to the user's code. None if there is none, or the host must answer first."""
+        now_s = time.monotonic()
+        while self._waiting and now_s < self._sure_until_s:
+            first = self._waiting[0]
+            lease = first.lease
+            if first.doubtful and first.start is None:
+                first.start = self._settlements.add(
+                    lease.incarnation, Outcome(lease.ticket, "start"), lease.event
+                )
+                first.start.when_answered(self._on_started)
+            if first.start is not None and not first.start.answered:
+                return None
+            self._waiting.popleft()
+            if first.start is None or first.start.counted:
+                job: Job[T] = Job(lease, self._settings.results)
+                self._running[lease.ticket] = _Running(weakref.ref(job), now_s)
+                self._taken_s = now_s
+                return job
+            lease.lost = True
+        return None
+
+    def give_back_overdue(self) -> None:
+        """Return the waiting jobs if none was taken for a whole lease, and those that were dropped or have run too long."""
+        now_s = time.monotonic()
+        lease_s = to_seconds(self._settings.descriptor.lease, "lease")
+        if self._waiting and now_s - max(self._waiting[0].since_s, self._taken_s) >= lease_s:
+            # All go back, so that none passes another.
+            while self._waiting:
+                lease = self._waiting.popleft().lease
+                lease.settle(Outcome(lease.ticket, "release"))
+        for ticket, running in self._running.items():
+            lease = self._all[ticket]
+            age_s = now_s - running.since_s
+            if lease.settlement is not None:
+                continue
+            if age_s >= lease_s and running.job() is None:
+                lease.fail("retry", "the program dropped the job without ack or nack")
+            elif self._timeout_s is not None and age_s >= self._timeout_s:
+                lease.revoke(f"the job ran longer than {self._timeout_s:g} s")

@@ -1,0 +1,97 @@
+"""The consumers of a queue, as its host sees them.
+
+A lease lasts as long as its consumer is heard. A job is *started* once its consumer has said that the user's code has it.
+When a consumer goes, only its started jobs use up an attempt. A consumer that fell silent may have started others without
+having said so: they become *doubtful*. The start of a doubtful job is committed before the user's code gets it, so a job that
+ends every process still runs out of attempts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+
+import msgspec
+
+from meshfold_mesh.protocol.queues import SILENT_S
+from meshfold_native import JobTable
+
+__all__ = ("QueueMembers",)
+
+#: A consumer that has not asked for so long has left, and its jobs are delivered again.
+SILENT_NS: Final = int(SILENT_S * 1e9)
+#: A host whose commit takes longer is itself cut off, and cannot tell who is silent.
+STALLED_NS: Final = 500_000_000
+_PART: Final = "started"
+
+
+class QueueMembers:
+    """Who consumes, and which jobs they have started. A consumer is a tuple of its group and its name."""
+
+    def __init__(self, table: JobTable, saved: Mapping[str, bytes], now: int) -> None:
+        self._table = table
+        #: when each asked last
+        self._heard = {(row[0], member): now for row in table.groups() for member in row[1]}
+        self._started = set(msgspec.msgpack.decode(saved[_PART], type=list[int]) if saved else ())
+        self._committing_since: int | None = None
+
+    def __len__(self) -> int:
+        return len(self._heard)
+
+    def __contains__(self, consumer: tuple[str, str]) -> bool:
+        return consumer in self._heard
+
+    def save(self, now: int) -> dict[str, bytes]:
+        """Return the parts of the state for a commit that begins now."""
+        self._committing_since = now
+        return {_PART: msgspec.msgpack.encode(sorted(self._started))}
+
+    def committed(self, now: int) -> None:
+        """Note the end of that commit. If it was stalled, all consumers get their time anew."""
+        if self._is_stalled(now):
+            self._heard = dict.fromkeys(self._heard, now)
+        self._committing_since = None
+
+    def _is_stalled(self, now: int) -> bool:
+        return self._committing_since is not None and now - self._committing_since > STALLED_NS
+
+    def hear(self, consumer: tuple[str, str], now: int) -> None:
+        """Note that a consumer is alive.
+
+        :raises WiringError: if it is new, and the queue allows no further one
+        """
+        if consumer not in self._heard:
+            self._table.join(*consumer)
+        self._heard[consumer] = now
+
+    def start(self, tickets: Iterable[int]) -> None:
+        """Note that the user's code has the jobs of these leases."""
+        self._started.update(tickets)
+
+    def end(self, ticket: int) -> None:
+        """Note that a lease has ended."""
+        self._started.discard(ticket)
+
+    def forget_ended(self) -> None:
+        """Note that any leases may have ended."""
+        self._started &= {row[0] for consumer in self._heard for row in self._table.held(*consumer)}
+
+    def leave(self, consumer: tuple[str, str], running: Collection[int], now: int) -> None:
+        """Remove a consumer that has said which of its jobs are started. Idempotent."""
+        self._remove(consumer, running, now, doubtful=False)
+
+    def remove_silent(self, now: int) -> None:
+        """Remove the consumers that were not heard for too long."""
+        if not self._is_stalled(now):
+            for consumer in [consumer for consumer, at in self._heard.items() if now - at >= SILENT_NS]:
+                self._remove(consumer, self._started, now, doubtful=True)
+
+    def _remove(
+        self, consumer: tuple[str, str], started: Collection[int], now: int, *, doubtful: bool
+    ) -> None:
+        self._heard.pop(consumer, None)
+        for ticket, _, _, _ in self._table.held(*consumer):
+            if ticket not in started:
+                self._table.release(ticket, 0, doubtful, now)
+            self.end(ticket)
+        self._table.leave(*consumer, now)

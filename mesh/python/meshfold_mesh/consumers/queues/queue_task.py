@@ -1,0 +1,482 @@
+"""The state machine of a queue: a mailbox, its consumers, and its dead letters."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, Final
+
+from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError, WouldBlock
+from meshfold_core.flow.mailbox import GroupSnapshot
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.checkpoints.records import OutputBatch
+from meshfold_mesh.consumers.dead_letters import Letter
+from meshfold_mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec
+from meshfold_mesh.consumers.queues.answers import QueueAnswers
+from meshfold_mesh.consumers.queues.cancellations import Cancellations
+from meshfold_mesh.consumers.queues.conversion import converted, obstacle
+from meshfold_mesh.consumers.queues.members import QueueMembers
+from meshfold_mesh.consumers.queues.settings import DELAYED_MAX, QueueSettings
+from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.protocol.consumers import QueueDetails
+from meshfold_mesh.protocol.queues import (
+    JOB_BYTES_MAX,
+    REASON_CHARS_MAX,
+    TASK,
+    JobLease,
+    Leased,
+    LeaseQuery,
+    LeaveQuery,
+    MemberQuery,
+    Outcome,
+    Settled,
+    SettleQuery,
+)
+from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
+from meshfold_native import (
+    derive_all,
+    now_ns,
+    pack_event,
+    pack_events,
+    push_events,
+    redact,
+    unpack_events,
+    wall_ns,
+    with_payload,
+)
+
+__all__ = ("QueueTask", "queue_spec")
+
+#: Bytes of results after which further ones wait for the next commit.
+RESULT_BYTES: Final = 2 * 1024 * 1024
+#: A purge whose asker is gone ends after so long.
+PURGE_NS: Final = 3_000_000_000
+#: When to look again at a job that has outlived its time to live while it is leased.
+RECHECK_NS: Final = 6_000_000_000
+_BLOCK: Final = "block "
+
+
+def queue_spec(settings: QueueSettings) -> TaskSpec:
+    """Return the task of a queue."""
+    given = settings.descriptor
+    return TaskSpec(
+        TaskName(settings.name, TASK),
+        lambda context: QueueTask(context, settings),
+        (settings.jobs,),
+        tuple(route for route in (settings.results, settings.dead_letter_route) if route is not None),
+        (),
+        f"a queue of {settings.jobs.text} with {given.delivery_mode} and {given.ordering_policy}",
+        settings.state_bytes,
+        commit_s=0.0,
+        start=settings.start,
+        kind="queue",
+    )
+
+
+class QueueTask(Task):
+    """A queue on the node that runs it. Its caller commits before it passes an answer on."""
+
+    calls_functions = False
+
+    def __init__(self, context: TaskContext, settings: QueueSettings) -> None:
+        super().__init__(context)
+        self.settings = settings
+        self._graph = context.graph
+        self._counters = context.counters
+        self._table = settings.table()
+        self._dead = context.dead
+        #: the batch of jobs that is entering the mailbox, and those of them that have no room yet
+        self._batch = b""
+        self._entering: list[Event[Any]] = []
+        self._blocks: dict[tuple[int, int], bytes] = {}
+        self._answers = QueueAnswers(context.saved)
+        self._cancellations = Cancellations(context.saved)
+        self._changes = 0, False
+        #: by job and group: the attempt in which it was rejected, until it is a dead letter
+        self._rejected: dict[tuple[str, str], int] = {}
+        self._expired = self._result_bytes = 0
+        #: jobs that are read before this time are removed
+        self._purge_until = 0
+        #: set, and replaced, when a consumer may find a job
+        self.changed = asyncio.Event()
+        if context.saved:
+            self._restore(context.saved)
+        for group in settings.groups:
+            self._table.keep_group(group)
+        self._members = QueueMembers(self._table, context.saved, self._now)
+        if context.saved and context.saved["schema"] != settings.jobs.schema.description:
+            self._convert(context.saved["schema"])
+
+    @property
+    def _now(self) -> int:
+        return now_ns(self._graph)
+
+    @property
+    def _stood_still(self) -> int:
+        """How far the time of the task is behind the wall clock, in ns. It stands still while no node runs the queue."""
+        return wall_ns(self._graph) - self._now
+
+    @property
+    def _room(self) -> int:
+        """How many more jobs the mailbox takes."""
+        table = self._table
+        return self.settings.descriptor.capacity + min(table.set_aside, DELAYED_MAX) - table.depth
+
+    def _restore(self, saved: Mapping[str, bytes]) -> None:
+        self._table.load(saved["progress"], [data for name, data in saved.items() if name.startswith(_BLOCK)])
+        self._table.shorten_pauses(max(0, self._stood_still - int(saved["stood still"])))
+        self._batch = saved["batch"]
+        jobs = unpack_events(self.settings.jobs, self._batch)
+        self._entering = jobs[len(jobs) - int(saved["entering"]) :]
+
+    def _convert(self, description: bytes) -> None:
+        """Bring the saved jobs to the schema of this node. One that cannot be converted becomes a dead letter.
+
+        :raises SchemaMismatch: if there are jobs, and this node cannot read their schema
+        """
+        route = self.settings.jobs
+        table = self._table
+        if (table.depth or self._entering) and (why := obstacle(description, route)):
+            raise SchemaMismatch(
+                f"{self.settings.name} holds jobs of another schema: {why}",
+                fix="accept that schema with `accepts`, or let the version that wrote them finish or purge them",
+                route=route.text,
+                expected=route.schema.name,
+            )
+        for arrival, job in table.jobs():
+            try:
+                if (payload := converted(job, description, route).payload) is not None:
+                    table.replace_payload(arrival, payload)
+            except DecodeError as error:
+                for group in table.remove(arrival):
+                    self._bury(job, group, error.what, description)
+        self._members.forget_ended()
+        entering: list[Event[Any]] = []
+        for job in self._entering:
+            try:
+                entering.append(converted(job, description, route))
+            except DecodeError as error:
+                for group, *_ in table.groups():
+                    self._bury(job, group, error.what, description)
+        self._set_entering(entering)
+
+    def _set_entering(self, jobs: list[Event[Any]]) -> None:
+        self._entering = list(jobs)
+        self._batch = pack_events(jobs)
+
+    def save(self, *, whole: bool) -> dict[str, bytes]:
+        """Return the state."""
+        self._bury_poisoned()
+        self._result_bytes = 0
+        table = self._table
+        self._blocks = {key: self._blocks.get(key) or table.save_block(key[0]) for key in table.blocks()}
+        if sum(map(len, self._blocks.values())) > 2 * self.settings.jobs_bytes:
+            # Blocks still contain their settled jobs.
+            self._blocks = {key: table.save_block(key[0]) for key in self._blocks}
+        return {
+            "progress": table.save_progress(),
+            "schema": self.settings.jobs.schema.description,
+            "stood still": b"%d" % self._stood_still,
+            "batch": self._batch if self._entering else b"",
+            "entering": b"%d" % len(self._entering),
+            **{f"{_BLOCK}{number}": data for (number, _), data in self._blocks.items()},
+            **self._answers.parts,
+            **self._cancellations.parts,
+            **self._members.save(self._now),
+        }
+
+    def committed(self, outputs: list[OutputBatch]) -> None:
+        """Note that the broker answers."""
+        self._members.committed(self._now)
+
+    @property
+    def entering(self) -> int:
+        """The jobs that were read, and are not in the mailbox yet."""
+        return len(self._entering)
+
+    def has_room(self) -> bool:
+        """Whether all jobs that were read are in the mailbox."""
+        return not self._entering
+
+    def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
+        """Add new jobs. One that is too large becomes a dead letter without its payload."""
+        self._counters["read"] += len(events)
+        # This records the spans of their arrival, which are the parents of the results' spans.
+        push_events(self._graph, route, events)
+        limit = min(JOB_BYTES_MAX, self.settings.jobs_bytes)
+        if self._now < self._purge_until:
+            self._counters["purged"] += len(events)
+            return len(events)
+        wanted = self._cancellations.without_cancelled(events)
+        if len(wanted) < len(events):
+            self._counters["cancelled"] += len(events) - len(wanted)
+        self._set_entering(wanted)
+        if len(self._batch) > limit:
+            fitting: list[Event[Any]] = []
+            for job in wanted:
+                if len(pack_event(job)) <= limit:
+                    fitting.append(job)
+                else:
+                    self._bury(redact(job), "", f"the job has more than {limit} bytes; use a lazy payload")
+            self._set_entering(fitting)
+        self.advance()
+        return len(events)
+
+    def advance(self) -> int | None:
+        """End pauses, remove silent consumers, and fill the mailbox."""
+        now = self._now
+        table = self._table
+        self._members.remove_silent(now)
+        table.tick(now)
+        self._bury_poisoned()
+        if self._entering and (room := self._room) > 0:
+            del self._entering[: table.offer(self._entering[:room], now, wall_ns(self._graph))]
+        if (changes := (table.changes, self._dead.is_full)) != self._changes:
+            self._changes = changes
+            self.changed.set()
+            self.changed = asyncio.Event()
+        due = table.tick(now)
+        return due if due is None or due > now else now + RECHECK_NS
+
+    def _bury_poisoned(self) -> None:
+        for job, group, reason in self._table.take_poisoned():
+            attempts = self._rejected.pop((job.id, group), self.settings.attempts_max)
+            self._bury(job, group, reason, attempts=attempts)
+        if (expired := self._table.expired) > self._expired:
+            self._counters["expired"] += expired - self._expired
+            self._expired = expired
+
+    def bury(self, event: Event[Any], description: bytes, reason: str, attempts: int = 0) -> None:
+        """Make a dead letter of a job that cannot be read."""
+        self._bury(event, "", reason, description or self.settings.jobs.schema.description)
+
+    def clear(self, clearing: Clearing) -> None:
+        """Refuse: consumers may hold its jobs."""
+        raise WiringError(
+            f"{self.settings.name} is a queue", fix="use `meshfold queue purge`", item=self.settings.name
+        )
+
+    def _bury(
+        self, job: Event[Any], group: str, reason: str, other_schema: bytes | None = None, attempts: int = 0
+    ) -> None:
+        """Make a dead letter. If the job has another schema than the dead-letter route, the copy there has no payload."""
+        settings = self.settings
+        self._dead.add(
+            job, other_schema or settings.jobs.schema.description, reason, attempts=attempts, group=group
+        )
+        if settings.dead_letter_route is not None:
+            copy = job if other_schema is None else redact(job)
+            derive_all(
+                self._graph, settings.dead_letter_route, [copy], f"{settings.name} dead letter: {reason}", ()
+            )
+
+    def join(self, query: MemberQuery) -> bool:
+        """Note that a consumer is alive. Return whether it is new.
+
+        :raises WiringError: if the queue has no such group, or allows no further consumer
+        """
+        settings = self.settings
+        consumer = (query.group, query.member)
+        new = consumer not in self._members
+        if new and not settings.replicated and all(row[0] != query.group for row in self._table.groups()):
+            raise WiringError(
+                f"{settings.name} has no group {query.group}", fix="name it in `groups`", item="group"
+            )
+        self._members.hear(consumer, self._now)
+        return new
+
+    def leave(self, query: LeaveQuery) -> None:
+        """Remove a consumer, and return its jobs. Idempotent."""
+        self._answers.forget(query.member)
+        self._members.leave((query.group, query.member), set(query.running), self._now)
+
+    def lease(self, query: LeaseQuery) -> Leased:
+        """Lease jobs to a consumer. Jobs whose answer it did not get come first."""
+        consumer = (query.group, query.member)
+        table = self._table
+        now = self._now
+        incarnation = self._graph.incarnation
+        known = {*query.waiting, *query.running} if query.incarnation == incarnation else set[int]()
+        held = table.held(*consumer)
+        tickets = {row[0] for row in held}
+        self._members.start(tickets.intersection(known, query.running))
+        new = [row for row in held if row[0] not in known]
+        schema = self.settings.jobs.schema
+        results = self.settings.results
+        other_schema = b"" if query.reads == schema.id else schema.description
+        mismatch = obstacle(query.results, results) if query.results and results is not None else ""
+        if other_schema or mismatch:
+            while new:
+                ticket = new.pop()[0]
+                table.release(ticket, 0, False, now)
+                self._members.end(ticket)
+        elif (
+            not new and self._may_lease(consumer) and table.lease(*consumer, query.count, JOB_BYTES_MAX, now)
+        ):
+            new = [row for row in table.held(*consumer) if row[0] not in tickets]
+        while len(jobs := pack_events([row[3] for row in new])) > VALUE_BYTES_MAX:
+            del new[len(new) // 2 :]
+        leases = [JobLease(ticket, attempt, doubtful) for ticket, attempt, doubtful, _ in new]
+        return Leased(incarnation, leases, jobs, sorted(known - tickets), other_schema, mismatch)
+
+    def _may_lease(self, consumer: tuple[str, str]) -> bool:
+        """A job that fails would find no room in a full dead-letter store."""
+        self._bury_poisoned()
+        return consumer in self._members and not self._dead.is_full
+
+    def settle(self, query: SettleQuery) -> Settled:
+        """Apply outcomes, and publish their results.
+
+        :raises WouldBlock: if too many results wait for a commit; nothing was changed
+        """
+        if (known := self._answers.recall(query.member, query.number, Settled)) is not None:
+            return known
+        if self._result_bytes > RESULT_BYTES:
+            raise WouldBlock(f"{self.settings.name} is busy with other results", route=self.settings.name)
+        table = self._table
+        now = self._now
+        rows = table.held(query.group, query.member) if query.incarnation == self._graph.incarnation else []
+        held = {ticket: (attempt, job) for ticket, attempt, _, job in rows}
+        answer = Settled([], [])
+        results: list[Event[Any]] = []
+        for outcome in query.outcomes:
+            ticket = outcome.ticket
+            if ticket not in held:
+                answer.expired.append(ticket)
+                continue
+            if outcome.how == "start":
+                self._members.start([ticket])
+                continue
+            attempt, job = held.pop(ticket)
+            self._members.end(ticket)
+            if outcome.how == "poison":
+                self._rejected[job.id, query.group] = attempt
+            if outcome.how != "ack":
+                self._give_back(outcome, now)
+                continue
+            try:
+                if outcome.result is not None:
+                    results.append(self._result(job, outcome.result, query.results))
+            except (DecodeError, SchemaMismatch) as error:
+                # After a takeover by another version, a different worker may still be able to do the job.
+                retryable = isinstance(error, SchemaMismatch)
+                if not retryable:
+                    self._rejected[job.id, query.group] = attempt
+                table.nack(ticket, retryable, f"the result was refused: {error.what[:REASON_CHARS_MAX]}", now)
+                answer.refused.append(ticket)
+            else:
+                table.ack(ticket)
+        if self.settings.results is not None:
+            derive_all(self._graph, self.settings.results, results, self.settings.name, ())
+        return self._answers.remember(query.member, query.number, answer)
+
+    def _give_back(self, outcome: Outcome, now: int) -> None:
+        reason = outcome.reason or "given back"
+        delay_ns = round((outcome.delay_s or 0) * 1e9)
+        if outcome.how == "release":
+            self._table.release(outcome.ticket, delay_ns, False, now)
+        elif outcome.how == "retry" and outcome.delay_s is not None:
+            self._table.retry_after(outcome.ticket, delay_ns, reason, now)
+        else:
+            self._table.nack(outcome.ticket, outcome.how == "retry", reason, now)
+
+    def _result(self, job: Event[Any], data: bytes, description: bytes) -> Event[Any]:
+        """Return the event for a result. This node signs it, so it checks the value itself.
+
+        :raises SchemaMismatch: if the queue takes no results of that schema
+        :raises DecodeError: if it is not a value
+        """
+        route = self.settings.results
+        if route is None:
+            raise SchemaMismatch(
+                f"{self.settings.name} has no route for results", route=self.settings.jobs.text
+            )
+        payload = route.schema.converter(description)(data)
+        route.schema.decode(payload)
+        self._result_bytes += len(payload)
+        return with_payload(job, route, payload)
+
+    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+        """Give dead letters back to the groups in which they failed.
+
+        :raises WouldBlock: while the jobs of an earlier redrive exceed the capacity
+        """
+        if self._room < 0:
+            name = self.settings.name
+            raise WouldBlock(f"{name} holds more jobs than its capacity", route=name)
+        requeued = [letter for letter in letters if self._requeue(letter)]
+        self._dead.remove(requeued)
+        return requeued
+
+    def _requeue(self, letter: Letter) -> bool:
+        if (job := self._dead.event_of(letter)) is None:
+            return False
+        try:
+            job = converted(job, self._dead.description_of(letter), self.settings.jobs)
+        except (DecodeError, SchemaMismatch):
+            return False
+        return self._table.redrive(letter.group, job, self._now)
+
+    def cancel(self, request: str, jobs: Collection[str]) -> int:
+        """Remove jobs and dead letters by their ids. Return how many were here. The others are removed when they are read."""
+        if (known := self._answers.recall(request, 0, int)) is not None:
+            return known
+        chosen = set(jobs).__contains__
+        removed = self._remove_jobs(chosen) | self._remove_dead(chosen)
+        self._counters["cancelled"] += len(removed)
+        if dropped := self._cancellations.add(job_id for job_id in jobs if job_id not in removed):
+            self._counters["cancellations_dropped"] += dropped
+        return self._answers.remember(request, 0, len(removed))
+
+    @property
+    def purged(self) -> int:
+        """How many jobs were ever purged."""
+        return self._counters["purged"]
+
+    def purge(self) -> None:
+        """Remove all jobs and dead letters, and the jobs that are read until `end_purge`."""
+        removed = self._remove_dead(lambda _: True) | self._remove_jobs(lambda _: True)
+        self._purge_until = self._now + PURGE_NS
+        self._counters["purged"] += len(removed)
+
+    def end_purge(self) -> None:
+        """Keep the jobs that are read from now on."""
+        self._purge_until = 0
+
+    def _remove_jobs(self, chosen: Callable[[str], bool]) -> set[str]:
+        removed = {job.id for job in self._entering if chosen(job.id)}
+        if removed:
+            self._set_entering([job for job in self._entering if job.id not in removed])
+        for arrival, job in self._table.jobs():
+            if chosen(job.id):
+                self._table.remove(arrival)
+                removed.add(job.id)
+        self._members.forget_ended()
+        return removed
+
+    def _remove_dead(self, chosen: Callable[[str], bool]) -> set[str]:
+        self._bury_poisoned()
+        letters = [letter for letter in self._dead.find() if chosen(letter.id)]
+        self._dead.remove(letters)
+        return {letter.id for letter in letters}
+
+    def gauges(self) -> dict[str, int]:
+        """Return the number of jobs, of dead letters and of consumers."""
+        return super().gauges() | {"jobs": self._table.depth, "consumers": len(self._members)}
+
+    def backlog(self) -> int:
+        """Return the jobs that wait or are leased."""
+        return self._table.depth + len(self._entering)
+
+    def queue_details(self) -> QueueDetails:
+        """Return the present state."""
+        table = self._table
+        groups = tuple(
+            GroupSnapshot(name, tuple(members), waiting, leased, *counts)
+            for name, members, waiting, leased, counts in table.groups()
+        )
+        oldest_age_s = table.oldest_age(self._now) / 1e9
+        return QueueDetails(
+            table.depth, table.set_aside, self.settings.descriptor.capacity, oldest_age_s, groups
+        )

@@ -1,0 +1,170 @@
+"""Answers the queries about the queues that this node runs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final, TypeVar
+
+from msgspec import structs
+
+from meshfold_core.errors import GrantDenied, NotLeader, SchemaMismatch
+from meshfold_core.model.registry import Action
+from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
+from meshfold_mesh.consumers.queues.queue_task import QueueTask
+from meshfold_mesh.consumers.task_consumer import TaskConsumer
+from meshfold_mesh.member.work_names import require_work
+from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.queues import (
+    QUEUE_CANCEL,
+    QUEUE_LEASE,
+    QUEUE_LEAVE,
+    QUEUE_PURGE,
+    QUEUE_SETTLE,
+    TASK,
+    Cancel,
+    Cancelled,
+    Leased,
+    LeaseQuery,
+    LeaveQuery,
+    MemberQuery,
+    PurgeQueue,
+    QueuePurged,
+    Settled,
+    SettleQuery,
+)
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_security import GrantBook, Identity
+
+__all__ = ("QueueServer",)
+
+Query = TypeVar("Query", bound=MemberQuery)
+
+#: Seconds that `queue_lease` waits for a job.
+POLL_S: Final = 0.5
+#: One `queue_purge` looks so often whether the route has further jobs, with so many seconds between.
+PURGE_LOOKS: Final = 10
+PURGE_LOOK_S: Final = 0.1
+#: So many looks must find none, because the next jobs may be on their way from the broker.
+EMPTY_LOOKS: Final = 3
+
+
+class QueueServer:
+    """Checks grants, passes queries to their queues, and answers after the commit."""
+
+    def __init__(self, node_name: str, book: GrantBook, responder: Responder) -> None:
+        self._node_name = node_name
+        self._book = book
+        #: the queues for which this node is a candidate
+        self.hosted: dict[str, TaskConsumer] = {}
+        responder.serve(QUEUE_LEASE, self._lease)
+        responder.serve(QUEUE_SETTLE, self._settle)
+        responder.serve(QUEUE_LEAVE, self._leave)
+        responder.serve(QUEUE_CANCEL, self._cancel)
+        responder.serve(QUEUE_PURGE, self._purge)
+
+    def _running(self, name: str) -> tuple[GraphRunner, QueueTask]:
+        work = self.hosted.get(name)
+        runner = None if work is None else work.runner(TASK)
+        if not isinstance(runner, GraphRunner) or not isinstance(runner.task, QueueTask):
+            raise NotLeader(f"{self._node_name} does not run {name[:60]}", group=name, leader=None)
+        runner.step()
+        return runner, runner.task
+
+    def _of_consumer(self, sender: Identity, query: Query) -> Query:
+        """Check a consumer's query. Its name gets that of its node in front, so that no node can act for another."""
+        require_work(self._book, sender, query.queue, Action.WRITE_REQUEST, Action.OWN)
+        return structs.replace(query, member=f"{sender.name}/{query.member.replace('/', '-')}")
+
+    def _require_jobs(self, sender: Identity, task: QueueTask) -> None:
+        book = self._book
+        jobs = task.settings.jobs
+        decision = book.require(sender.tag, Action.PAYLOAD_OPEN, jobs.addr)
+        if decision.limits or book.opens_since(sender.tag, Action.PAYLOAD_OPEN, jobs.addr):
+            raise GrantDenied(
+                f"the grant of {sender.name} on {jobs.text} has limits, which a queue cannot enforce",
+                fix="issue one without caveats",
+                principal=sender.name,
+                action="PAYLOAD_OPEN",
+                route=jobs.text,
+            )
+
+    async def _lease(self, sender: Identity, asked: LeaseQuery) -> Leased:
+        query = self._of_consumer(sender, asked)
+        runner, task = self._running(query.queue)
+        self._require_jobs(sender, task)
+        if query.results and task.settings.results is None:
+            raise SchemaMismatch(
+                f"{self._node_name} runs {query.queue} without a route for results",
+                fix="declare the queue in the same way on all nodes",
+                route=task.settings.jobs.text,
+            )
+        joined = task.join(query)
+        leased = _lease_or_refill(runner, task, query)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(POLL_S):
+                while query.count and not leased.leases and not leased.schema:
+                    await task.changed.wait()
+                    runner.step()
+                    leased = _lease_or_refill(runner, task, query)
+        if joined or leased.leases:
+            await runner.commit()
+        return leased
+
+    async def _settle(self, sender: Identity, asked: SettleQuery) -> Settled:
+        query = self._of_consumer(sender, asked)
+        runner, task = self._running(query.queue)
+        settled = task.settle(query)
+        await runner.commit()
+        return settled
+
+    async def _leave(self, sender: Identity, asked: LeaveQuery) -> Nothing:
+        query = self._of_consumer(sender, asked)
+        runner, task = self._running(query.queue)
+        task.leave(query)
+        await runner.commit()
+        return NOTHING
+
+    async def _cancel(self, sender: Identity, query: Cancel) -> Cancelled:
+        require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
+        runner, task = self._running(query.queue)
+        count = task.cancel(f"{sender.name}/cancel/{query.request}", query.jobs)
+        await runner.commit()
+        return Cancelled(count)
+
+    async def _purge(self, sender: Identity, query: PurgeQueue) -> QueuePurged:
+        require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
+        runner, task = self._running(query.queue)
+        before = task.purged
+        task.purge()
+        runner.check_room()
+        finished = await _reaches_end(runner)
+        if finished:
+            task.end_purge()
+        after = task.purged
+        await runner.commit()
+        return QueuePurged(before, after, finished)
+
+
+def _lease_or_refill(runner: GraphRunner, task: QueueTask, query: LeaseQuery) -> Leased:
+    """An attempt to lease sets aside the jobs that have to wait. That makes room for the ones behind them."""
+    while True:
+        leased = task.lease(query)
+        if leased.leases or leased.schema or not query.count:
+            return leased
+        entering = task.entering
+        runner.step()
+        if task.entering == entering:
+            runner.check_room()
+            return leased
+
+
+async def _reaches_end(runner: GraphRunner) -> bool:
+    """Wait a moment for a runner to read all stored jobs. Return whether it has."""
+    empty = 0
+    for _ in range(PURGE_LOOKS):
+        await asyncio.sleep(PURGE_LOOK_S)
+        empty += runner.inputs.caught_up
+        if empty >= EMPTY_LOOKS and runner.inputs.caught_up:
+            return True
+    return False

@@ -1,0 +1,216 @@
+"""Sends the outcomes of a consumer's jobs to the host: in batches, in order, and until they are answered."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+from collections import deque
+from collections.abc import Callable, Generator
+from dataclasses import dataclass, field
+from typing import Any
+
+from meshfold_core.durations import Duration, to_seconds
+from meshfold_core.errors import EncodeError, LeaseExpired, TransportTimeout, WiringError
+from meshfold_core.model.event import Event
+from meshfold_mesh.base.reply import is_inside
+from meshfold_mesh.consumers.queues.host_client import HostClient
+from meshfold_mesh.protocol.queues import (
+    JOB_BYTES_MAX,
+    JOBS_MAX,
+    QUEUE_SETTLE,
+    MemberQuery,
+    Outcome,
+    Settled,
+    SettleQuery,
+)
+
+__all__ = ("Settlement", "Settlements", "refuse_in_loop")
+
+_Answer = concurrent.futures.Future[Settled]
+
+
+def refuse_in_loop(loop: asyncio.AbstractEventLoop, instead: str) -> None:
+    """Return if this thread may wait for the node.
+
+    :raises WiringError: if it runs the node's event loop
+    """
+    if is_inside(loop):
+        raise WiringError("waiting inside the node's event loop would block it", fix=instead, item="queue")
+
+
+class Settlement:
+    """An outcome on its way to the queue. Await it, or call `result`, to know that it is committed. You need not.
+
+    Both raise `LeaseExpired` if the lease had ended before: the job was cancelled or is delivered again, and this result is
+    dropped. They raise `EncodeError` if the queue has refused the result, and
+    `TransportClosed` if the consumer was closed before the queue answered, so that the outcome is unknown.
+    """
+
+    __slots__ = ("_answer", "_event", "_loop", "_ticket")
+
+    def __init__(
+        self, answer: _Answer, ticket: int, event: Event[Any], loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self._answer = answer
+        self._ticket = ticket
+        self._event = event
+        self._loop = loop
+
+    @classmethod
+    def too_late(cls, ticket: int, event: Event[Any], loop: asyncio.AbstractEventLoop) -> Settlement:
+        """Return the settlement of a lease that is known to have ended."""
+        answer = _Answer()
+        answer.set_result(Settled([ticket]))
+        return cls(answer, ticket, event, loop)
+
+    @property
+    def answered(self) -> bool:
+        """Whether `result` would return or raise at once."""
+        return self._answer.done()
+
+    @property
+    def counted(self) -> bool:
+        """Whether `result` would return at once."""
+        if not self.answered or self._answer.exception() is not None:
+            return False
+        settled = self._answer.result()
+        return self._ticket not in settled.expired and self._ticket not in settled.refused
+
+    def when_answered(self, callback: Callable[[], None]) -> None:
+        """Have a function called in the node's event loop once this is `answered`."""
+        self._answer.add_done_callback(lambda _: self._loop.call_soon_threadsafe(callback))
+
+    def __await__(self) -> Generator[Any, None, None]:
+        self._check((yield from asyncio.wrap_future(self._answer).__await__()))
+
+    def result(self, timeout: Duration | None = None) -> None:
+        """Wait without asyncio.
+
+        :param timeout: how long to wait; None waits without limit
+        :raises TransportTimeout: if the queue has not answered in time; the outcome is still sent
+        :raises WiringError: in the node's event loop
+        """
+        timeout = None if timeout is None else to_seconds(timeout, "timeout")
+        refuse_in_loop(self._loop, "await the settlement")
+        try:
+            self._check(self._answer.result(timeout))
+        except concurrent.futures.TimeoutError:
+            raise TransportTimeout(f"no answer of the queue within {timeout} s", timeout_s=timeout) from None
+
+    def _check(self, settled: Settled) -> None:
+        if self._ticket in settled.refused:
+            raise EncodeError(
+                f"the queue has refused the result of {self._event.id}, because it does not fit its schema",
+                fix="declare `results` as the node that runs the queue does",
+            )
+        if self._ticket in settled.expired:
+            raise LeaseExpired(
+                f"the lease on {self._event.id} has ended",
+                fix="unless the job was cancelled or timed out, check the network, and do not block the node's event loop",
+                event=self._event.id,
+                ticket=self._ticket,
+                current=None,
+            )
+
+
+@dataclass(slots=True)
+class _Batch:
+    incarnation: bytes
+    outcomes: list[Outcome] = field(default_factory=list[Outcome])
+    answer: _Answer = field(default_factory=_Answer)
+    size: int = 0
+    open: bool = True
+    returns_jobs: bool = False
+
+
+class Settlements:
+    """The outcomes that wait for the host. There are at most as many as the consumer has leases."""
+
+    def __init__(
+        self, host: HostClient, member: MemberQuery, results_schema: bytes, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self._host = host
+        self._member = member
+        self._results_schema = results_schema
+        self._loop = loop
+        self._lock = threading.Lock()
+        self._batches: deque[_Batch] = deque()
+        self._wake = asyncio.Event()
+        self._error: BaseException | None = None
+        #: outcomes that were committed, and outcomes that came too late
+        self.committed = self.expired = 0
+
+    def add(self, incarnation: bytes, outcome: Outcome, event: Event[Any]) -> Settlement:
+        """Send an outcome soon. May be called from any thread.
+
+        :raises MeshfoldError: the error that ended the consumer
+        """
+        with self._lock:
+            if self._error is not None:
+                raise self._error
+            batch = self._batches[-1] if self._batches else None
+            if batch is None or not batch.open or batch.incarnation != incarnation:
+                self._batches.append(batch := _Batch(incarnation))
+                # A caller that stops waiting must not cancel the answer of the others.
+                batch.answer.set_running_or_notify_cancel()
+                self._loop.call_soon_threadsafe(self._wake.set)
+            batch.outcomes.append(outcome)
+            batch.returns_jobs |= outcome.how in ("retry", "release")
+            batch.size += len(outcome.result or b"") + 6 * len(outcome.reason)
+            batch.open = batch.size < JOB_BYTES_MAX and len(batch.outcomes) < JOBS_MAX
+            return Settlement(batch.answer, outcome.ticket, event, self._loop)
+
+    def too_late(self, ticket: int, event: Event[Any]) -> Settlement:
+        """Count an outcome for a lease that is known to have ended."""
+        with self._lock:
+            self.expired += 1
+        return Settlement.too_late(ticket, event, self._loop)
+
+    async def run(self) -> None:
+        """Send until cancelled, or until the host refuses."""
+        member = self._member
+        number = 0
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            while self._batches:
+                with self._lock:
+                    batch = self._batches[0]
+                    batch.open = False
+                number += 1
+                query = SettleQuery(
+                    member.queue,
+                    member.group,
+                    member.member,
+                    batch.incarnation,
+                    number,
+                    batch.outcomes,
+                    self._results_schema,
+                )
+                settled = await self._host.ask(QUEUE_SETTLE, query)
+                ended = {outcome.ticket for outcome in batch.outcomes if outcome.how != "start"}
+                with self._lock:
+                    self.committed += len(ended.difference(settled.expired, settled.refused))
+                    self.expired += len(ended.intersection(settled.expired))
+                    self._batches.popleft()
+                batch.answer.set_result(settled)
+
+    async def flush(self) -> None:
+        """Return when all outcomes so far are answered."""
+        if self._batches:
+            await asyncio.wrap_future(self._batches[-1].answer)
+
+    async def flush_returns(self) -> None:
+        """Return when the host knows of all jobs that were returned so far."""
+        with self._lock:
+            answers = [batch.answer for batch in self._batches if batch.returns_jobs]
+        if answers:
+            await asyncio.wrap_future(answers[-1])
+
+    def end(self, error: BaseException) -> None:
+        """Let all waiting and later outcomes fail."""
+        with self._lock:
+            self._error = self._error or error
+            while self._batches:
+                self._batches.popleft().answer.set_exception(error)

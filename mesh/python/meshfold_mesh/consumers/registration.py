@@ -1,0 +1,139 @@
+"""`Registration`: keeps the voters' record of one task up to date, and applies the commands that wait there.
+
+A task works without the voters. After a crash, its record can be a minute old.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final, NoReturn
+
+import msgspec
+
+from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_core.errors import GrantDenied, MeshfoldError, NotLeader
+from meshfold_mesh.consumers.commands import AppliedCommands
+from meshfold_mesh.consumers.runner import RunContext, TaskRunner
+from meshfold_mesh.protocol.consumers import CONSUMER_REGISTER, OUTPUTS_MAX, ConsumerCommand, RegisterTask
+from meshfold_mesh.rpc.voter_client import TRANSIENT
+
+__all__ = ("Registration",)
+
+#: Seconds between two reports of a task that has moved, and of one that has not. Each change is a write of the control log.
+REPORT_S: Final = 60.0
+QUIET_REPORT_S: Final = 600.0
+#: Seconds after the first report of a run, which is from before its first event, and after a failure.
+SOON_S: Final = 5.0
+#: Seconds that a start or an end waits for the voters.
+WAIT_S: Final = 0.5
+
+
+class Registration:
+    """The record of one task, for one node."""
+
+    def __init__(self, context: RunContext) -> None:
+        self._context = context
+        self._scope = context.scope
+        self._runner: TaskRunner | None = None
+        #: the report of the last run that has ended, and the last one that the voters have got
+        self._final: RegisterTask | None = None
+        self._reported: RegisterTask | None = None
+        self._reporting = asyncio.Lock()
+        self._job: asyncio.Task[object] | None = None
+        #: the token of the last run; 0 without failover
+        self._token: int | None = None
+        self._was_answered = asyncio.Event()
+        #: the command that waits at the voters
+        self.command: ConsumerCommand | None = None
+        self._has_command = asyncio.Event()
+
+    async def begin(self, runner: TaskRunner) -> None:
+        """Report a run from now on. In the first one, and under a new lease, wait a moment for a command."""
+        self._runner = runner
+        is_pending = self.command is not None and self.command.id != runner.commands.seek.id
+        if is_pending or self._token != runner.checkpoints.token:
+            self._token = runner.checkpoints.token
+            # Another node may have applied it, and later ones. Or it was cancelled.
+            self.command = None
+            self._reported = None
+            self._was_answered.clear()
+            if self._job is not None:
+                self._job.cancel()
+            self._job = self._scope.spawn("reporting to the voters", self._report_regularly())
+            await wait_for_event(self._was_answered, WAIT_S)
+
+    def end(self) -> None:
+        """Learn that the run has ended."""
+        self._final = self._request()
+        self._runner = None
+
+    async def apply_commands(self, runner: TaskRunner) -> NoReturn:
+        """Give each command to a run, once, until cancelled."""
+        while True:
+            self._has_command.clear()
+            if (command := self.command) is not None and command.id != runner.commands.seek.id:
+                # If the run ends meanwhile, it raises the reason itself.
+                with contextlib.suppress(NotLeader):
+                    await runner.seek(command)
+            await self._has_command.wait()
+
+    def _request(self) -> RegisterTask | None:
+        if (runner := self._runner) is None:
+            return self._final
+        task = runner.definition
+        progress = msgspec.structs.replace(
+            runner.progress(runner.saved_position()),
+            caught_up=False,
+            outputs=sorted({route.addr.tag for route in task.outputs})[:OUTPUTS_MAX],
+            command=AppliedCommands.of(runner.checkpoints.state.parts).seek,
+        )
+        encoded = msgspec.msgpack.encode(progress)
+        return RegisterTask(task.name.work, task.name.task, task.kind, runner.checkpoints.token, encoded)
+
+    async def _report_regularly(self) -> None:
+        quiet_s = 0.0
+        pause_s = SOON_S
+        policy_sync = self._context.log.policy_sync
+        while True:
+            outages = policy_sync.outages
+            request = self._request()
+            if request is not None and (
+                request != self._reported or (self._runner and quiet_s >= QUIET_REPORT_S)
+            ):
+                problem = f"commands do not know the consumer {request.name}"
+                subject = f"record of {request.task}"
+                if await self._scope.attempt(
+                    subject, self.report, problem=problem, quiet=(*TRANSIENT, GrantDenied)
+                ):
+                    await asyncio.sleep(SOON_S)
+                    continue
+                quiet_s = 0.0
+            if self.command is not None:
+                # The voters refuse further commands until they learn that it was applied.
+                pause_s = SOON_S
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await policy_sync.wait_for_recovery(outages)
+            # The notice of a command may have been lost in an outage.
+            quiet_s += pause_s if policy_sync.outages == outages else QUIET_REPORT_S
+            pause_s = REPORT_S
+
+    async def report(self) -> None:
+        """Report now, and learn of a command. Raises as `VoterClient.ask`."""
+        async with self._reporting:
+            if (request := self._request()) is None:
+                return
+            answer = await self._context.voters.ask(CONSUMER_REGISTER, request)
+            self._reported = request
+            if request.token == self._token:
+                self.command = answer.command
+                self._has_command.set()
+                self._was_answered.set()
+
+    async def finish(self) -> None:
+        """Report where the task has ended, if the voters answer immediately."""
+        if self._context.log.reachable and self._request() != self._reported:
+            with contextlib.suppress(MeshfoldError, TimeoutError):
+                async with asyncio.timeout(WAIT_S):
+                    await self.report()

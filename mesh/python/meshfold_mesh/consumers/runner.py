@@ -1,0 +1,246 @@
+"""What a supervisor needs to run a task, whatever its kind and wherever its checkpoints are.
+
+Nouns
+- A **task** is the part of a consumer that has one checkpoint: a partition, or the whole consumer.
+- A `TaskDefinition` lives as long as the declaration. It creates a `TaskRunner` from the last checkpoint, for each **run**.
+"""
+
+from __future__ import annotations
+
+import copy
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any, NamedTuple, Self
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.graph import Graph
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.commands import AppliedCommands
+from meshfold_mesh.consumers.dead_letters import DeadLetters, Letter
+from meshfold_mesh.consumers.partitions.keys import Partitioner
+from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
+from meshfold_mesh.consumers.partitions.totals import Totals
+from meshfold_mesh.consumers.turns import Turns
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.protocol.consumers import ConsumerCommand, ConsumerKind, QueueDetails, TaskProgress
+from meshfold_mesh.protocol.node_queries import AskPosition, ReadPosition
+from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_mesh.store import DurableLog, Position
+from meshfold_mesh.store.routes import DurableRoutes
+
+__all__ = ("AskReader", "NewOffset", "RunContext", "TaskDefinition", "TaskRunner", "report_missed")
+
+AskReader = Callable[[str, AskPosition], Awaitable[ReadPosition | None]]
+
+
+class RunContext(NamedTuple):
+    """The parts of a node that the tasks of one consumer use."""
+
+    me: ThisNode
+    records: Records
+    log: DurableLog
+    durable: DurableRoutes
+    voters: VoterClient
+    turns: Turns
+    #: asks the node with a name how far it has read. None if there is no answer
+    ask_reader: AskReader
+    #: for their problems
+    scope: Scope
+    #: returns the last reported counters of another task of the consumer
+    counters_of: Callable[[str], Mapping[str, int]]
+    #: None if the consumer has no partitions
+    partitions: LocalPartitions | None
+
+
+class NewOffset(NamedTuple):
+    """Where a task continues with other keys."""
+
+    #: None is the beginning of a new consumer
+    position: Position | None
+
+
+class TaskDefinition(ABC):
+    """The declaration of a task."""
+
+    name: TaskName
+    kind: ConsumerKind
+    #: the durable routes that it reads, and the routes that it publishes on
+    inputs: tuple[Route[Any], ...]
+    outputs: tuple[Route[Any], ...]
+    #: the limit for one checkpoint at the broker, with its outputs
+    state_bytes: int
+    #: that of its consumer, if it is a partition
+    partitioner: Partitioner | None = None
+    #: whether it has a state besides its offset and dead letters, and whether that may be dropped if its keys change
+    has_state = False
+    resets_state = False
+
+    @abstractmethod
+    def open(self, context: RunContext, checkpoints: Checkpoints) -> AbstractAsyncContextManager[TaskRunner]:
+        """Restore the task from its last checkpoint, for one run.
+
+        :raises WiringError, SchemaMismatch: if the checkpoint does not fit this version of the program
+        :raises StoreDamaged: if it is not valid
+        """
+
+    def prepare(self, context: RunContext) -> None:
+        """Called once, when a task without failover is declared. Its first run follows soon."""
+        return
+
+    def local_counters(self) -> dict[str, Any]:
+        """Return what `Consumer.counters` has of this process only."""
+        return {}
+
+    # For a `Handover`
+
+    def renamed(self, task: str) -> Self:
+        """Return another task of its consumer, only for the following methods."""
+        other = copy.copy(self)
+        other.name = TaskName(self.name.work, task)
+        return other
+
+    @abstractmethod
+    def offset(self, saved: Mapping[str, bytes]) -> Position | None:
+        """Return the offset in the parts of a checkpoint, with their increments. None if it has none. Raises as `open`."""
+
+    @abstractmethod
+    async def hand_over(
+        self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None
+    ) -> dict[str, bytes]:
+        """Send the outputs of the last checkpoint. Return the parts that the next one has to replace. Raises as `open`.
+
+        :param offset: with this, return all parts of a task without state and dead letters
+        """
+
+
+class TaskRunner(ABC):
+    """One run of a task."""
+
+    definition: TaskDefinition
+    checkpoints: Checkpoints
+    #: as of the last checkpoint
+    counters: dict[str, int]
+    #: its part in the counts of its consumer
+    totals: Totals
+    #: seconds that a closing consumer waits for `flush`
+    flush_s = 2.0
+    #: whether events have effects before their checkpoint. Then `flush` is also called before the task alone moves to another node
+    has_effects = False
+
+    @property
+    def graph(self) -> Graph | None:
+        """The graph of the task, if it has one."""
+        return None
+
+    @abstractmethod
+    async def run(self) -> None:
+        """Process events. Return if the task has to be restored from its last checkpoint.
+
+        :raises MeshfoldError: as `Checkpoints.commit` and `Follower.poll`
+        """
+
+    @abstractmethod
+    async def flush(self) -> None:
+        """Return when the last checkpoint has all that is done. It is called when the consumer closes.
+
+        :raises NotLeader: if the run has ended
+        """
+
+    async def wait_until_started(self) -> None:
+        """Return when `Consumer.ready` should, while `run` runs."""
+        return
+
+    def read_position(self, asked: AskPosition) -> ReadPosition | None:
+        """Return how far it has read a route, if that connects an actor on another node to one of its own."""
+        return None
+
+    # Commands
+
+    @property
+    @abstractmethod
+    def dead(self) -> DeadLetters:
+        """Its dead letters, as of now."""
+
+    @property
+    @abstractmethod
+    def commands(self) -> AppliedCommands:
+        """The last commands, as of now. They are saved with its next checkpoint."""
+
+    @abstractmethod
+    def changing(self) -> AbstractAsyncContextManager[None]:
+        """Let a block that awaits nothing call `redrive` or `discard`, and take a checkpoint after it.
+
+        :raises NotLeader: if the run has ended; the change may be in a checkpoint or not
+        """
+
+    @abstractmethod
+    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+        """Deliver dead letters again. Return those that it can use.
+
+        :raises WiringError: while a pipeline reads events again after a rewind
+        """
+
+    @abstractmethod
+    def discard(self, letters: Sequence[Letter]) -> list[Letter]:
+        """Remove dead letters, and return them."""
+
+    @abstractmethod
+    async def seek(self, command: ConsumerCommand) -> None:
+        """Save the effect of a command, and its result in `commands`. Then `run` returns. Raises as `changing`.
+
+        If it is started before `run`, no event is processed before it.
+        """
+
+    # Reports
+
+    @abstractmethod
+    def position(self) -> Position:
+        """Return its offset, as of now. Do not change it."""
+
+    @abstractmethod
+    def saved_position(self) -> Position:
+        """Return the offset in its last checkpoint. Do not change it."""
+
+    @abstractmethod
+    def progress(self, position: Position) -> TaskProgress:
+        """Return how far it has come, with one of those offsets."""
+
+    def queue_details(self) -> QueueDetails | None:
+        """Return the jobs and the groups of a queue."""
+        return None
+
+    def latest(self) -> Event[Any] | None:
+        """Return the newest event that it has read, if it keeps that outside a graph."""
+        return None
+
+    def dead_events(self) -> int:
+        """Return the events in its dead letters, without those that another partition shows."""
+        return self.dead.events - self.totals.hidden_letters(self.dead.shared_events)
+
+    @abstractmethod
+    def gauges(self) -> dict[str, int]:
+        """Return its present values for the metrics."""
+
+    @abstractmethod
+    def flow(self, node: str) -> list[FlowRow]:
+        """Return the accounting of each input."""
+
+    @abstractmethod
+    def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
+        """See `Accounts.ended`."""
+
+
+def report_missed(context: RunContext, name: TaskName) -> None:
+    """Warn that a task has missed further events."""
+    context.records.problems.report(
+        f"missed {name.work}",
+        f"events expired or were lost before {name.work} had read them (this is shown until the node restarts)",
+        fix="`meshfold consumer ls` counts them; keep more, or read sooner",
+        severity="warning",
+    )

@@ -1,0 +1,155 @@
+"""`TaskSupervisor`: runs a task from its last checkpoint, and restarts it after an error."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Final
+
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.errors import Fenced, GrantDenied, MeshfoldError, NotLeader, StoreDamaged, TooLarge
+from meshfold_core.logs import get_logger
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.registration import Registration
+from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
+
+__all__ = ("TaskSupervisor", "may_pass")
+
+_log = get_logger("meshfold.mesh")
+
+#: Seconds before a restart after an error. With failover, another node can win the election meanwhile.
+RETRY_S: Final = 1.0
+#: The same if only another version of the program, or a command, can help.
+WAIT_S: Final = 5.0
+#: The same if the next run is going to do something else.
+RESTART_S: Final = 0.25
+#: A problem ends when the task has run for so long after that pause.
+RECOVERED_S: Final = 3.0
+
+
+def may_pass(error: MeshfoldError) -> bool:
+    """Whether an error can end without a change of the program."""
+    return error.retryable or isinstance(error, GrantDenied | StoreDamaged)
+
+
+class TaskSupervisor(ABC):
+    """The supervisor of one task on one node.
+
+    :param started: called at the start of each run
+    :param is_alone: whether the consumer has no other task
+    """
+
+    def __init__(
+        self,
+        context: RunContext,
+        definition: TaskDefinition,
+        started: Callable[[], object],
+        *,
+        is_alone: bool,
+    ) -> None:
+        self._context = context
+        self._scope = context.scope
+        self._started = started
+        self._is_alone = is_alone
+        self.definition = definition
+        self.runner: TaskRunner | None = None
+        self.registration = Registration(context)
+        #: whether this node is to run the task now, so that it has a runner except between two runs
+        self.holds_task = False
+        #: when its problem may end, by the clock of the event loop
+        self._problem_until = 0.0
+        #: whether it waits before an event that only another version of the program can use
+        self._is_outdated = False
+
+    @abstractmethod
+    async def _attempt(self) -> None:
+        """Get the checkpoints of the task, and call `_run_from`."""
+
+    async def _run_from(self, checkpoints: Checkpoints) -> None:
+        async with self.definition.open(self._context, checkpoints) as runner:
+            self.runner = runner
+            started = asyncio.Event()
+            try:
+                self._run_started(runner)
+                await self.registration.begin(runner)
+                await first_of(
+                    self.registration.apply_commands(runner), runner.run(), self._announce(runner, started)
+                )
+            except GrantDenied as error:
+                if not started.is_set():
+                    self._start_failed(error)
+                raise
+            finally:
+                self.runner = None
+                self.registration.end()
+                self._run_ended(runner)
+
+    async def _announce(self, runner: TaskRunner, started: asyncio.Event) -> None:
+        await runner.wait_until_started()
+        started.set()
+        self._started()
+        await asyncio.Event().wait()
+
+    @abstractmethod
+    def _run_started(self, runner: TaskRunner) -> None:
+        """Called when the task is restored."""
+
+    @abstractmethod
+    def _run_ended(self, runner: TaskRunner) -> None:
+        """Called when its run ends, for whichever reason."""
+
+    async def run(self) -> None:
+        """Run the task until cancelled, or until an error that only a change of the program can end."""
+        name = self.definition.name
+        try:
+            while True:
+                try:
+                    await self._attempt()
+                except (Fenced, NotLeader) as error:
+                    _log.info("%s", error)
+                    await asyncio.sleep(RESTART_S)
+                except MeshfoldError as error:
+                    pause_s = self._pause_after(error)
+                    self._problem_until = self._scope.loop.time() + pause_s + RECOVERED_S
+                    self._scope.report(name.election, f"the consumer {name.text} cannot run: {error}")
+                    await asyncio.sleep(pause_s)
+        finally:
+            self._scope.clear(name.election)
+
+    def _pause_after(self, error: MeshfoldError) -> float:
+        """Return the seconds until the next attempt. Raise the error if the consumer is to fail on this node."""
+        if isinstance(error, TooLarge) and error.fields.get("because") == "step":
+            # The next run takes smaller steps, and gives up an event that is too much alone.
+            return RESTART_S
+        if may_pass(error):
+            return RETRY_S
+        if error.fields.get("because") == "start":
+            # An actor may need a database or a device that comes back.
+            self._scope.note_exception(f"the start of {self.definition.name.text}", error.__cause__ or error)
+            self._start_failed(error)
+            return WAIT_S
+        if error.fields.get("waits"):
+            self._is_outdated = True
+            return WAIT_S
+        if isinstance(error, TooLarge) and not self._is_alone:
+            return WAIT_S
+        raise error
+
+    def _start_failed(self, error: MeshfoldError) -> None:
+        """Called when an actor cannot start, or the first events may not be read. The task is tried again."""
+        return
+
+    def _clear_old_problem(self) -> None:
+        """Call it while the task runs, on whichever node."""
+        if self._scope.loop.time() >= self._problem_until:
+            self._scope.clear(self.definition.name.election)
+            self._is_outdated &= self.runner is None
+
+    async def flush(self) -> None:
+        """Take a last checkpoint if that is possible soon. Otherwise the next run repeats some events."""
+        if self.runner is not None:
+            with contextlib.suppress(TimeoutError, NotLeader):
+                async with asyncio.timeout(self.runner.flush_s):
+                    await self.runner.flush()

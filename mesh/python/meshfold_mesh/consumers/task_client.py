@@ -1,0 +1,113 @@
+"""Sends queries to whichever node runs a task, and follows it through takeovers."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, Literal, NoReturn
+
+from meshfold_consensus import Electorate, Leadership
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.errors import ConfigError, MeshfoldError, NotLeader, TransportTimeout
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold_mesh.protocol.consumers import CONSUMER_LETTERS, ChangedLetters, ChangeLetters
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_security import Identity
+
+__all__ = ("TaskClient",)
+
+#: After so many seconds without an answer, the voters are asked whether another node has taken over.
+SUSPECT_S: Final = 1.0
+#: Seconds between two attempts, and between two such checks.
+PAUSE_S: Final = 0.2
+
+
+class TaskClient:
+    """The connection to the host of one task. Voters let only nodes with the consumer's grant become its host.
+
+    :param find: returns the living member with a tag
+    """
+
+    def __init__(
+        self,
+        name: TaskName,
+        me: ThisNode,
+        directory: Directory,
+        requester: Requester,
+        responder: Responder,
+        electorate: Electorate,
+        find: Callable[[bytes], Awaitable[Identity | None]],
+    ) -> None:
+        self._name = name
+        self._election = name.election
+        self._me = me
+        self._directory = directory
+        self._requester = requester
+        self._responder = responder
+        self._electorate = electorate
+        self._find = find
+        self._host: Leadership | None = None
+
+    async def ask(
+        self, call: Call[RequestT, AnswerT], request: RequestT, timeout_s: float | None = None
+    ) -> AnswerT:
+        """Repeat a query until a host answers it.
+
+        :raises TransportTimeout: if none does in time
+        :raises MeshfoldError: the error that it answered with, unless a retry can help
+        """
+        because = "no answer"
+        try:
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    try:
+                        return await self._ask_once(call, request)
+                    except MeshfoldError as error:
+                        # A host that has restarted does not know the query until it declares its consumer.
+                        if not (error.retryable or isinstance(error, ConfigError)):
+                            raise
+                        self._host = None
+                        because = error.what
+                    await asyncio.sleep(PAUSE_S)
+        except TimeoutError:
+            raise TransportTimeout(
+                f"{self._name.text} did not answer within {timeout_s} s: {because}",
+                fix="`meshfold consumer ls` lists what runs",
+                subject=self._name.text,
+                timeout_s=timeout_s,
+            ) from None
+
+    async def change_letters(
+        self, action: Literal["redrive", "discard"], events: Iterable[str] | None, timeout_s: float
+    ) -> ChangedLetters:
+        """Redrive or discard the dead letters with some ids, or with None all. Raises as `ask`."""
+        ids = None if events is None else [events] if isinstance(events, str) else list(events)
+        request = ChangeLetters(*self._name, secrets.token_hex(8), action, ids)
+        return await self.ask(CONSUMER_LETTERS, request, timeout_s)
+
+    async def _ask_once(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
+        host = self._host = self._host or await self._electorate.current(self._election)
+        if host is None:
+            raise self._no_host()
+        tag = bytes.fromhex(host.leader_id)
+        if tag == self._me.identity.tag and not self._me.quiet:
+            return await self._responder.answer_self(call, request)
+        identity = self._directory.lookup(tag) or await self._find(tag)
+        if identity is None:
+            raise self._no_host()
+        return await first_of(self._requester.ask(identity, call, request), self._watch(host))
+
+    async def _watch(self, host: Leadership) -> NoReturn:
+        await asyncio.sleep(SUSPECT_S)
+        while True:
+            if await self._electorate.current(self._election) != host:
+                raise self._no_host()
+            await asyncio.sleep(PAUSE_S)
+
+    def _no_host(self) -> NotLeader:
+        return NotLeader("no node runs it", group=self._election, leader=None)

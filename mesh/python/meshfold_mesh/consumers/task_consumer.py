@@ -1,0 +1,174 @@
+"""`TaskConsumer`: the base of the consumers that this node runs, with or without failover."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, Self
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.durations import Duration, to_seconds
+from meshfold_core.model.registry import Action
+from meshfold_mesh.base.reply import Reply
+from meshfold_mesh.base.supervised import Supervised
+from meshfold_mesh.consumers.checkpoints.outputs import Outputs
+from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.consumers.options import ConsumerOptions
+from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
+from meshfold_mesh.consumers.registration import Registration
+from meshfold_mesh.consumers.runner import AskReader, RunContext, TaskDefinition, TaskRunner
+from meshfold_mesh.consumers.supervisor import TaskSupervisor
+from meshfold_mesh.consumers.turns import Turns
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.rpc.election import MeshElectorate
+from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_mesh.store.routes import DurableRoutes
+from meshfold_security import Keyring
+
+__all__ = ("ConsumerHost", "TaskConsumer")
+
+
+class ConsumerHost(NamedTuple):
+    """The parts of a node that its consumers use."""
+
+    me: ThisNode
+    trust: MeshTrust
+    keyring: Keyring
+    records: Records
+    durable: DurableRoutes
+    voters: VoterClient
+    electorate: MeshElectorate
+    turns: Turns
+    ask_reader: AskReader
+
+
+class TaskConsumer(Supervised, Consumer):
+    """Has a supervisor for each task, and the outboxes of their outputs. If it fails, the rest of the node continues.
+
+    :raises GrantDenied: if this node may not read an input or publish an output
+    :raises WiringError: if this process does not own the node's folder
+    """
+
+    def __init__(
+        self, host: ConsumerHost, scope: Scope, options: ConsumerOptions, tasks: Sequence[TaskDefinition]
+    ) -> None:
+        self.name = options.name
+        self.kind = tasks[0].kind
+        self.options = options
+        self._host = host
+        self._inputs = tasks[0].inputs
+        self._outputs = tasks[0].outputs
+        self._require_grants()
+        host.durable.require_folder((*self._inputs, *self._outputs, tasks[0].name.journal)[0])
+        super().__init__(scope, f"the consumer {self.name}")
+        self._outboxes = Outputs(
+            host.me.graph, host.durable, self._scope, self.name, self._outputs, send_early=options.failover
+        )
+        self._scope.defer(self._report_end)
+        running = self._scope.child("tasks")
+        partitions = None
+        if (partitioner := tasks[0].partitioner) is not None:
+            reject = host.records.refusals.reject
+            partitions = LocalPartitions(running, host.durable.log, partitioner, reject, host.me.clock.now_ms)
+        self._context = RunContext(
+            host.me,
+            host.records,
+            host.durable.log,
+            host.durable,
+            host.voters,
+            host.turns,
+            host.ask_reader,
+            running,
+            self._counters_of,
+            partitions,
+        )
+        self._scope.defer(self._flush)
+        self._scope.defer(self._become_closed)
+
+    @property
+    @abstractmethod
+    def _supervisors(self) -> Mapping[str, TaskSupervisor]:
+        """By the name of the task."""
+
+    def _counters_of(self, task: str) -> Mapping[str, int]:
+        """See `RunContext.counters_of`."""
+        return {}
+
+    def _require_grants(self) -> None:
+        for route in self._inputs:
+            self._host.trust.require(Action.META_READ, route)
+        for route in self._outputs:
+            if route.has_history:
+                self._host.trust.require(Action.OWN, route)
+
+    def runner(self, task: str) -> TaskRunner | None:
+        """Return the present run of a task on this node, for the parts of this package."""
+        supervisor = self._supervisors.get(task)
+        runner = None if supervisor is None else supervisor.runner
+        return runner if runner is not None and runner.checkpoints.is_valid else None
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it writes nothing any more. Its `state` is `closed` earlier, before its last checkpoint."""
+        return self._scope.closed
+
+    def is_restoring(self, task: str) -> bool:
+        """Return whether a task is between two runs on this node."""
+        supervisor = self._supervisors.get(task)
+        is_held = supervisor is not None and supervisor.holds_task and supervisor.runner is None
+        return is_held and self._state != "failed"
+
+    def registration(self, task: str) -> Registration:
+        """Return what reports a task to the voters."""
+        return self._supervisors[task].registration
+
+    @property
+    def running(self) -> tuple[str, ...]:
+        """See `Consumer.running`."""
+        return tuple(task for task in self._supervisors if self.runner(task) is not None)
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """See `Consumer.counters`."""
+        total = Counter[str]()
+        for task in self.tasks():
+            total.update(task.counters)
+        local = [supervisor.definition.local_counters() for supervisor in self._supervisors.values()]
+        # They replace values, and not all are numbers.
+        super(Counter, total).update(_sum_of(local))
+        return total
+
+    def ready(self, timeout: Duration = 15.0) -> Reply[Self]:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """See `Consumer.ready`."""
+        return Reply(self._wait_ready(to_seconds(timeout, "timeout")), self._scope.loop)
+
+    def close(self) -> Reply[None]:
+        """See `Consumer.close`."""
+        return Reply(self._scope.close(), self._scope.loop)
+
+    async def _flush(self) -> None:
+        await all_of([supervisor.flush() for supervisor in self._supervisors.values()])
+
+    async def _report_end(self) -> None:
+        await all_of([supervisor.registration.finish() for supervisor in self._supervisors.values()])
+
+    def _why_not_ready(self) -> str:
+        return "; ".join(self._host.records.problems.lines()) or super()._why_not_ready()
+
+    def _halt(self) -> None:
+        """Stop the tasks. The outputs that they have committed are still sent."""
+        self._context.scope.close_soon()
+
+
+def _sum_of(counters: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+    """Add up numbers, also in nested mappings. A flag is set if all are."""
+    total: dict[str, Any] = {}
+    for name in dict.fromkeys(name for part in counters for name in part):
+        values = [part[name] for part in counters if name in part]
+        add = {dict: _sum_of, bool: all}.get(type(values[0]), sum)
+        total[name] = add(values)
+    return total

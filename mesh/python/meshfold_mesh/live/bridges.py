@@ -1,0 +1,307 @@
+"""The bridges of a node, and which routes it shares and uses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from meshfold_core.errors import WiringError
+from meshfold_core.model.address import Address
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.live.activity import Activity
+from meshfold_mesh.live.catch_up import Producer
+from meshfold_mesh.live.incoming import QUIET_BEATS, IncomingBridge
+from meshfold_mesh.live.matching import MatchedBridge, MatchingBridge
+from meshfold_mesh.live.outgoing import OutgoingBridge
+from meshfold_mesh.live.rate import RateMeter
+from meshfold_mesh.live.sent_frames import SentFrames
+from meshfold_mesh.member.route_claims import RouteUse
+from meshfold_mesh.protocol.paging import ROUTES_MAX, WRITTEN_MAX
+from meshfold_mesh.protocol.records import Difference, Tally
+from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_mesh.rpc.write_server import WriteServer
+from meshfold_security.capability import pattern_overlap
+
+__all__ = ("Bridges", "RouteReader")
+
+
+class RouteReader(Protocol):
+    """A bridge that reads a route, live or from the store. See `IncomingBridge`."""
+
+    route: Route[Any]
+
+    @property
+    def state(self) -> str: ...
+    @property
+    def counters(self) -> dict[str, Any]: ...
+    @property
+    def rate(self) -> RateMeter: ...
+    def flow(self, reader: str) -> list[FlowRow]: ...
+    def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None: ...
+    def latest(self) -> Event[Any] | None: ...
+
+
+B = TypeVar("B")
+
+
+class _Table(dict[str, B]):
+    """Bridges by address. Any thread may add one while the event loop iterates, so that iterates over a copy."""
+
+    #: rises when a bridge is added or replaced
+    revision = 0
+
+    def __setitem__(self, address: str, bridge: B) -> None:
+        super().__setitem__(address, bridge)
+        self.revision += 1
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(list(self.keys()))
+
+    def values(self) -> list[B]:  # type: ignore[override]  # a copy instead of a view
+        return list(super().values())
+
+    def items(self) -> list[tuple[str, B]]:  # type: ignore[override]  # a copy instead of a view
+        return [(address, self[address]) for address in self]
+
+
+class _Heard(NamedTuple):
+    """The last heartbeat of a producer."""
+
+    tallies: list[Tally]
+    #: those of routes that are read here, and are not quiet
+    active: list[Tally]
+    #: of the table of bridges
+    revision: int
+    beats: int
+
+    def due(self, tallies: list[Tally], difference: Difference | None) -> list[Tally]:
+        """Those tallies of the next heartbeat that may have changed, or whose routes are not quiet."""
+        if tallies is self.tallies:
+            return self.active
+        if difference is None or difference.gone or difference.before.routes is not self.tallies:
+            return tallies
+        return list({route.address: route for route in (*self.active, *difference.routes)}.values())
+
+
+def _too_many(route: Route[Any], verb: str) -> WiringError:
+    return WiringError(
+        f"cannot {verb} {route.text}: a node can {verb} at most {ROUTES_MAX} routes",
+        fix="put values that belong together on one route, each with a key, or use several nodes",
+        item=route.text,
+    )
+
+
+class Bridges:
+    """All bridges of one node, by address."""
+
+    def __init__(self) -> None:
+        self.outgoing: dict[str, OutgoingBridge] = _Table()
+        self.incoming = _Table[IncomingBridge]()
+        #: those of routes with placeholders. The bridges of their matches are in `incoming`
+        self.matching = _Table[MatchingBridge]()
+        #: by the tag of the producer
+        self._heard: dict[bytes, _Heard] = {}
+        #: the last frames of the outgoing bridges
+        self.sent = SentFrames()
+        self.activity = Activity()
+        #: the newest tally of each outgoing bridge, by address and as a list
+        self._tallies: dict[str, Tally] = {}
+        self._tally_list: list[Tally] = []
+        #: what `reads` returned last, and whether that may be wrong by now
+        self._uses: list[str] = []
+        self._uses_changed = False
+        #: read from the store, so they need no heartbeats of the producers
+        self.stored: dict[str, RouteReader] = {}
+        #: the readers of the store that feed the graph, and whose routes have placeholders
+        self.stored_patterns = _Table[RouteReader]()
+        self._end_listeners: list[Callable[[bytes, bytes, bool], None]] = []
+        #: accept the write requests of the shared request routes
+        self.write_servers: dict[str, WriteServer] = {}
+        #: routes that this node asked other nodes to write, the last one at the end
+        self._written: dict[str, Address] = {}
+        #: the uses when the node began to stop
+        self._final_uses: list[str] | None = None
+
+    def check_room_to_share(self, route: Route[Any]) -> None:
+        """Return if the route may get an outgoing bridge. Closed ones count, because heartbeats have their last counters.
+
+        :raises WiringError: if this node has shared `ROUTES_MAX` other routes
+        """
+        if len(self.outgoing) >= ROUTES_MAX and route.address not in self.outgoing:
+            raise _too_many(route, "share")
+
+    def check_room_to_read(self, route: Route[Any]) -> None:
+        """Return if the route may get an incoming bridge.
+
+        :raises WiringError: if this node reads `ROUTES_MAX` routes live
+        """
+        if len(self.incoming) >= ROUTES_MAX and len(self._live_uses()) >= ROUTES_MAX:
+            raise _too_many(route, "read")
+
+    def add_outgoing(self, bridge: OutgoingBridge) -> None:
+        """Add a bridge, or replace the closed one of its route."""
+        self.outgoing[bridge.route.address] = bridge
+        self.activity.changed.add(bridge.route.address)
+
+    def add_incoming(self, bridge: IncomingBridge) -> None:
+        """Add a bridge, or replace the one of its route that has ended."""
+        self.incoming[bridge.route.address] = bridge
+        self.uses_changed()
+
+    def matching_changed(self) -> None:
+        """Note that a bridge of a route with placeholders has begun or ended. It is offered all routes that are known."""
+        self.incoming.revision += 1
+        self.uses_changed()
+
+    def reading_the_store(self, route: Route[Any]) -> RouteReader | None:
+        """The open reader of the store that brings all events of a route into the graph."""
+        readers = (self.stored.get(route.address), *self.stored_patterns.values())
+        open_readers = (reader for reader in readers if reader is not None and reader.state != "closed")
+        return next((reader for reader in open_readers if reader.route.addr.covers(route.addr)), None)
+
+    def require_apart(self, route: Route[Any], *, from_store: bool) -> None:
+        """Return if a new reader of a route would bring no event into the graph that one with another address does.
+
+        Live readers leave each other their routes. A reader of the store cannot, because it has its own position.
+
+        :raises WiringError: if it would
+        """
+        others: list[RouteReader | MatchingBridge] = [*self.stored_patterns.values()]
+        if from_store and route.placeholders:
+            others += [*self.incoming.values(), *self.matching.values()]
+            others += [reader for key, reader in list(self.stored.items()) if key == reader.route.address]
+        for other in others:
+            is_open = other.state != "closed" and other.route.addr != route.addr
+            if is_open and pattern_overlap(other.route.addr.pattern, route.addr.pattern):
+                raise WiringError(
+                    f"{route.text} has events of {other.route.text}, which this node reads already",
+                    fix="read only the route with placeholders: the graph then also has the events of each single one",
+                    item=route.text,
+                )
+
+    def uses_changed(self) -> None:
+        """Note that this node uses other routes than before."""
+        self._uses_changed = True
+
+    def shared(self, address: str) -> Route[Any] | None:
+        """The route with an address, if this node shares it."""
+        bridge = self.outgoing.get(address)
+        return None if bridge is None or bridge.state == "closed" else bridge.route
+
+    def is_read(self, address: str) -> bool:
+        """Whether an open bridge brings a route into the node's graph, live or from the store."""
+        readers = [self.incoming.get(address), self.matching.get(address), self.stored.get(address)]
+        wanted = Address.parse(address)
+        readers += [reader for reader in self.stored_patterns.values() if reader.route.addr.covers(wanted)]
+        return any(reader is not None and reader.state != "closed" for reader in readers)
+
+    def readers(self) -> list[RouteReader]:
+        """The newest bridge that reads each route."""
+        return list({**self.incoming, **self.stored}.values())
+
+    def add_written(self, address: Address) -> bool:
+        """Note that this node writes to a route of another node. Return whether that is new."""
+        known = self._written.pop(address.text, None)
+        self._written[address.text] = address
+        if len(self._written) > WRITTEN_MAX:
+            del self._written[next(iter(self._written))]
+        if known is None:
+            self.uses_changed()
+        return known is None
+
+    def uses(self) -> list[RouteUse]:
+        """The routes of other nodes that this node reads or writes."""
+        return [RouteUse.parse(text) for text in self.reads()]
+
+    def reads(self) -> list[str]:
+        """The uses as `FORM ADDRESS`. It is the same list for as long as they stay the same; do not change it."""
+        if self._final_uses is not None:
+            return self._final_uses
+        if self._uses_changed:
+            self._uses_changed = False
+            self._uses = self._live_uses() + [str(RouteUse("w", address)) for address in list(self._written)]
+        return self._uses
+
+    def _live_uses(self) -> list[str]:
+        named = (bridge for bridge in self.incoming.values() if not isinstance(bridge, MatchedBridge))
+        return [bridge.use for bridge in named if bridge.listens] + [
+            bridge.use for bridge in self.matching.values() if bridge.listens
+        ]
+
+    def tallies(self) -> list[Tally]:
+        """The counters of all shared routes. It is the same list for as long as they stay the same; do not change it."""
+        changed = self.activity.changed
+        differs = False
+        for address in sorted(changed):
+            # First, so that what another thread publishes from now on is counted next time.
+            changed.discard(address)
+            bridge = self.outgoing.get(address)
+            if bridge is None:
+                continue
+            tally = bridge.tally()
+            if tally.pending:
+                # A tap that is not empty does not report further events.
+                changed.add(address)
+            if tally != self._tallies.get(address):
+                self._tallies[address] = tally
+                differs = True
+        if differs:
+            self._tally_list = list(self._tallies.values())
+        return self._tally_list
+
+    def heartbeat_sent(self) -> None:
+        """Note that we sent a heartbeat, which readers have to answer with their credit."""
+        for address in sorted(self.activity.credited):
+            if (bridge := self.outgoing.get(address)) is not None:
+                bridge.heartbeat_sent()
+
+    def on_tallies(
+        self, producer: Producer, tallies: list[Tally], difference: Difference | None = None
+    ) -> None:
+        """Pass the tallies of a heartbeat to their bridges. Quiet ones that have not changed get one in `QUIET_BEATS`."""
+        if not tallies or not (self.incoming or self.matching):
+            return
+        last = self._heard.get(producer.tag) or _Heard([], [], 0, 0)
+        revision = self.incoming.revision
+        look = not last.beats % QUIET_BEATS
+        due = tallies if look or last.revision != revision else last.due(tallies, difference)
+        if self.matching:
+            self._offer(due)
+        active = [
+            tally
+            for tally in due
+            if (bridge := self.incoming.get(tally.address)) is not None
+            and not bridge.on_tally(producer, tally, look=look)
+        ]
+        self._heard[producer.tag] = _Heard(tallies, active, revision, last.beats + 1)
+
+    def _offer(self, tallies: list[Tally]) -> None:
+        """Let the bridges of routes with placeholders have the routes that nothing reads."""
+        for tally in tallies:
+            readers = self.incoming.get(tally.address), self.stored.get(tally.address)
+            if all(reader is None or reader.state == "closed" for reader in readers):
+                for bridge in self.matching.values():
+                    if bridge.offer(tally.address):
+                        break
+
+    def wake(self) -> None:
+        """Send what waits, because keys or policy have changed."""
+        for bridge in self.outgoing.values():
+            bridge.wake()
+
+    def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
+        """Note that an incarnation of a producer has ended. If it was not a clean stop, its last events may be unknown."""
+        self._heard.pop(tag, None)
+        for bridge in self.readers():
+            bridge.producer_ended(tag, incarnation, clean=clean)
+        for listener in self._end_listeners:
+            listener(tag, incarnation, clean)
+
+    def on_producer_ended(self, listener: Callable[[bytes, bytes, bool], None]) -> None:
+        """Call a listener with the arguments of each `producer_ended`. It is for those who read without a bridge."""
+        self._end_listeners.append(listener)
+
+    def freeze_uses(self) -> None:
+        """Go on to report the uses of now, so that the last heartbeat reaches the nodes concerned."""
+        self._final_uses = self.reads()

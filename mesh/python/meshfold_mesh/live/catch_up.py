@@ -1,0 +1,198 @@
+"""How a reader catches up with a producer: it first fetches the values that the producer retains, then follows its frames.
+
+Frames that arrive before the retained values wait here, so that nothing newer is delivered first. If the producer does not
+answer, the events of its next frame get the taint DELIVERY_DROPPED, and it is asked again. After a loss the newest values are
+fetched again. They may arrive after newer events of other keys, so they get the taint ORDER_KEYED.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import DecodeError, FrameRejected, MeshfoldError, SchemaMismatch, TaintExceeded
+from meshfold_core.logs import get_logger
+from meshfold_core.model.registry import Taint
+from meshfold_mesh.live.retained_client import Retained
+from meshfold_security import Opened
+
+__all__ = ("CatchUp", "Producer")
+
+#: Frames and bytes that wait for the retained values of one producer. With more, the reader begins without the values.
+FRAMES_MAX: Final = 1024
+BYTES_MAX: Final = 16 * 1024 * 1024
+#: Seconds between two queries to one producer.
+RETRY_S: Final = 1.0
+#: Incarnations that are tracked: as many as an inlet tracks.
+INCARNATIONS_MAX: Final = 256
+
+_log = get_logger("meshfold.mesh")
+
+
+class Producer(NamedTuple):
+    """One incarnation of a producer."""
+
+    tag: bytes
+    incarnation: bytes
+
+
+@dataclass(slots=True)
+class _State:
+    #: frames that wait for the retained values; None once the reader follows the producer
+    waiting: deque[Opened] | None = field(default_factory=deque[Opened])
+    size_bytes: int = 0
+    #: retained values above this number may be missing; None if none are
+    missing_after: int | None = None
+    #: whether the events of the next frame get the taint DELIVERY_DROPPED
+    taints_next: bool = False
+    asking: bool = False
+    asked_s: float = 0.0
+
+
+class CatchUp:
+    """Catches up with the producers of one route. Call every method in the node's event loop."""
+
+    def __init__(
+        self,
+        route: str,
+        scope: Scope,
+        *,
+        fetch: Callable[[bytes, int], Awaitable[Retained]],
+        push_retained: Callable[[Producer, Retained, int, Sequence[Taint]], None],
+        push: Callable[[Opened, Sequence[Taint]], None],
+        on_following: Callable[[Producer], None],
+        reject: Callable[[str, str], None],
+    ) -> None:
+        """Begin without producers.
+
+        :param fetch: fetches the retained values of a producer above a number
+        :param push_retained: delivers them; the number is the first that the reader counts
+        :param push: delivers a frame
+        :param on_following: called when the frames of a producer are delivered as they arrive
+        """
+        self._route = route
+        self._fetch = fetch
+        self._push_retained = push_retained
+        self._push = push
+        self._on_following = on_following
+        self._reject = reject
+        self._producers: dict[Producer, _State] = {}
+        self._subscribed = asyncio.Event()
+        self._scope = scope
+        #: queries that were not answered
+        self.unanswered = 0
+
+    def subscribed(self) -> None:
+        """Note that the server has the subscription. Frames published from now on arrive, so producers may be asked."""
+        self._subscribed.set()
+
+    def received(self, producer: Producer, opened: Opened) -> None:
+        """Deliver a frame, or keep it until the retained values of its producer are there."""
+        state = self._producers.get(producer) or self._begin(producer)
+        if state.waiting is None:
+            tainted = state.taints_next
+            state.taints_next = False
+            self._push(opened, (Taint.DELIVERY_DROPPED,) if tainted else ())
+            return
+        state.waiting.append(opened)
+        state.size_bytes += len(opened.meta) + len(opened.payload or b"")
+        if len(state.waiting) >= FRAMES_MAX or state.size_bytes >= BYTES_MAX:
+            self._follow(producer, state, missing_after=0)
+
+    def heartbeat(self, producer: Producer) -> None:
+        """Begin to catch up with a producer that is alive, or ask it again for missing values."""
+        state = self._producers.get(producer)
+        if state is None:
+            self._begin(producer)
+            return
+        missing = state.missing_after is not None and state.waiting is None and not state.asking
+        if missing and asyncio.get_running_loop().time() - state.asked_s >= RETRY_S:
+            self._ask(producer, state)
+
+    def follows(self, producer: Producer) -> bool:
+        """Whether the frames of a producer are delivered as they arrive."""
+        state = self._producers.get(producer)
+        return state is not None and state.waiting is None
+
+    def complete(self, producer: Producer) -> bool:
+        """Whether there is nothing left to ask a producer."""
+        state = self._producers.get(producer)
+        return (
+            state is not None and state.waiting is None and state.missing_after is None and not state.asking
+        )
+
+    def lost(self, producer: Producer, after: int) -> None:
+        """Note that events after this number were lost. One of them may have been the newest of its key."""
+        state = self._producers.get(producer)
+        if state is not None:
+            known = state.missing_after
+            state.missing_after = after if known is None else min(known, after)
+
+    def ended(self, producer: Producer) -> None:
+        """Ask a producer nothing more, because its incarnation has ended."""
+        state = self._producers.get(producer)
+        if state is not None:
+            if state.waiting is not None:
+                self._follow(producer, state, missing_after=None)
+            state.missing_after = None
+
+    def _begin(self, producer: Producer) -> _State:
+        if len(self._producers) >= INCARNATIONS_MAX:
+            del self._producers[next(iter(self._producers))]
+        state = self._producers[producer] = _State()
+        self._ask(producer, state)
+        return state
+
+    def _ask(self, producer: Producer, state: _State) -> None:
+        state.asking = True
+        state.asked_s = asyncio.get_running_loop().time()
+        self._scope.isolate(f"catching up with {self._route}", self._catch_up(producer, state))
+
+    async def _catch_up(self, producer: Producer, state: _State) -> None:
+        await self._subscribed.wait()
+        after = state.missing_after or 0
+        state.missing_after = None
+        try:
+            retained = await self._fetch(producer.tag, after)
+            if retained.incarnation == producer.incarnation:
+                self._take(producer, state, retained)
+        except (DecodeError, FrameRejected, SchemaMismatch, TaintExceeded) as error:
+            self._reject(error.reason if isinstance(error, FrameRejected) else "batch", self._route)
+            _log.warning("%s: the retained values cannot be used: %s", self._route, error)
+            self._follow(producer, state, missing_after=None)
+        except MeshfoldError as error:
+            self.unanswered += 1
+            _log.info("%s: the owner does not send its retained values: %s", self._route, error)
+            self._follow(producer, state, missing_after=after)
+        else:
+            self._follow(producer, state, missing_after=None)
+        finally:
+            state.asking = False
+
+    def _take(self, producer: Producer, state: _State, retained: Retained) -> None:
+        if state.waiting is None:
+            self._push_retained(producer, retained, retained.next_seq, (Taint.ORDER_KEYED,))
+            return
+        next_seq = retained.next_seq
+        if state.waiting:
+            next_seq = min(next_seq, state.waiting[0].header.first_seq)
+            # The others are in the waiting frames.
+            retained.events = [event for event in retained.events if event.seq < next_seq]
+        self._push_retained(producer, retained, next_seq, ())
+
+    def _follow(self, producer: Producer, state: _State, *, missing_after: int | None) -> None:
+        """Deliver the waiting frames, and later ones as they arrive."""
+        if missing_after is not None:
+            self.lost(producer, missing_after)
+        if state.waiting is None:
+            return
+        state.taints_next = missing_after is not None
+        waiting = state.waiting
+        state.waiting = None
+        for opened in waiting:
+            self.received(producer, opened)
+        self._on_following(producer)

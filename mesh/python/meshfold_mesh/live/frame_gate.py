@@ -1,0 +1,144 @@
+"""`FrameGate`: verifies and opens the frames of one route.
+
+Invariants: only what passes every check of the opener gets through; a refused frame is counted by its reason; the frames of one
+sender stay in order, also while one of them waits for its key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, Literal
+
+from meshfold_core.errors import (
+    FrameRejected,
+    KeyMissing,
+)
+from meshfold_core.model.route import Route
+from meshfold_core.ports.transport import Message
+from meshfold_mesh.live.catch_up import Producer
+from meshfold_mesh.live.lateness import LARGE_FRAME_BYTES, Lateness
+from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_security import Opened, Opener
+from meshfold_security.frame import FIRST_SEQ, HLC, N_EVENTS, SENDER, SENDER_TAG
+
+__all__ = ("FrameGate",)
+
+#: For this time after a producer was told our position, frames may arrive twice.
+REPEATED_MS: Final = 10_000
+#: Producers of large frames whose lateness is known.
+LARGE_PRODUCERS_MAX: Final = 64
+
+
+class FrameGate:
+    """The entrance of one incoming bridge.
+
+    :param on_opened: gets each frame that has passed
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        opener: Opener,
+        subjects: Subjects,
+        refusals: Refusals,
+        policy_sync: PolicySync,
+        route: Route[Any],
+        form: Literal["d", "m"],
+        on_opened: Callable[[Opened], None],
+    ) -> None:
+        self._opener = opener
+        self._clock = me.clock
+        self._subjects = subjects
+        self._reject = refusals.reject
+        self._policy_sync = policy_sync
+        self._route = route
+        self._form: Literal["d", "m"] = form
+        self._on_opened = on_opened
+        #: sender and incarnation in the header of this node's own frames
+        self._own = me.graph.producer + me.graph.incarnation
+        #: the last subject that was found to be one of this route
+        self._subject = ""
+        #: until then a frame that was seen before is no sign of an attack
+        self._repeats_until_ms = 0
+        self._closed = False
+        self._lateness: dict[bytes, Lateness] = {}
+        #: events of frames whose key never arrived
+        self.epoch_unknown = 0
+
+    def is_too_late(self, frame: bytes) -> bool:
+        """Return whether a frame that has just arrived should be skipped; see `Lateness`."""
+        if len(frame) < LARGE_FRAME_BYTES:
+            return False
+        if frame[SENDER] not in self._lateness and len(self._lateness) >= LARGE_PRODUCERS_MAX:
+            self._lateness.clear()
+        lateness = self._lateness.setdefault(frame[SENDER], Lateness())
+        sent_ms = int.from_bytes(frame[HLC]) >> 16
+        return lateness.skips(int.from_bytes(frame[FIRST_SEQ]), sent_ms, len(frame), self._clock.mono_ms())
+
+    def take(self, message: Message) -> None:
+        """Open a frame, keep it until its key arrives, or refuse it."""
+        if message.data[SENDER] == self._own:
+            return  # our own frame: this node also shares the route
+        if self._policy_sync.pending.holds(self._route.address, message.data[SENDER_TAG]):
+            # An earlier frame of this sender waits for its key, so this one waits behind it.
+            self._wait(message)
+            return
+        try:
+            if message.subject != self._subject:
+                self._check_subject(message.subject)
+            opened = self._opener.open_events(
+                self._form,
+                self._route.addr,
+                message.data,
+                allow_plain=self._route.secrecy == "none",
+                allow_unsigned=self._route.secrecy == "group",
+            )
+        except FrameRejected as error:
+            if error.reason != "replay" or self._clock.mono_ms() > self._repeats_until_ms:
+                self._reject(error.reason, self._route.text)
+        except KeyMissing as error:
+            if error.because == "epoch":
+                self._wait(message)
+            else:
+                self._reject("epoch", self._route.text)
+        else:
+            self._on_opened(opened)
+
+    def _check_subject(self, subject: str) -> None:
+        if self._subjects.address_of(self._form, subject) != self._route.addr:
+            raise FrameRejected("route", "the subject of another route")
+        self._subject = subject
+
+    def _wait(self, message: Message) -> None:
+        """Keep a frame until its key arrives."""
+        if self._closed:
+            return
+        sender = message.data[SENDER_TAG]
+        now_ms = self._clock.mono_ms()
+        self._policy_sync.pending.add(self._route.address, sender, message, now_ms, self.take, self._give_up)
+        self._policy_sync.request_keys()
+
+    def _give_up(self, message: Message) -> None:
+        """Count the events of a frame whose key did not arrive."""
+        self.epoch_unknown += int.from_bytes(message.data[N_EVENTS])
+        self._reject("epoch", self._route.text)
+
+    def accepts(self, producer: Producer) -> bool:
+        """Whether the opener accepts frames of this incarnation."""
+        return self._opener.replay.takes(*producer)
+
+    def first_waiting_seq(self, producer: Producer) -> int | None:
+        """The first event of a producer that waits for its key; None if none does."""
+        waiting = self._policy_sync.pending.first(self._route.address, producer.tag)
+        return None if waiting is None else int.from_bytes(waiting.data[FIRST_SEQ])
+
+    def expect_repeats(self) -> None:
+        """For `REPEATED_MS`, drop frames that were seen before without counting them as refused."""
+        self._repeats_until_ms = self._clock.mono_ms() + REPEATED_MS
+
+    def close(self) -> None:
+        """Let no further frames wait for their key."""
+        self._closed = True

@@ -1,0 +1,58 @@
+"""`GraphEvents`: the events of a route of the graph, for a handler that does not read them from the store."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from meshfold_core.graph import Graph
+from meshfold_core.kernel.queue_note import QueueNote
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.live.lanes import WaitingEvent
+from meshfold_native import EdgeCounters, notes
+
+__all__ = ("GraphEvents",)
+
+
+class GraphEvents:
+    """Has the events from when it is made. Implements `EventSource`, with the number of an event in its queue as the ticket."""
+
+    def __init__(self, graph: Graph, route: Route[Any], name: str) -> None:
+        self._stream = graph.stream(route)
+        note: QueueNote = notes(graph)[self._stream.number]
+        note.kind = "observer"
+        note.name = name
+        self._taken = 0
+        self._final: EdgeCounters | None = None
+        #: events that are not tried again
+        self.given_up_events = 0
+
+    @property
+    def counters(self) -> EdgeCounters:
+        """Those of its queue."""
+        return self._final or self._stream.counters
+
+    async def next(self) -> tuple[Event[Any], int] | None:
+        """Return the next event with its ticket, or None if the graph was closed."""
+        event = await anext(self._stream, None)
+        if event is None:
+            return None
+        self._taken += 1
+        return event, self._taken
+
+    def handled(self, events: Sequence[WaitingEvent[int]]) -> None:
+        """Do nothing, because there is no offset to save."""
+
+    def given_up(self, waiting: WaitingEvent[int], reason: str) -> None:
+        """Count an event."""
+        self.given_up_events += 1
+
+    def guard(self, event: Event[Any]) -> None:
+        """Return None: only a reader of the store knows of crashes."""
+
+    def close(self) -> None:
+        """Take no further events. Idempotent."""
+        if self._final is None:
+            self._final = self._stream.counters
+            self._stream.close()

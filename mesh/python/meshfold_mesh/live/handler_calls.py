@@ -1,0 +1,261 @@
+"""`HandlerCalls`: calls a handler with the events in its lanes, and tries again after an error.
+
+Invariants
+- Each event that is added ends once: it is `handled` when a call with it has returned, or `given_up`. Only a close leaves it unfinished.
+- An event is given up only after a call with it alone has failed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Any, Final, Generic, Protocol, TypeVar
+
+from meshfold_core.concurrency.scope import Scope, error_text
+from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_core.errors import Rejected
+from meshfold_core.graph import Graph
+from meshfold_core.model.event import Event
+from meshfold_core.model.failure_policy import Retry
+from meshfold_mesh.live.call_threads import CallThreads
+from meshfold_mesh.live.handler_spec import HandlerSpec
+from meshfold_mesh.live.lanes import Lanes, WaitingEvent
+from meshfold_mesh.telemetry import Recorder
+from meshfold_mesh.telemetry.app_spans import handler_span
+from meshfold_native import note_failure, with_payload
+
+__all__ = ("CLOSE_S", "FOR_EVER", "EventSource", "HandlerCalls")
+
+T = TypeVar("T")
+
+#: The default on a durable route. At these pauses, its attempts last for centuries.
+FOR_EVER: Final = Retry(999_999_999, backoff_max=30.0)
+#: Events that wait for one handler, unless its calls together take more than half of that.
+WAITING_MAX: Final = 4096
+#: Seconds of calls after which the node's other tasks get a turn, also if the handler awaits nothing.
+TURN_S: Final = 0.005
+#: Seconds after which a call that has not returned is a problem.
+STALLED_S: Final = 60.0
+#: Seconds that a close waits for the calls that run.
+CLOSE_S: Final = 5.0
+
+
+class EventSource(Protocol[T]):
+    """Where the events of a handler come from."""
+
+    def handled(self, events: Sequence[WaitingEvent[T]]) -> None:
+        """Note that the handler has returned for these events."""
+        ...
+
+    def given_up(self, waiting: WaitingEvent[T], reason: str) -> None:
+        """Note that an event is not tried again."""
+        ...
+
+    def guard(self, event: Event[Any]) -> AbstractAsyncContextManager[None] | None:
+        """Return the block in which an event has to be handled alone, if it has to. Called right before each call, in its task."""
+        ...
+
+
+class HandlerCalls(Generic[T]):
+    """The calls of one handler. They end with the scope.
+
+    :param what: the handler in messages
+    :param counters: gets the events that were `handled`, and the calls that have `failed`
+    """
+
+    #: False if the function reports its exceptions itself, and has its own timeout
+    is_observed = True
+
+    def __init__(
+        self,
+        graph: Graph,
+        recorder: Recorder,
+        scope: Scope,
+        spec: HandlerSpec,
+        retry: Retry,
+        source: EventSource[T],
+        what: str,
+        counters: Counter[str],
+    ) -> None:
+        self._graph = graph
+        self._recorder = recorder
+        self._spec = spec
+        self._retry = retry
+        self._source = source
+        self._what = what
+        self._counters = counters
+        self._lanes = Lanes[T](keyless_in_order=spec.concurrency == 1, most=spec.batch or 1)
+        self._threads = CallThreads(spec.name, spec.function)
+        scope.defer(self._threads.close)
+        self._scope = scope.child("calls")
+        #: the events that are not finished, and those of them that have failed
+        self.waiting = 0
+        self._failing = 0
+        self._workers = 0
+        #: the events of the running call, if the concurrency is 1
+        self.taken: Sequence[WaitingEvent[T]] = ()
+        #: the first event of each running call, with the time at which it began
+        self._running: dict[WaitingEvent[T], float] = {}
+        self._is_watched = False
+        self._is_stopping = False
+        #: set when events are added or finished
+        self._changed = asyncio.Event()
+
+    @property
+    def is_calling(self) -> bool:
+        """Whether a call has not returned yet."""
+        return bool(self._running)
+
+    async def wait_for_room(self) -> None:
+        """Return when further events may be added."""
+        most = max(WAITING_MAX, 2 * (self._spec.batch or 1) * self._spec.concurrency)
+        while self.waiting >= most:
+            self._changed.clear()
+            await self._changed.wait()
+
+    def add(self, event: Event[Any], ticket: T, key: str | None = None) -> None:
+        """Let the handler have an event, after the earlier ones of its key.
+
+        :param key: None is that of the event
+        """
+        self.waiting += 1
+        self._lanes.add(event, ticket, self._scope.loop.time(), key)
+        self._changed.set()
+        self._add_worker()
+
+    async def stop(self) -> None:
+        """Begin no further call, and give those that run `CLOSE_S` to end."""
+        self._is_stopping = True
+        self._changed.set()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_S):
+                while self._running:
+                    self._changed.clear()
+                    await self._changed.wait()
+
+    def _add_worker(self) -> None:
+        if len(self._running) == self._workers < self._spec.concurrency and self._lanes.first is not None:
+            self._workers += 1
+            self._scope.spawn("calling", self._work())
+
+    async def _work(self) -> None:
+        loop = self._scope.loop
+        turn_ends_s = loop.time() + TURN_S
+        try:
+            while not self._is_stopping and (first := self._lanes.first) is not None:
+                left_s = first.arrived_s + self._spec.linger_s - loop.time()
+                if left_s > 0 and not first.attempts and self._lanes.free_events < first.most:
+                    self._changed.clear()
+                    await wait_for_event(self._changed, max(left_s, 0.001))
+                    continue
+                guard = self._source.guard(first.event)
+                await self._attempt(self._lanes.take(alone=guard is not None), guard)
+                if loop.time() >= turn_ends_s:
+                    await asyncio.sleep(0)
+                    turn_ends_s = loop.time() + TURN_S
+        finally:
+            self._workers -= 1
+
+    async def _attempt(
+        self, taken: list[WaitingEvent[T]], guard: AbstractAsyncContextManager[None] | None
+    ) -> None:
+        self.taken = taken
+        self._running[taken[0]] = self._scope.loop.time()
+        self._add_worker()
+        if not self._is_watched and self.is_observed:
+            self._is_watched = True
+            self._scope.call_later(STALLED_S / 4, self._watch)
+        try:
+            if guard is None:
+                error = await self._call(taken)
+            else:
+                async with guard:
+                    error = await self._call(taken)
+        finally:
+            self.taken = ()
+            del self._running[taken[0]]
+            self._changed.set()
+        if error is None:
+            self._counters["handled"] += len(taken)
+            self._end(taken)
+            self._source.handled(taken)
+        else:
+            self._failed(taken, error)
+
+    async def _call(self, taken: list[WaitingEvent[T]]) -> BaseException | None:
+        spec = self._spec
+        try:
+            events = [waiting.event for waiting in taken]
+            items = events if spec.takes_events else [event.value for event in events]
+            argument = items if spec.batch else items[0]
+            with handler_span(self._recorder, spec.name, events):
+                result = spec.function(argument) if spec.is_async else await self._threads.call(argument)
+                while inspect.isawaitable(result):
+                    result = await result
+        except Exception as error:  # noqa: BLE001 - it is tried again, or given up
+            return error
+        except asyncio.CancelledError as error:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+            # The handler has waited for something that was cancelled.
+            return error
+        return None
+
+    def _failed(self, taken: list[WaitingEvent[T]], error: BaseException) -> None:
+        reason = error_text(error)
+        is_rejected = isinstance(error, Rejected)
+        if not is_rejected:
+            self._counters["failed"] += 1
+            if self.is_observed:
+                note_failure(self._graph, 0, f"{self._what}: {reason}")
+                self._scope.note_exception(self._what, error)
+            self._failing += sum(not waiting.attempts for waiting in taken)
+        for waiting in taken:
+            waiting.attempts += not is_rejected
+            waiting.most = (len(taken) + 1) // 2
+        first = taken[0]
+        is_over = is_rejected or first.attempts > self._retry.times
+        if not is_over:
+            what = f"{self._what} has failed for the event {first.event.id} (attempt {first.attempts}), and tries again"
+            self._scope.report("failing", f"{what}: {reason}")
+            self._scope.call_later(self._retry.pause(first.attempts), partial(self._repeat, taken))
+        elif len(taken) > 1:
+            self._repeat(taken)
+        else:
+            self._end(taken)
+            self._source.given_up(first, reason)
+
+    def _repeat(self, taken: list[WaitingEvent[T]]) -> None:
+        for waiting in taken:
+            # An event keeps its decoded value, which the failed call may have changed.
+            if (payload := waiting.event.payload) is not None:
+                waiting.event = with_payload(waiting.event, waiting.event.route, payload)
+        self._lanes.release(taken, again=True)
+        self._changed.set()
+        self._add_worker()
+
+    def _end(self, taken: list[WaitingEvent[T]]) -> None:
+        self._lanes.release(taken, again=False)
+        self.waiting -= len(taken)
+        if self._failing:
+            self._failing -= sum(bool(waiting.attempts) for waiting in taken)
+            if not self._failing:
+                self._scope.clear("failing")
+
+    def _watch(self) -> None:
+        self._is_watched = bool(self._running)
+        oldest = next(iter(self._running.items()), None)
+        left_s = STALLED_S if oldest is None else oldest[1] + STALLED_S - self._scope.loop.time()
+        if oldest is not None and left_s <= 0:
+            what = f"{self._what} has not returned for {STALLED_S:g} s with the event {oldest[0].event.id}"
+            self._scope.report("stalled", f"{what}: find out what it waits for")
+        else:
+            self._scope.clear("stalled")
+        if self._is_watched:
+            self._scope.call_later(left_s if 0 < left_s < STALLED_S / 4 else STALLED_S / 4, self._watch)

@@ -1,0 +1,113 @@
+"""`HandlerSpec`: a function that was given to `Node.on`, with its checked options."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, get_args, get_origin
+
+from meshfold_core.concurrency.async_functions import is_async
+from meshfold_core.durations import Duration, to_seconds
+from meshfold_core.errors import WiringError
+from meshfold_core.model.event import Event
+from meshfold_core.model.failure_policy import Retry, plain_retry
+from meshfold_mesh.base.partition_key import Key
+
+__all__ = ("HandlerSpec",)
+
+CONCURRENCY_MAX: Final = 1024
+BATCH_MAX: Final = 65_536
+LINGER_S_MAX: Final = 3600.0
+
+
+@dataclass(frozen=True, slots=True)
+class HandlerSpec:
+    """How a handler is called."""
+
+    function: Callable[[Any], object]
+    name: str
+    is_async: bool
+    #: whether it takes events, and not their values
+    takes_events: bool
+    concurrency: int
+    #: None tries for ever on a durable route, and once on a live one
+    retry: Retry | None
+    #: the longest list that it takes; None if it takes one event
+    batch: int | None
+    linger_s: float
+    #: the key for its partitions
+    by: Key = None
+
+    @classmethod
+    def of(
+        cls,
+        function: Callable[[Any], object],
+        name: str,
+        concurrency: int,
+        retry: Retry | None,
+        batch: int | None,
+        linger: Duration | None,
+        by: Key = None,
+    ) -> HandlerSpec:
+        """Check the arguments of `Node.on`.
+
+        :raises WiringError: if one is invalid
+        """
+        _check_number("concurrency", concurrency, CONCURRENCY_MAX)
+        if batch is not None:
+            _check_number("batch", batch, BATCH_MAX)
+        elif linger is not None:
+            raise WiringError("linger= is the time to fill a batch", fix="pass batch=, too", item="linger")
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise WiringError(
+                f"{name} is a generator, so a call would not run it", fix="remove `yield`", item=name
+            )
+        return cls(
+            function,
+            name,
+            is_async(function),
+            _takes_events(function, name),
+            concurrency,
+            None if retry is None else plain_retry(retry),
+            batch,
+            _seconds(linger),
+            by,
+        )
+
+
+def _check_number(option: str, number: object, most: int) -> None:
+    if type(number) is not int or not 1 <= number <= most:
+        raise WiringError(f"a handler cannot have {option}={number!r}", fix=f"use 1 to {most}", item=option)
+
+
+def _seconds(linger: Duration | None) -> float:
+    seconds = to_seconds(linger or 0.0, "linger")
+    if not 0 <= seconds <= LINGER_S_MAX:
+        raise WiringError(
+            f"a handler cannot have linger={linger!r}", fix="use at most an hour", item="linger"
+        )
+    return seconds
+
+
+def _takes_events(function: Callable[[Any], object], name: str) -> bool:
+    """Return whether the parameter is annotated as an `Event`, or as a list of them."""
+    try:
+        signature = inspect.signature(function)
+    except (TypeError, ValueError):
+        return False
+    try:
+        (parameter,) = signature.bind(None).arguments
+    except TypeError:
+        raise WiringError(
+            f"{name} cannot be called with one argument",
+            fix="let it take the value, the event, or a list of them",
+            item=name,
+        ) from None
+    try:
+        annotation = inspect.signature(function, eval_str=True).parameters[parameter].annotation
+    except (NameError, AttributeError, TypeError):
+        # It names something that is local, or imported only for type checkers.
+        return bool(re.search(r"\bEvent\b", str(signature.parameters[parameter].annotation)))
+    return any((get_origin(part) or part) is Event for part in (annotation, *get_args(annotation)))

@@ -1,0 +1,365 @@
+"""`IncomingBridge`: reads a route of another node into the local graph.
+
+A frame passes the `FrameGate`, is put in order with the retained values by `CatchUp`, and enters the graph through the `Feed`.
+This file connects them, and applies the tallies of producers: a gap in the numbers is counted as lost events.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, Final, Literal
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import (
+    SchemaMismatch,
+)
+from meshfold_core.model.event import Event
+from meshfold_core.model.registry import FrameKind, Taint
+from meshfold_core.model.route import Route
+from meshfold_core.ports.transport import Message, Subscribed
+from meshfold_mesh.live.accounts import Keyless, LiveAccounts
+from meshfold_mesh.live.base import Bridge
+from meshfold_mesh.live.catch_up import CatchUp, Producer
+from meshfold_mesh.live.credit_sender import CreditSender
+from meshfold_mesh.live.feed import Feed
+from meshfold_mesh.live.frame_gate import FrameGate
+from meshfold_mesh.live.mismatches import Mismatches
+from meshfold_mesh.live.pause import Pause
+from meshfold_mesh.live.rate import RateMeter
+from meshfold_mesh.live.retained_client import Retained, RetainedClient
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.route_claims import RouteUse
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.records import Credit, Tally, encode
+from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_security import Opened
+
+__all__ = ("IncomingBridge",)
+
+#: On a quiet route, only every so many heartbeats look for the first local reader that limits producers. Each frame does, too.
+QUIET_BEATS: Final = 8
+#: Seconds until losses are counted again, while frames wait for their key.
+RECOUNT_S: Final = 1.0
+
+
+class IncomingBridge(Bridge):
+    """Reads a route of another node into this graph. `form` is `d` for whole events, `m` for metadata only."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        records: Records,
+        scope: Scope,
+        route: Route[Any],
+        *,
+        form: Literal["d", "m"],
+        policy_sync: PolicySync,
+        retained: RetainedClient,
+        on_end: Callable[[], None],
+    ) -> None:
+        """Read a route.
+
+        :param on_end: called when the bridge has failed or is closed
+        """
+        super().__init__(route, scope)
+        self.form: Literal["d", "m"] = form
+        #: how heartbeats name this bridge
+        self.use = str(RouteUse(form, route.address))
+        graph = me.graph
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
+        self._clock = me.clock
+        self._on_end = on_end
+        self._subscription: Subscribed | None = None
+        self._subscribed_ms = 0
+        #: producers whose tally covers frames that wait for their key
+        self._recounts: dict[Producer, asyncio.TimerHandle] = {}
+        #: the tally that was applied last, while applying it again would change nothing
+        self._settled: Tally | None = None
+        #: how often it came again
+        self._unchanged = 0
+        self._pause = Pause()
+        self._mismatches = Mismatches(self._scope)
+        self._gate = FrameGate(
+            me,
+            sealing.opener,
+            connection.subjects,
+            records.refusals,
+            policy_sync,
+            route,
+            form,
+            self._on_opened,
+        )
+        self.inlet = graph.links.inlet(route, name="bridge")
+        self._accounts = LiveAccounts(graph, self._clock, route, self.inlet)
+        reject = records.refusals.reject
+        self._feed = Feed(
+            graph, self._clock, route, self.inlet, self._accounts, reject, with_payloads=form == "d"
+        )
+        self._credit = CreditSender(
+            graph,
+            route,
+            self.inlet,
+            scope=self._scope,
+            send=self._send_credit,
+            with_payloads=self.form == "d",
+        )
+        self._catch_up = CatchUp(
+            route.text,
+            self._scope,
+            fetch=partial(self._fetch, retained),
+            push_retained=self._push_retained,
+            push=self._push,
+            on_following=self._check_ready,
+            reject=reject,
+        )
+        self._scope.defer(self._close)
+        self._scope.spawn_threadsafe("subscribing", partial(self._subscribe, policy_sync))
+
+    async def _subscribe(self, policy_sync: PolicySync) -> None:
+        await policy_sync.wait_until_online()
+        subject = self._connection.subjects.route_any_site(self.form, self.route.addr)
+        self._subscription = await self._connection.transport.subscribe(subject, self._on_arrival)
+        self._subscribed_ms = self._clock.mono_ms()
+        self._catch_up.subscribed()
+
+    async def _fetch(self, client: RetainedClient, owner: bytes, after: int) -> Retained:
+        """Fetch retained values. Their `began` is kept only if the first frame should have arrived here."""
+        self._accounts.make_room()
+        reading_ms = self._clock.mono_ms() - self._subscribed_ms
+        retained = await client.fetch(owner, self.route, self.form, after)
+        # Metadata is sent only after a reader has asked for it.
+        if retained.began is not None and (retained.began.age_ms >= reading_ms or self.form == "m"):
+            retained.began = None
+        return retained
+
+    async def _send_credit(self, credit: Credit) -> None:
+        subject = self._connection.subjects.route("c", self.route.addr)
+        frame = self._sealing.sealer.seal_members(
+            FrameKind.CREDIT,
+            encode(credit),
+            hlc=self._clock.stamp(),
+            policy_epoch=self._trust.policy_epoch,
+            subject=subject,
+        )
+        await self._connection.transport.publish(subject, frame)
+
+    def _check_ready(self, producer: Producer) -> None:
+        """Become ready if the frames of a producer are accepted and delivered as they arrive."""
+        readable = producer not in self._mismatches and self._catch_up.follows(producer)
+        if readable and self._gate.accepts(producer):
+            self._on_readable(producer)
+
+    @property
+    def listens(self) -> bool:
+        """Whether it wants frames. After a mismatch of schemas it does, because the producer may be upgraded."""
+        if self._state == "failed":
+            return not self._broken and isinstance(self._failure, SchemaMismatch)
+        return self._state != "closed"
+
+    def _on_readable(self, producer: Producer) -> None:
+        if self._mismatches:
+            self._mismatches.replaced(producer.tag)
+        if self._state == "failed" and self.listens:
+            self._recover()
+        self._become_ready()
+
+    def _on_mismatch(self, producer: Producer, error: SchemaMismatch) -> None:
+        """A bridge that was never ready fails, until it has a producer that it can read."""
+        self._mismatches.add(producer, error)
+        if self._state == "starting":
+            self._fail(error)
+
+    def _on_arrival(self, message: Message) -> None:
+        if self._pause.is_on:
+            self._pause.keep(partial(self._gate.take, message), len(message.data))
+        # A reader that limits its producers skips nothing.
+        elif not self._gate.is_too_late(message.data) or self.inlet.window() is not None:
+            self._gate.take(message)
+
+    def _on_opened(self, opened: Opened) -> None:
+        if opened.partial:
+            self._accounts.frames += 1
+        else:
+            self._catch_up.received(Producer(opened.sender.tag, opened.header.incarnation), opened)
+
+    def position(self, producer: Producer) -> int | None:
+        """The number of the last event of a producer that is here. None if this bridge does not follow it."""
+        if self._state != "ready" or not self._catch_up.follows(producer):
+            return None
+        self._gate.expect_repeats()
+        return self.inlet.last_seq(*producer)
+
+    def pause(self) -> None:
+        """Keep what arrives until `unpause`, or until it is too much, because earlier frames may be missing."""
+        self._pause.begin()
+
+    def insert(self, missed: Iterable[Message]) -> None:
+        """Handle frames before those that are kept. Does nothing if the pause has ended."""
+        if self._pause.is_on:
+            for message in missed:
+                self._gate.take(message)
+
+    def unpause(self) -> None:
+        """Handle what was kept, and from now on what arrives."""
+        self._pause.end()
+
+    def _push(self, opened: Opened, taints: Sequence[Taint]) -> None:
+        header = opened.header
+        producer = Producer(header.sender_tag, header.incarnation)
+        try:
+            taken = self._feed.push(opened, taints)
+        except SchemaMismatch as error:
+            if self._feed.intake.converters.knows(header.schema_id):
+                self._on_mismatch(producer, error)
+            else:
+                self._settled = None
+            return
+        if taken is None:
+            return
+        if taken.lost:
+            self._catch_up.lost(producer, taken.first_seq - taken.lost - 1)
+        self._credit.received(*producer, len(opened.payload or b""))
+        if self._state != "ready" or self._mismatches:
+            self._on_readable(producer)
+
+    def _push_retained(
+        self, producer: Producer, retained: Retained, next_seq: int, taints: Sequence[Taint]
+    ) -> None:
+        try:
+            self._feed.intake.converters.find(retained.schema_id, retained.description)
+        except SchemaMismatch as error:
+            self._on_mismatch(producer, error)
+            retained.events = []
+            retained.began = None
+        else:
+            self._mismatches.ended(producer)
+        follows = self._catch_up.follows(producer)
+        if not follows and (waiting_seq := self._gate.first_waiting_seq(producer)) is not None:
+            # The rest comes with the frames that wait for their key.
+            next_seq = min(next_seq, max(1, waiting_seq))
+            retained.events = [event for event in retained.events if event.seq < next_seq]
+        self._feed.push_retained(producer, retained, next_seq, taints, follows=follows)
+
+    def on_tally(self, producer: Producer, tally: Tally, *, look: bool) -> bool:
+        """Apply a producer's tally: events that it sent and this node does not have are lost.
+
+        Frames that were sent before the tally arrive before it, so this also detects a loss at the end. It is applied
+        after the frames that have arrived. Return whether the route is quiet: the same tally then changes nothing without `look`.
+
+        :param look: whether a quiet route looks for a local reader that limits producers
+        """
+        if tally is self._settled:
+            self._unchanged += 1
+            if (look or self._unchanged < QUIET_BEATS) and self._credit.heartbeat(*producer):
+                self._unchanged = 0
+            return self._unchanged >= QUIET_BEATS
+        if self._pause.is_on:
+            self._pause.keep(partial(self._apply, producer, tally), 0)
+        elif self._subscription is not None:
+            self._subscription.behind(lambda: self._apply(producer, tally))
+        else:
+            self._apply(producer, tally)
+        return False
+
+    def _apply(self, producer: Producer, tally: Tally) -> None:
+        if self._state == "closed":
+            # The producer does not know that yet. What it sends from now on is not offered to this bridge.
+            return
+        if self._catch_up.follows(producer) and not self._feed.intake.converters.knows(tally.schema_id):
+            what = f"{self.route.text} is shared with another schema, {tally.schema_name}, which is not described"
+            self._mismatches.add(producer, SchemaMismatch(what, route=self.route.text))
+            # The description comes with the retained values.
+            self._catch_up.lost(producer, 0)
+        self._accounts.keep(producer, tally)
+        self._catch_up.heartbeat(producer)
+        self._count_lost(producer)
+        self._credit.heartbeat(*producer)
+        self._check_ready(producer)
+        complete = self._catch_up.complete(producer) and producer not in self._recounts
+        settled = self._state == "ready" and complete and not self.inlet.held
+        self._settled = tally if settled else None
+        self._unchanged = 0
+
+    def _count_lost(self, producer: Producer) -> None:
+        """Count the events that a producer has sent, and that are neither here nor wait for their key."""
+        if (timer := self._recounts.pop(producer, None)) is not None:
+            timer.cancel()
+        tally = self._accounts.newest_tally(producer)
+        if tally is None or not self._catch_up.follows(producer) or self._state == "closed":
+            return
+        last_seq = tally.sent_seq
+        if (waiting_seq := self._gate.first_waiting_seq(producer)) is not None:
+            last_seq = min(last_seq, waiting_seq - 1)
+            # This tally may be the last.
+            self._recounts[producer] = self._scope.call_later(RECOUNT_S, partial(self._count_lost, producer))
+        if last_seq > 0 and (lost := self.inlet.expect(*producer, last_seq)):
+            self._catch_up.lost(producer, last_seq - lost)
+
+    def _fail(self, error: BaseException) -> None:
+        super()._fail(error)
+        self._on_end()
+
+    def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
+        """Note that an incarnation has ended. After an unclean stop it may have sent more than its last tally says."""
+        producer = Producer(tag, incarnation)
+        self._settled = None
+        self._catch_up.ended(producer)
+        self._credit.ended(*producer)
+        if self._state != "failed":
+            self._mismatches.ended(producer)
+        if not clean:
+            self._accounts.crashed(producer)
+
+    def flow(self, reader: str) -> list[FlowRow]:
+        """The accounting of each incarnation of a producer: `offered = delivered + dropped + pending`.
+
+        Until an open bridge has heard a producer, it has one row without a producer. The node adds `producer_name` and `ended`.
+        """
+        keyless = Keyless(self._recounts, self._gate.epoch_unknown)
+        rows = self._accounts.rows(reader, keyless)
+        if rows or self._state in ("closed", "failed"):
+            return rows
+        return [self._accounts.empty_row(reader, keyless)]
+
+    def latest(self) -> Event[Any] | None:
+        """The newest event of the route in this graph."""
+        return self._feed.latest()
+
+    @property
+    def rate(self) -> RateMeter:
+        """The measured rate and latency."""
+        return self._accounts.rate
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """Over all producers: `frames`, `delivered`, `dropped` by reason, `held` events that wait for credit, `credit_words`
+        (messages sent), and `unanswered` queries for retained values.
+        """
+        delivered, dropped = self._accounts.totals()
+        return {
+            "frames": self._accounts.frames,
+            "delivered": delivered,
+            "dropped": dropped,
+            "held": self.inlet.held,
+            "credit_words": self._credit.sent,
+            "unanswered": self._catch_up.unanswered,
+        }
+
+    async def _close(self) -> None:
+        self.unpause()
+        self._become_closed()
+        self._gate.close()
+        self._on_end()
+        if self._subscription is not None:
+            await self._subscription.close()

@@ -1,0 +1,84 @@
+"""`Intake`: the one way on which a batch from another node becomes events of this one.
+
+Every reader has an intake for each route: a live bridge, a reader of the store or of another site, and a task. It `convert`s
+payloads to the route's schema and adds taints. Then it can `push` the batch into a graph, or return its `events`.
+
+A call that raises has delivered nothing. What happens to the batch then is up to the reader.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from meshfold_core.errors import DecodeError
+from meshfold_core.links.inlet import Inlet, InletReceipt
+from meshfold_core.model.event import Event
+from meshfold_core.model.registry import Taint
+from meshfold_core.model.route import Route
+from meshfold_core.schema import rewrite_payloads
+from meshfold_mesh.base.converters import Converters
+from meshfold_mesh.live.batch import Batch
+from meshfold_native import batch_events
+
+__all__ = ("Intake",)
+
+
+class Intake:
+    """Takes in the batches of one route, or of all that its placeholders match.
+
+    :param reject: counts a refusal, by its reason and its route
+    """
+
+    def __init__(self, route: Route[Any], reject: Callable[[str, str], object]) -> None:
+        self.route = route
+        self._reject = reject
+        self.converters = Converters(route)
+        #: what every event of this route gets
+        self.taints: tuple[Taint, ...] = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
+
+    def convert(self, schema_id: bytes, payload: bytes | None, description: bytes = b"") -> bytes | None:
+        """Return a payload section in the route's schema. A value that cannot be converted is left out, and rejected.
+
+        :raises SchemaMismatch: if the route does not read that schema
+        """
+        if schema_id == self.route.schema.id:
+            return payload
+        convert = self.converters.find(schema_id, description)
+
+        def convert_or_reject(data: bytes) -> bytes | None:
+            try:
+                return convert(data)
+            except DecodeError:
+                self._reject("schema", self.route.text)
+                return None
+
+        return None if payload is None else rewrite_payloads(payload, convert_or_reject)
+
+    def push(self, inlet: Inlet, batch: Batch, taints: Sequence[Taint] = ()) -> InletReceipt:
+        """Push a batch into a graph. Raises as `convert` and `Inlet.push`."""
+        return inlet.push(
+            batch.meta,
+            self.convert(batch.schema_id, batch.payload, batch.description),
+            producer=batch.producer,
+            incarnation=batch.incarnation,
+            taints=self._taints_of(batch, taints),
+        )
+
+    def events(self, batch: Batch, taints: Sequence[Taint] = ()) -> list[Event[Any]]:
+        """Return the events of a batch, without those that an earlier one had.
+
+        :raises SchemaMismatch: as `convert`
+        :raises DecodeError: if the sections are not a batch
+        """
+        payload = self.convert(batch.schema_id, batch.payload, batch.description)
+        all_taints = list(self._taints_of(batch, taints))
+        key = self.route.addr.key_of(batch.route.addr)
+        route = self.route if key is None else batch.route
+        events = batch_events(route, batch.meta, payload, batch.producer, batch.incarnation, all_taints, key)
+        return events[batch.seen :]
+
+    def _taints_of(self, batch: Batch, taints: Sequence[Taint]) -> tuple[Taint, ...]:
+        if batch.late:
+            return (*self.taints, *taints, Taint.ORDER_POSSIBLY_OUT_OF_ORDER)
+        return (*self.taints, *taints)

@@ -1,0 +1,112 @@
+"""`Lanes`: the events that wait for a handler, and the order in which it gets them. It has no clock, and calls nothing.
+
+Nouns
+- A **lane** has the waiting events of one key, in order. Events without a key share one lane, unless calls may run at once.
+- A lane is **held** from `take` until `release`: during a call, and during the pause after a failed one.
+
+Invariants
+- Events of a lane are taken in order, and none is taken while the lane is held.
+- Among the lanes that are not held, the event that came first is taken first.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+from meshfold_core.model.event import Event
+
+__all__ = ("Lanes", "WaitingEvent")
+
+T = TypeVar("T")
+
+
+@dataclass(eq=False, slots=True)
+class WaitingEvent(Generic[T]):
+    """An event in its lane, with what its source needs to finish it."""
+
+    event: Event[Any]
+    ticket: T
+    #: in the order of arrival
+    number: int
+    lane: str | int | None
+    arrived_s: float
+    #: the most events of a call with it. A list that fails is halved, to find the event that causes it
+    most: int
+    attempts: int = 0
+
+
+class Lanes(Generic[T]):
+    """The lanes of one handler.
+
+    :param keyless_in_order: whether the events without a key share a lane
+    :param most: the most events of a call
+    """
+
+    def __init__(self, *, keyless_in_order: bool, most: int) -> None:
+        self._keyless_in_order = keyless_in_order
+        self._most = most
+        self._lanes: dict[str | int | None, deque[WaitingEvent[T]]] = {}
+        #: the number of the first event and the lane, for each lane that is not held; a heap
+        self._free: list[tuple[int, deque[WaitingEvent[T]]]] = []
+        self._added = 0
+        #: the events in lanes that are not held
+        self.free_events = 0
+        self._held: set[str | int | None] = set()
+
+    @property
+    def first(self) -> WaitingEvent[T] | None:
+        """The event that `take` would begin with."""
+        return self._free[0][1][0] if self._free else None
+
+    def add(self, event: Event[Any], ticket: T, now_s: float, by: str | None = None) -> None:
+        """Add an event at the end of its lane."""
+        self._added += 1
+        given = event.key if by is None else by
+        key = self._added if given is None and not self._keyless_in_order else given
+        lane = self._lanes.get(key)
+        if lane is None:
+            lane = self._lanes[key] = deque()
+            heapq.heappush(self._free, (self._added, lane))
+        lane.append(WaitingEvent(event, ticket, self._added, key, now_s, self._most))
+        self.free_events += key not in self._held
+
+    def take(self, *, alone: bool = False) -> list[WaitingEvent[T]]:
+        """Take the events of one call, and hold their lanes. There must be a `first`."""
+        assert self.first is not None
+        most = self.first.most
+        taken: list[WaitingEvent[T]] = []
+        #: as `_free`, for the lanes that this call holds
+        own: list[tuple[int, deque[WaitingEvent[T]]]] = []
+        while len(taken) < (1 if alone else most) and (own or self._free):
+            heap = own if own and (not self._free or own[0][0] < self._free[0][0]) else self._free
+            lane = heap[0][1]
+            if lane[0].most != most:
+                break
+            heapq.heappop(heap)
+            if heap is self._free:
+                self._held.add(lane[0].lane)
+                self.free_events -= len(lane)
+            taken.append(lane.popleft())
+            if lane:
+                heapq.heappush(own, (lane[0].number, lane))
+        return taken
+
+    def release(self, taken: Sequence[WaitingEvent[T]], *, again: bool) -> None:
+        """End the hold on the lanes of what `take` has returned.
+
+        :param again: put the events back at the front
+        """
+        for waiting in reversed(taken) if again else ():
+            self._lanes[waiting.lane].appendleft(waiting)
+        for key in dict.fromkeys(waiting.lane for waiting in taken):
+            self._held.remove(key)
+            lane = self._lanes[key]
+            if lane:
+                heapq.heappush(self._free, (lane[0].number, lane))
+                self.free_events += len(lane)
+            else:
+                del self._lanes[key]

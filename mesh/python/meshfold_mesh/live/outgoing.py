@@ -1,0 +1,327 @@
+"""`OutgoingBridge`: publishes a route of the local graph to the mesh, one batch of events in each sealed frame.
+
+The engine does the work for each event; this file runs once for each frame. Events wait in the `SendQueue`, the `Pacer` says when
+a frame is due, and the `FrameWriter` seals and publishes it. Signing and verifying a frame costs 0.1 ms whatever its size, so
+events are collected for 1 ms, up to 512 KiB. `express` skips that wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from threading import get_ident
+from typing import Any
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.model.policy import FlowPolicy
+from meshfold_core.model.route import Route
+from meshfold_mesh.live.activity import Activity
+from meshfold_mesh.live.audience import Announcer, Audience
+from meshfold_mesh.live.base import Bridge
+from meshfold_mesh.live.credit_receiver import CreditReceiver
+from meshfold_mesh.live.frame_writer import FrameWriter
+from meshfold_mesh.live.pacer import BATCH_WINDOW_S, Pacer
+from meshfold_mesh.live.sealing_rule import SealingRule
+from meshfold_mesh.live.send_queue import SendQueue
+from meshfold_mesh.live.sent_frames import SentFrame, SentFrames
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.live import Beginning
+from meshfold_mesh.protocol.records import Tally
+from meshfold_mesh.rpc.write_server import WriteServer
+
+__all__ = ("OutgoingBridge",)
+
+#: Bytes of events in one frame, each counted with 64 more: about half of the broker's limit without compression.
+FRAME_BYTES_MAX = 512 * 1024
+FRAME_EVENTS_MAX = 4096
+#: Seconds in which events are collected on a request route that no member reads. Its frames would only delay the next answers.
+UNREAD_WINDOW_S = 0.05
+#: Seconds between two attempts while keys or a confirmed policy are missing, and until that is reported as a problem.
+RETRY_S = 0.25
+REPORT_S = 5.0
+#: Frames that are sent before other work of the event loop gets its turn.
+FRAMES_AT_ONCE_MAX = 4
+
+
+class OutgoingBridge(Bridge):
+    """Publishes a route of this graph to the mesh."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        records: Records,
+        scope: Scope,
+        route: Route[Any],
+        *,
+        rule: SealingRule,
+        audience: Audience,
+        announcer: Announcer,
+        sent: SentFrames,
+        activity: Activity,
+        express: bool,
+        on_demand: bool,
+        flow: FlowPolicy,
+        write_server: WriteServer | None,
+    ) -> None:
+        """Share a route.
+
+        :param sent: keeps the frames that were sent
+        :param on_demand: whether nothing is sent before a live reader is known, because the route is also stored
+        :param write_server: accepts write requests while the bridge is open
+        """
+        super().__init__(route, scope)
+        self._transport = connection.transport
+        self._clock = me.clock
+        self._rule = rule
+        self._audience = audience
+        self._activity = activity
+        self._address = route.address
+        self._express = express
+        self._on_demand = on_demand
+        self._sends_retained = True
+        self._write_server = write_server
+        self._loop_thread = 0
+        self._retry: asyncio.Handle | None = None
+        #: whether events wait until the readers are back after an outage
+        self._held = False
+        self._closing = False
+        self._credit = (
+            CreditReceiver(me, trust.book, sealing.opener, connection, records.refusals, route)
+            if flow.backpressure == "propagate"
+            else None
+        )
+        #: whether any reader sends credit
+        self._credited = False
+        self._writer = FrameWriter(me, trust, sealing, connection, records, route, audience, sent)
+        # A publisher that can wait for the tap must not also be its reader. On the write plane, the answer to a request comes first.
+        sends_in_publish = flow.overflow not in ("block", "reject") and route.addr.plane != "write"
+        self._pacer = Pacer(self._scope, self._pump, self._pending, sends_in_publish=sends_in_publish)
+        self._queue = SendQueue(me.graph, me.clock, route, flow, self._on_ready)
+
+        if self._credit is not None:
+            self._queue.tap.tell_credit(self._credit.credit.readers)
+        self._scope.defer(self._close_queue)
+        self._scope.defer(self._flush)
+        if write_server is not None:
+            self._scope.defer(write_server.close)
+        self._scope.spawn_threadsafe("starting to send", partial(self._run, connection, announcer))
+
+    def _pending(self) -> int:
+        return self._queue.tap.pending
+
+    def _on_ready(self) -> None:
+        """Called in the publisher's thread when the queue is no longer empty."""
+        if get_ident() != self._loop_thread or self._state != "ready":
+            self._scope.call_soon_threadsafe(self._pump)
+        elif self._on_demand:
+            # Nobody waits for these events, so the store gets them first.
+            self._pacer.send_in(UNREAD_WINDOW_S)
+        else:
+            self._pacer.event_arrived()
+        self._activity.changed.add(self._address)
+
+    async def _run(self, connection: BrokerConnection, announcer: Announcer) -> None:
+        """Before the first frame: the broker allows it, readers know the owner, and a shreddable route has keys of its own."""
+        self._loop_thread = get_ident()
+        if not self._rule.policy_sync.is_online:
+            # The program goes on, and its events wait in the queue, as in any outage.
+            self._stop_waiting()
+            await self._rule.policy_sync.wait_until_online()
+        if self._write_server is not None:
+            # Writers send their requests as soon as the route is announced.
+            await connection.wait_for_login()
+            await self._write_server.start(self._scope)
+        await connection.wait_for_login()
+        await announcer.announced(self._address)
+        if self._on_demand and self._audience.has_reader(self._address):
+            self._on_demand = False
+        await self._rule.declare_keys(self.route)
+        if self._credit is not None:
+            self._scope.defer(self._credit.close)
+            await self._credit.start(self._on_credit)
+        self._become_ready()
+        self._pump()
+
+    def _on_credit(self) -> None:
+        self._credited = self._credit is not None and len(self._credit.credit) > 0
+        if self._credited:
+            self._activity.credited.add(self._address)
+        else:
+            self._activity.credited.discard(self._address)
+        self.wake()
+
+    def wake(self) -> None:
+        """Try again to send the events that wait."""
+        self._scope.call_soon(self._pump)
+
+    def hold(self) -> None:
+        """Send nothing until `resume`, because the connection was lost."""
+        self._held = True
+        self._activity.changed.add(self._address)
+
+    def resume(self, missing: list[SentFrame]) -> None:
+        """Send again the frames that readers lack, then the events that waited."""
+        self._held = False
+        self._activity.changed.add(self._address)
+        self._writer.repeat(missing)
+        self.wake()
+
+    def _try_again(self) -> None:
+        """Send events that had to wait. A tap that is not empty does not report further ones."""
+        self._retry = None
+        self._pump()
+        if self._waits_too_long():
+            self._scope.report(
+                "waiting", f"{self.route.text} is not sent: it waits for keys or policy from the voters"
+            )
+        else:
+            self._scope.clear("waiting")
+
+    def _waits_too_long(self) -> bool:
+        return self._retry is not None and self._transport.connected and self.stalled_s() > REPORT_S
+
+    def _pump(self) -> None:
+        """Send the events of the tap, as far as their keys are here and the readers accept them. The rest stays pending."""
+        self._activity.changed.add(self._address)
+        if self._held or self._state != "ready" or self._closing:
+            return
+        now_s = self._loop.time()
+        if not self._pacer.is_due(now_s, congested=self._transport.congested):
+            return
+        try:
+            for _ in range(FRAMES_AT_ONCE_MAX):
+                if not self._send_frame():
+                    return
+                self._pacer.collect_until(now_s + self._window_s())
+                if not self._queue.tap.pending:
+                    return
+        except Exception as error:  # noqa: BLE001 - `ready` raises it
+            self._scope.fail("sending", error)
+        else:
+            self._pacer.send_at(now_s)
+
+    def _window_s(self) -> float:
+        if self._on_demand:
+            return UNREAD_WINDOW_S / 5
+        if self._express:
+            return 0.0
+        unread = self._write_server is not None and not self._audience.is_read(self._address)
+        return UNREAD_WINDOW_S if unread else BATCH_WINDOW_S
+
+    def _send_frame(self) -> bool:
+        """Send the next batch. Return False if there is none, or it may not be sent now."""
+        stamp = self._clock.stamp()
+        if not self._transport.connected or not self._rule.may_seal(self.route, stamp >> 16):
+            if self._retry is None and self._queue.tap.pending:
+                self._retry = self._scope.call_later(RETRY_S, self._try_again)
+            return False
+        batch = self._queue.take(*self._limits())
+        if batch is None:
+            if self._queue.limited and self._credit is not None and self._queue.tap.pending:
+                self._credit.credit.note_wait()
+            return False
+        self._pacer.alone = False
+        if self._on_demand:
+            self._writer.skip(batch)
+            sent = True
+        else:
+            sent = self._writer.write(batch, stamp)
+        self._queue.done(batch.last_seq, sent=sent)
+        self._activity.changed.add(self._address)
+        if self._credit is not None:
+            self._credit.credit.sent(batch.last_seq, len(batch.payload))
+        self._pacer.alone = batch.count == 1
+        return True
+
+    def _limits(self) -> tuple[int, int]:
+        """(events, bytes) that the next frame may have. The last frames ignore credit, because inlets can hold some events."""
+        if self._credit is None or not self._credited or self._closing:
+            return FRAME_EVENTS_MAX, FRAME_BYTES_MAX
+        events, size = self._credit.credit.left()
+        return min(FRAME_EVENTS_MAX, events), min(FRAME_BYTES_MAX, size)
+
+    def reader_asked(self, *, metadata: bool) -> None:
+        """Send from now on, because a reader has asked for the route. Its heartbeat may not have arrived yet."""
+        self._on_demand = False
+        if metadata:
+            self._writer.metadata_requested()
+
+    @property
+    def sends_retained(self) -> bool:
+        """Whether a new reader first gets the values that the route retains."""
+        return self._sends_retained
+
+    def withhold_retained(self) -> None:
+        """Give new readers no retained values from now on."""
+        self._sends_retained = False
+
+    @property
+    def next_seq(self) -> int:
+        """The first event that is still to be sent. A new reader has to fetch those before it."""
+        return self._queue.next_seq
+
+    def beginning(self) -> Beginning | None:
+        """See `SendQueue.beginning`."""
+        return self._queue.beginning()
+
+    def stalled_s(self) -> float:
+        """See `SendQueue.stalled_s`."""
+        return self._queue.stalled_s()
+
+    def heartbeat_sent(self) -> None:
+        """Note that we sent a heartbeat, which readers have to answer with their credit."""
+        if self._credited and self._credit is not None and not self._held:
+            self._credit.heartbeat_sent()
+
+    def tally(self) -> Tally:
+        """The counters for a heartbeat."""
+        return self._queue.tally(*self._writer.standing(), held=self._held)
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """`offered`, `delivered` (sent), `dropped` by reason, `pending`, `frames`, `repeated` (frames sent again after an
+        outage), `too_large` and `credit`; for a request route also `writes`.
+        """
+        counters = self._queue.counters()
+        more = {} if self._write_server is None else {"writes": self._write_server.counters}
+        return more | {
+            "offered": counters.offered,
+            "delivered": counters.delivered,
+            "dropped": dict(counters.dropped),
+            "pending": counters.pending,
+            "frames": self._writer.frames,
+            "repeated": self._writer.repeated,
+            "too_large": self._writer.too_large,
+            "credit": self._credit_counters(),
+        }
+
+    def _credit_counters(self) -> dict[str, object]:
+        if self._credit is None:
+            return {}
+        credit = self._credit.credit
+        readers = {row.name: row.available for row in credit.readers()}
+        return {
+            "told": credit.received,
+            "revoked": credit.revoked,
+            "expired": credit.expired,
+            "readers": readers,
+        }
+
+    async def _flush(self) -> None:
+        self._closing = True
+        while self._send_frame():
+            if self._transport.congested:
+                await self._transport.drained()
+
+    def _close_queue(self) -> None:
+        self._become_closed()
+        self._held = False
+        self._activity.changed.add(self._address)
+        self._queue.close()

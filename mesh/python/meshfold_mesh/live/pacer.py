@@ -1,0 +1,83 @@
+"""`Pacer`: when the next frame of a route is due.
+
+A single event is sent at once. For a window after a frame, while that is on its way, further events are collected. While the
+events of a route come one at a time, and are published in the node's event loop, each is sent before `publish` returns.
+Otherwise the publisher first finishes its step of the loop, so that a burst becomes one frame.
+
+Invariant: there is at most one timer, and no frame is due while it runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+from meshfold_core.concurrency.scope import Scope
+
+__all__ = ("BATCH_WINDOW_S", "Pacer")
+
+#: Seconds after a frame in which events are collected.
+BATCH_WINDOW_S = 0.001
+
+
+class Pacer:
+    """The timer of one outgoing bridge. Use it in the node's event loop.
+
+    :param pump: sends the frames that are due
+    :param pending: returns the number of events that wait
+    :param sends_in_publish: whether `pump` may run inside a call of `publish`
+    """
+
+    def __init__(
+        self, scope: Scope, pump: Callable[[], None], pending: Callable[[], int], *, sends_in_publish: bool
+    ) -> None:
+        self._scope = scope
+        self._pump = pump
+        self._pending = pending
+        self._sends_in_publish = sends_in_publish
+        self._timer: asyncio.Handle | None = None
+        #: no frame is sent before this time of the event loop
+        self._next_s = 0.0
+        #: whether the last event came alone
+        self.alone = False
+
+    def event_arrived(self) -> None:
+        """Send an event that was just published: at once if it seems to be alone, else in the next step of the loop."""
+        if self.alone and self._sends_in_publish and self._timer is None:
+            self._pump()
+            self._timer = self._timer or self._scope.call_soon(self._send_burst)
+        else:
+            self._scope.call_soon(self._pump)
+
+    def send_in(self, seconds: float) -> None:
+        """Send after this time, unless a timer runs already."""
+        self._timer = self._timer or self._scope.call_later(seconds, self._on_timer)
+
+    def send_at(self, at_s: float) -> None:
+        """Send at a time of the event loop. Call it only while a frame is due."""
+        self._timer = self._scope.call_at(at_s, self._on_timer)
+
+    def is_due(self, now_s: float, *, congested: bool) -> bool:
+        """Whether a frame may be sent now. If not, `pump` is called later."""
+        if self._timer is not None:
+            return False
+        if now_s < self._next_s or congested:
+            self.send_at(max(self._next_s, now_s + BATCH_WINDOW_S / 2))
+            return False
+        return True
+
+    def collect_until(self, at_s: float) -> None:
+        """Let no frame be due before a time of the event loop."""
+        self._next_s = at_s
+
+    def _send_burst(self) -> None:
+        """Send the events that followed one that seemed to be alone."""
+        self._timer = None
+        if self._pending():
+            self._on_timer()
+            self.alone = False
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self._next_s = 0.0
+        self._pump()

@@ -1,0 +1,179 @@
+"""Continues shared routes after the connection to the broker was lost, without a gap.
+
+While the connection is down, events wait in the taps. When it is back, each reader is asked for the last event that it has. Its
+answer also shows that it has subscribed again. Then the frames that a reader lacks are sent again, and after them the events that
+waited. A route waits `HOLD_S` for readers that do not answer. These fetch later what they missed (`missed_frames`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import Subtasks, all_of
+from meshfold_core.errors import MeshfoldError, TransportClosed, TransportTimeout
+from meshfold_core.logs import get_logger
+from meshfold_core.ports.transport import TransportEvent
+from meshfold_mesh.live.bridges import Bridges
+from meshfold_mesh.live.catch_up import Producer
+from meshfold_mesh.live.outgoing import OutgoingBridge
+from meshfold_mesh.live.sent_frames import KEPT_MS, SentFrame
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.route_claims import RouteUse
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold_mesh.protocol.live import POSITIONS, Positions, PositionsQuery
+from meshfold_mesh.protocol.paging import pages
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_security import Identity
+
+__all__ = ("HOLD_S", "Resumption", "ask_when_back")
+
+#: Seconds that a route waits for its readers after the connection is back.
+HOLD_S: Final = 5.0
+#: Seconds between two queries.
+PAUSE_S: Final = 0.1
+#: Seconds that a stopping node with readers waits for its connection.
+CLOSE_S: Final = 3.0
+
+_log = get_logger("meshfold.mesh")
+
+#: The last event of each route at one reader, by `FORM ADDRESS`.
+_Positions = dict[str, int]
+
+
+async def ask_when_back(
+    requester: Requester, node: Identity, call: Call[RequestT, AnswerT], request: RequestT
+) -> AnswerT:
+    """Ask a node until it answers. The caller limits the time."""
+    while True:
+        with contextlib.suppress(TransportTimeout):
+            return await requester.ask(node, call, request)
+        await asyncio.sleep(PAUSE_S)
+
+
+class Resumption:
+    """Holds and resumes the outgoing bridges of one node, and answers other nodes that do the same."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        directory: Directory,
+        connection: BrokerConnection,
+        scope: Scope,
+        requester: Requester,
+        responder: Responder,
+        bridges: Bridges,
+    ) -> None:
+        self._me = me
+        self._directory = directory
+        self._connection = connection
+        self._requester = requester
+        self._bridges = bridges
+        #: the bridges that are held, and the tags of their readers
+        self._held: dict[OutgoingBridge, set[bytes]] = {}
+        self._scope = scope.child("resumption")
+        self._job: asyncio.Task[object] | None = None
+        scope.defer(self._finish)
+        connection.transport.on_event(self._on_transport_event)
+        responder.serve(POSITIONS, self.answer)
+
+    async def answer(self, sender: Identity, query: PositionsQuery) -> Positions:
+        """Answer `positions`: the last event that is here of some routes of the sender."""
+        producer = Producer(sender.tag, query.incarnation)
+        bridges = filter(None, map(self._bridges.incoming.get, query.addresses))
+        last_seqs = {bridge.use: bridge.position(producer) for bridge in bridges}
+        return Positions({use: seq for use, seq in last_seqs.items() if seq is not None})
+
+    def _on_transport_event(self, event: TransportEvent) -> None:
+        if event.kind == "disconnected":
+            self._hold()
+        elif event.kind == "connected" and not self._connection.transport.narrow:
+            self._bridges.wake()
+            if self._held and self._job is None:
+                self._job = self._scope.isolate("resuming shared routes", self._resume())
+
+    def _hold(self) -> None:
+        if self._job is not None:
+            self._job.cancel()
+            self._job = None
+        for address, bridge in self._bridges.outgoing.items():
+            bridge.hold()
+            self._held.setdefault(bridge, set()).update(self._readers(address))
+
+    def _readers(self, address: str) -> list[bytes]:
+        return [tag for form in "dm" for tag in self._directory.users(form, address, KEPT_MS / 1000)]
+
+    async def _resume(self) -> None:
+        sent = self._bridges.sent.by_subject(self._me.clock.now_ms())
+        async with Subtasks() as subtasks:
+            asked = {tag: subtasks.start(self._positions(tag, read)) for tag, read in self._read().items()}
+            await all_of(
+                self._resume_one(bridge, [asked[tag] for tag in sorted(tags)], sent)
+                for bridge, tags in self._held.items()
+            )
+
+    def _read(self) -> dict[bytes, list[str]]:
+        """The addresses of the held routes, by reader."""
+        addresses: dict[bytes, list[str]] = {}
+        for bridge, tags in self._held.items():
+            for tag in sorted(tags):
+                addresses.setdefault(tag, []).append(bridge.route.address)
+        return addresses
+
+    async def _positions(self, tag: bytes, addresses: list[str]) -> _Positions:
+        """Ask a reader until it answers. Routes are missing for which it does not in time, or not properly."""
+        reader = self._directory.lookup(tag)
+        positions: _Positions = {}
+        if reader is None:
+            return positions
+        with contextlib.suppress(TimeoutError, MeshfoldError):
+            async with asyncio.timeout(HOLD_S):
+                for page in pages(addresses):
+                    query = PositionsQuery(self._me.graph.incarnation, page)
+                    positions |= (await ask_when_back(self._requester, reader, POSITIONS, query)).last_seqs
+        return positions
+
+    async def _resume_one(
+        self, bridge: OutgoingBridge, asked: list[asyncio.Task[_Positions]], sent: dict[str, list[SentFrame]]
+    ) -> None:
+        answers = [await address for address in asked]
+        missing: list[SentFrame] = []
+        for form in "dm":
+            use = str(RouteUse(form, bridge.route.address))
+            least = min((answer[use] for answer in answers if use in answer), default=None)
+            frames = sent.get(self._connection.subjects.route(form, bridge.route.addr), [])
+            missing += [frame for frame in frames if least is not None and frame.last_seq > least]
+        del self._held[bridge]
+        with contextlib.suppress(TransportClosed):
+            bridge.resume(missing)
+
+    async def _confirm_connection(self) -> None:
+        """Return when the server has answered, and the resumption has begun if one is needed."""
+        transport = self._connection.transport
+        timeout_s = 5 * PAUSE_S
+        while True:
+            if transport.connected or transport.closed:
+                with contextlib.suppress(TransportTimeout):
+                    await transport.barrier(timeout_s)
+                    if not self._held or self._job is not None:
+                        return
+                timeout_s *= 2
+            await asyncio.sleep(PAUSE_S)
+
+    async def _finish(self) -> None:
+        """Wait for the connection and for the resumption, so that the last events and counters reach the readers.
+
+        A connection may have ended without this node knowing yet, so it is tested first.
+        """
+        if any(self._held.values()) or any(map(self._readers, self._bridges.outgoing)):
+            try:
+                await asyncio.wait_for(self._confirm_connection(), CLOSE_S)
+            except (TimeoutError, TransportClosed):
+                _log.warning("%s stops without a server, so its last events may be lost", self._me.name)
+        if self._job is not None:
+            await asyncio.wait((self._job,))

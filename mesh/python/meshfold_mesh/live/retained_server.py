@@ -1,0 +1,133 @@
+"""Answers readers that catch up: the newest event of every key of the routes that this node shares."""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NamedTuple
+
+from meshfold_core.errors import FrameRejected, WiringError
+from meshfold_core.model.registry import Action
+from meshfold_core.ports.access import Decision
+from meshfold_mesh.base.converters import sent_description
+from meshfold_mesh.live.bridges import Bridges
+from meshfold_mesh.live.outgoing import OutgoingBridge
+from meshfold_mesh.member.route_claims import USES, parse_address
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.live import (
+    RETAINED,
+    EventPart,
+    RetainedAnswer,
+    RetainedQuery,
+    RetainedRoute,
+    WantedRoute,
+)
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_native import pack_newest
+from meshfold_security import CaveatKind, Identity
+
+__all__ = ("RetainedServer",)
+
+#: Bytes of events in one answer, each counted with `EVENT_BYTES` more: as JSON they fit one control frame.
+ANSWER_BYTES_MAX: Final = 480 * 1024
+EVENT_BYTES: Final = 64
+
+
+class _Page(NamedTuple):
+    """The events of one route that fit an answer."""
+
+    parts: list[EventPart]
+    more: bool
+    size: int
+
+
+class RetainedServer:
+    """Answers the query `retained`."""
+
+    def __init__(self, me: ThisNode, trust: MeshTrust, responder: Responder, bridges: Bridges) -> None:
+        self._me = me
+        self._trust = trust
+        self._bridges = bridges
+        responder.serve(RETAINED, self.retained)
+
+    async def retained(self, sender: Identity, query: RetainedQuery) -> RetainedAnswer:
+        """Answer `retained`: for each route the events after a number, as far as they fit.
+
+        :raises FrameRejected: with reason `decode` if it names something else than a route, `limit` for too many routes without a grant
+        """
+        left = ANSWER_BYTES_MAX
+        rows: list[RetainedRoute] = []
+        for wanted in query.routes:
+            row, size = self._row(sender, wanted, left)
+            rows.append(row)
+            left -= size
+        return RetainedAnswer(self._me.graph.incarnation, rows)
+
+    def _row(self, sender: Identity, query: WantedRoute, left: int) -> tuple[RetainedRoute, int]:
+        action = USES[query.form]
+        try:
+            address = parse_address(query.address)
+        except WiringError:
+            raise FrameRejected("decode", "a question about retained values") from None
+        # The grant is checked first: who may not read a route does not learn whether it is shared.
+        if not self._trust.book.decide(sender.tag, action, address).allowed:
+            self._trust.claims.refuse(sender)
+            return RetainedRoute(denied=f"{sender.name} may not {action.name} {address.short}"), 0
+        bridge = self._bridges.outgoing.get(address.text)
+        if bridge is None or bridge.state == "closed":
+            return RetainedRoute(denied=f"{self._me.name} does not share {address.short}"), 0
+        bridge.reader_asked(metadata=action is Action.META_READ)
+        schema = bridge.route.schema
+        description = b"" if query.schema_id == schema.id else sent_description(schema)
+        if description and left <= 0:
+            return RetainedRoute(more=True), 0
+        page = self._page(sender, query, bridge, left) if bridge.sends_retained else _Page([], False, 0)
+        row = RetainedRoute(
+            schema_id=schema.id,
+            description=description,
+            parts=page.parts,
+            next_seq=bridge.next_seq,
+            more=page.more,
+            began=bridge.beginning(),
+        )
+        return row, page.size + len(description)
+
+    def _page(self, sender: Identity, query: WantedRoute, bridge: OutgoingBridge, left: int) -> _Page:
+        action = USES[query.form]
+        book = self._trust.book
+        address = bridge.route.addr
+        next_seq = bridge.next_seq
+        decision = book.decide(sender.tag, action, address)
+        values, more = pack_newest(
+            self._me.graph,
+            bridge.route,
+            query.after,
+            book.opens_since(sender.tag, action, address) * 1_000_000,
+            max(0, left),
+            action is Action.PAYLOAD_OPEN,
+            next((limit for kind, limit in decision.limits if kind == CaveatKind.OPEN_BYTES), None),
+        )
+        parts: list[EventPart] = []
+        size = 0
+        for seq, meta, payload in values:
+            if seq >= next_seq:
+                # The bridge still has to send this event, so the reader gets it live.
+                return _Page(parts, False, size)
+            data = struct.pack(">I", len(meta)) + meta + payload
+            start = query.part_bytes if seq == query.part_seq and query.part_bytes < len(data) else 0
+            if start == 0 and not self._spend(decision, len(payload)):
+                return _Page(parts, True, size)
+            part = data[start : start + max(1, left - size)]
+            parts.append(EventPart(seq, start, len(data), part))
+            size += len(part) + EVENT_BYTES
+            more |= start + len(part) < len(data)
+        return _Page(parts, more, size)
+
+    def _spend(self, decision: Decision, size_bytes: int) -> bool:
+        """Take an event off the budget of the sender's grant. Return whether the budget allows it now."""
+        now_ns = self._me.clock.mono_ns()
+        try:
+            self._trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
+        except FrameRejected:
+            return False
+        return True

@@ -1,0 +1,70 @@
+"""`SealingRule`: when this node may seal a frame of a route, live or for the store."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from meshfold_core.errors import KeyMissing
+from meshfold_core.model.route import Route
+from meshfold_mesh.member.grace import check_grace
+from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.protocol.keys import KEY_DECLARE, DeclareShreddable
+from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_security import Keyring
+
+__all__ = ("SealingRule",)
+
+
+class SealingRule:
+    """A frame may be sealed if a voter has confirmed the policy recently enough, and the keys of its epoch are here."""
+
+    def __init__(self, keyring: Keyring, policy_sync: PolicySync, voter_client: VoterClient) -> None:
+        self._keyring = keyring
+        self.policy_sync = policy_sync
+        self._voter_client = voter_client
+        #: the grace periods of routes that have their own, by address
+        self._grace_ms: dict[str, int] = {}
+        #: by shared address: for which revision of the keyring, and from when until when, its keys were found
+        self._keyed: dict[str, tuple[int, int, int]] = {}
+
+    def limit_grace(self, route: Route[Any], seconds: float) -> None:
+        """Send a route for at most this time without hearing a voter. Raises as `check_grace`."""
+        self._grace_ms[route.address] = check_grace(seconds)
+
+    def forget_keys(self, route: Route[Any]) -> None:
+        """Look for the keys of a route again, because it is shared anew."""
+        self._keyed.pop(route.address, None)
+
+    async def declare_keys(self, route: Route[Any]) -> None:
+        """Have the voters make keys for a shreddable route that has none of its own. Raises as `VoterClient.ask`."""
+        if self._misses_own_keys(route):
+            await self._voter_client.ask(KEY_DECLARE, DeclareShreddable(route.address))
+
+    def _misses_own_keys(self, route: Route[Any]) -> bool:
+        return route.shreddable and not self._keyring.epochs.outside(route.addr.tokens)
+
+    def in_grace(self, route: Route[Any]) -> bool:
+        """Whether a voter confirmed the policy within the grace period of the mesh, and that of the route."""
+        return self.policy_sync.may_send(self._grace_ms.get(route.address))
+
+    def may_seal(self, route: Route[Any], at_ms: int) -> bool:
+        """Whether a frame may be sealed at a time: the policy is not too old, and the keys of its epoch are here."""
+        if not self.in_grace(route):
+            return False
+        if route.secrecy == "none":
+            return True
+        keyring = self._keyring
+        revision, from_ms, until_ms = self._keyed.get(route.addr.text, (-1, 0, 0))
+        if revision == keyring.revision and from_ms <= at_ms < until_ms:
+            return True
+        if self._misses_own_keys(route):
+            self.policy_sync.request_keys()
+            return False
+        try:
+            for key_class in ("m", "d"):
+                keyring.key_for(key_class, route.addr, at_ms)
+        except KeyMissing:
+            self.policy_sync.request_keys()
+            return False
+        self._keyed[route.addr.text] = keyring.revision, *keyring.epochs.span(route.addr.tokens, at_ms)[1:]
+        return True

@@ -1,0 +1,118 @@
+"""`SendQueue`: the events of a shared route that wait to be sent, and how far sending has come.
+
+Invariant: every event that was offered is sent, dropped or pending, also after `close`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from meshfold_core.graph import Graph
+from meshfold_core.model.policy import FlowPolicy
+from meshfold_core.model.route import Route
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.protocol.live import Beginning
+from meshfold_mesh.protocol.records import SHORT_TEXT_MAX, Tally
+from meshfold_native import EdgeCounters
+
+__all__ = ("TAP_EVENTS_MAX", "SendQueue")
+
+#: Events that the tap holds while they cannot be sent. Beyond that the oldest are dropped, and counted.
+TAP_EVENTS_MAX = 65_536
+
+
+class SendQueue:
+    """The tap of one outgoing bridge.
+
+    :param on_ready: called in the publisher's thread when the queue is no longer empty
+    """
+
+    def __init__(
+        self,
+        graph: Graph,
+        clock: HybridClock,
+        route: Route[Any],
+        flow: FlowPolicy,
+        on_ready: Callable[[], None],
+    ) -> None:
+        self._graph = graph
+        self._clock = clock
+        self._route = route
+        self._notify = on_ready
+        #: the first number that was offered to readers, and when the first events left the tap
+        self._first_seq = 0
+        self._first_ms: int | None = None
+        self._sent_seq = 0
+        self._progress_ns = clock.mono_ns()
+        #: whether readers limit the route now
+        self.limited = False
+        self._final: EdgeCounters | None = None
+        self.tap = graph.links.tap(
+            route, capacity=TAP_EVENTS_MAX, flow=flow, own=True, on_ready=self._on_ready
+        )
+        #: events below this number were sent, or published before this queue was made
+        self.next_seq = graph.flow.published(route) + 1
+
+    def _on_ready(self) -> None:
+        self._notify()
+        self._progress_ns = self._clock.mono_ns()
+
+    def take(self, events: int, size_bytes: int) -> Any:
+        """Return the next batch within these limits. Return None if nothing waits, or a limit is 0."""
+        self.limited = not (events and size_bytes)
+        batch = None if self.limited else self.tap.drain(events, size_bytes)
+        if batch is not None and not self._first_seq:
+            self._first_seq = batch.first_seq - self.tap.counters().dropped.get("overflow_oldest", 0)
+            self._first_ms = self._clock.mono_ms()
+        return batch
+
+    def done(self, last_seq: int, *, sent: bool) -> None:
+        """Note that the batch from `take` was sent, or given up."""
+        self._sent_seq = last_seq
+        self.next_seq = last_seq + 1
+        if sent:
+            self._progress_ns = self._clock.mono_ns()
+
+    def beginning(self) -> Beginning | None:
+        """The first number that was offered to readers, and how many ms ago."""
+        if self._first_ms is None:
+            return None
+        return Beginning(self._first_seq, self._clock.mono_ms() - self._first_ms)
+
+    def stalled_s(self) -> float:
+        """Seconds since the last event was sent, while events wait; 0 if none waits, or readers limit the route."""
+        waits = self.tap.pending and not self.limited
+        return (self._clock.mono_ns() - self._progress_ns) / 1e9 if waits else 0.0
+
+    def tally(self, generation: int, frame_ctr: int, *, held: bool) -> Tally:
+        """The counters for a heartbeat. They are consistent, because nothing is awaited here."""
+        published = self._graph.flow.published(self._route)
+        counters = self.counters()
+        return Tally(
+            address=self._route.addr.text,
+            schema_id=self._route.schema.id,
+            schema_name=self._route.schema.name[:SHORT_TEXT_MAX],
+            published=published,
+            first_seq=self._first_seq,
+            offered=counters.offered,
+            # Readers would count the frames that are to be sent again as lost.
+            sent_seq=0 if held else self._sent_seq,
+            pending=counters.pending,
+            dropped=dict(counters.dropped),
+            generation=generation,
+            frame_ctr=frame_ctr,
+        )
+
+    def counters(self) -> EdgeCounters:
+        """The events that were offered, taken and dropped, and those that wait."""
+        return self.tap.counters() if self._final is None else self._final
+
+    def close(self) -> None:
+        """Close the tap. Events that still wait are counted as dropped, for the last heartbeat."""
+        last = self.tap.counters()
+        self.tap.close()
+        lost = {"closed": last.pending} if last.pending else {}
+        self._final = EdgeCounters(
+            last.offered, last.delivered, {**last.dropped, **lost}, replayed=last.replayed
+        )

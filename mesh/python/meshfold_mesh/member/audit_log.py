@@ -1,0 +1,206 @@
+"""The audit log of a node: who asked for what, whether it was allowed, why, and under which grant.
+
+Equal entries between two writes become one with a `count`; nothing else is merged. Entries are written every `WRITE_S` in a
+thread, followed by a signed head, and once more at the end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import Counter, OrderedDict
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import uninterrupted
+from meshfold_core.logs import get_logger
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.protocol.replicas import member_of
+from meshfold_security import AuditChain, AuditReport, NodeKeys, read_audit
+
+__all__ = ("AuditLog",)
+
+FILE_BYTES_MAX: Final = 16 * 1024 * 1024
+FILES_MAX: Final = 8
+#: Seconds between two writes. A crash loses at most the entries of this time.
+WRITE_S: Final = 10.0
+#: Different entries between two writes: in all, and of one party. Further ones are counted in one entry of their
+#: principal, so that nobody can hide what others do.
+PENDING_MAX: Final = 1024
+PENDING_EACH_MAX: Final = 128
+#: Entries in one answer to `audit`.
+TAIL_MAX: Final = 2000
+TAIL_BYTES_MAX: Final = 700 * 1024
+
+_log = get_logger("meshfold.mesh")
+
+
+class _Entry(NamedTuple):
+    who: str
+    action: str
+    route: str
+    allowed: bool
+    because: str
+    grant: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Noted:
+    first_ms: int
+    count: int
+
+
+def _party(who: str) -> str:
+    """A member and its replicas are one party, and so are all other sites: whoever has one of these names can get more."""
+    return "@" if who.startswith("@") else member_of(who)
+
+
+class AuditLog:
+    """The log of one node. It writes nothing until it is opened."""
+
+    def __init__(self, keys: NodeKeys, clock: HybridClock) -> None:
+        self._keys = keys
+        self._clock = clock
+        self._path: Path | None = None
+        self._chain = AuditChain()
+        self._pending: OrderedDict[_Entry, _Noted] = OrderedDict()
+        #: pending entries of each party
+        self._entries: Counter[str] = Counter()
+        #: entries beyond the bounds, by principal: only counted
+        self._overflow: Counter[str] = Counter()
+        self._writing = asyncio.Lock()
+        #: why the log of earlier runs does not verify; it was renamed then
+        self.broken = ""
+
+    def open(self, folder: Path) -> None:
+        """Continue the log in `folder`. One that does not verify is renamed, which is the first entry of the new log."""
+        self._path = folder / "audit.log"
+        if not self._path.exists():
+            return
+        report = self._read_whole()
+        if report.broken:
+            self.broken = report.broken
+            self._path.rename(self._path.with_name(f"audit.broken-{self._clock.now_ms()}"))
+            self._chain = AuditChain()
+            self.note("", "audit", "", False, f"the log of earlier runs does not hold: {report.broken}")
+        else:
+            self._chain = AuditChain(report.seq, report.prev)
+
+    def _read_whole(self) -> AuditReport:
+        assert self._path is not None
+        first = not self._path.with_name("audit.log.1").exists()
+        lines = [line for line in self._path.read_bytes().split(b"\n") if line]
+        return read_audit(lines, self._keys.node_pub, first=first)
+
+    def note(
+        self, who: str, action: str, route: str, allowed: bool, because: str, grant: str = "", count: int = 1
+    ) -> None:
+        """Add an entry. It is written within `WRITE_S`."""
+        entry = _Entry(who, action, route, allowed, because, grant)
+        known = self._pending.get(entry)
+        if known is None:
+            if len(self._pending) >= PENDING_MAX or self._entries[_party(who)] >= PENDING_EACH_MAX:
+                self._overflow[who] += count
+                return
+            known = _Noted(self._clock.now_ms(), 0)
+            self._entries[_party(who)] += 1
+        self._pending[entry] = _Noted(known.first_ms, known.count + count)
+
+    def start(self, scope: Scope) -> None:
+        """Write every `WRITE_S` from now on, and when the scope closes. A disk that fails is a problem, and is tried again."""
+        scope.defer(self._flush_last)
+        scope.every("writing", WRITE_S, self.flush, at_once=False, problem="the audit log cannot be written")
+
+    async def _flush_last(self) -> None:
+        try:
+            await self.flush()
+        except OSError as error:
+            _log.warning("the last entries of the audit log cannot be written: %s", error)
+
+    async def flush(self) -> None:
+        """Write the pending entries with a signed head. They are on disk on return.
+
+        :raises OSError: if they cannot be written; they stay pending
+        """
+        # A cancelled caller must not let the next write begin before this one has ended.
+        await uninterrupted(self._write())
+
+    async def _write(self) -> None:
+        async with self._writing:
+            for who, count in self._overflow.items():
+                text = f"more than {PENDING_EACH_MAX} different things in {WRITE_S:.0f} s"
+                self._pending[_Entry(who, "many", "", False, text, "")] = _Noted(self._clock.now_ms(), count)
+            self._overflow.clear()
+            noted = self._pending
+            self._pending = OrderedDict()
+            self._entries.clear()
+            if not noted or self._path is None:
+                return
+            seq = self._chain.seq
+            prev = self._chain.prev
+            try:
+                await asyncio.to_thread(self._append, self._signed(noted))
+            except OSError:
+                self._chain = AuditChain(seq, prev)
+                self._put_back(noted)
+                raise
+
+    def _signed(self, noted: OrderedDict[_Entry, _Noted]) -> bytes:
+        """The entries as lines, with a signed head."""
+        lines = [
+            self._chain.entry(note.first_ms, **entry._asdict(), count=note.count)
+            for entry, note in noted.items()
+        ]
+        head = self._chain.head(self._keys, self._clock.now_ms())
+        assert head is not None
+        return b"\n".join((*lines, head)) + b"\n"
+
+    def _put_back(self, noted: OrderedDict[_Entry, _Noted]) -> None:
+        """Keep entries that could not be written, in front of those added since."""
+        added = self._pending
+        self._pending = noted
+        for entry, earlier in added.items():
+            known = noted.get(entry)
+            if known is None and len(noted) >= PENDING_MAX:
+                self._overflow[entry.who] += earlier.count
+            elif known is None:
+                noted[entry] = earlier
+            else:
+                noted[entry] = _Noted(known.first_ms, known.count + earlier.count)
+        self._entries = Counter(_party(entry.who) for entry in noted)
+
+    def _append(self, data: bytes) -> None:
+        assert self._path is not None
+        if self._path.exists() and self._path.stat().st_size + len(data) > FILE_BYTES_MAX:
+            for number in range(FILES_MAX - 1, 0, -1):
+                older = self._path.with_name(f"audit.log.{number}")
+                if older.exists():
+                    older.replace(self._path.with_name(f"audit.log.{number + 1}"))
+            self._path.with_name(f"audit.log.{FILES_MAX}").unlink(missing_ok=True)
+            self._path.replace(self._path.with_name("audit.log.1"))
+        descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        size = os.fstat(descriptor).st_size
+        try:
+            if os.write(descriptor, data) != len(data):
+                raise OSError(28, "No space left on device")
+            os.fsync(descriptor)
+        except OSError:
+            # A line written in part would break the chain.
+            os.ftruncate(descriptor, size)
+            raise
+        finally:
+            os.close(descriptor)
+
+    def tail(self, count: int) -> tuple[list[str], bool, str]:
+        """Return the last lines, whether they begin with the first one ever, and why the current file does not verify, if so."""
+        if self._path is None or not self._path.exists():
+            return [], True, ""
+        report = self._read_whole()
+        lines = [line.decode() for line in self._path.read_bytes().split(b"\n") if line]
+        kept = lines[-max(1, min(count, TAIL_MAX)) :]
+        while kept and sum(map(len, kept)) > TAIL_BYTES_MAX:
+            kept = kept[len(kept) // 2 :]
+        first = len(kept) == len(lines) and not self._path.with_name("audit.log.1").exists()
+        return kept, first, report.broken

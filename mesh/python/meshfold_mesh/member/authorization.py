@@ -1,0 +1,98 @@
+"""What grants say about actions and routes, beyond the single decisions of the grant book.
+
+A grant with KEY_ADMIN counts for the routes that it names. What concerns the whole mesh, such as ending a membership, needs
+KEY_ADMIN on `>`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from meshfold_core.errors import GrantDenied
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_mesh.rules.verbs import advice
+from meshfold_security import Grant, GrantBook, Identity
+from meshfold_security.capability import matches, pattern_covers
+
+__all__ = (
+    "EVERYTHING",
+    "administers",
+    "grants_about",
+    "holds_action",
+    "missing_grant",
+    "patterns_of",
+    "require_action",
+    "require_admin",
+)
+
+EVERYTHING: Final = (">",)
+
+
+def grants_about(grants: Iterable[Grant], addresses: Collection[Address]) -> list[bytes]:
+    """The records of the grants that name one of the addresses."""
+    return [
+        grant.raw
+        for grant in grants
+        if any(
+            matches(capability.pattern, address) for capability in grant.capabilities for address in addresses
+        )
+    ]
+
+
+def patterns_of(grant: Grant) -> tuple[str, ...]:
+    """Every pattern that a grant names. Whoever administers all of them may change the grant."""
+    return tuple(capability.pattern for capability in grant.capabilities) or EVERYTHING
+
+
+def administers(book: GrantBook, member: Identity, patterns: Iterable[str] = EVERYTHING) -> bool:
+    """Whether the member's grants with KEY_ADMIN cover each of the patterns."""
+    held = [
+        capability.pattern
+        for grant in book.grants_of(member.tag)
+        for capability in grant.capabilities
+        if capability.actions & Action.KEY_ADMIN
+    ]
+    return all(any(pattern_covers(capability, pattern) for capability in held) for pattern in patterns)
+
+
+def require_admin(book: GrantBook, member: Identity, to: str, patterns: Iterable[str] = EVERYTHING) -> None:
+    """Return if the member administers all of the patterns.
+
+    :param to: what it asks for, in words
+    :raises GrantDenied: if it does not
+    """
+    missing = [pattern for pattern in patterns if not administers(book, member, (pattern,))]
+    if missing:
+        raise missing_grant(member, Action.KEY_ADMIN, missing[0], to)
+
+
+def holds_action(book: GrantBook, member: Identity, action: Action) -> bool:
+    """Whether the member holds a grant with the action, on any route."""
+    return any(
+        capability.actions & action
+        for grant in book.grants_of(member.tag)
+        for capability in grant.capabilities
+    )
+
+
+def require_action(book: GrantBook, member: Identity, action: Action, to: str) -> None:
+    """Return if the member holds a grant with the action, on any route.
+
+    :param to: what it asks for, in words
+    :raises GrantDenied: if it does not
+    """
+    if not holds_action(book, member, action):
+        raise missing_grant(member, action, "", to)
+
+
+def missing_grant(member: Identity, action: Action, pattern: str, to: str) -> GrantDenied:
+    """Return the error for a member that may not do `to`. `pattern` is empty if a grant for any route would do."""
+    return GrantDenied(
+        f"{member.name} may not {to}: it holds no grant with {action.name}{pattern and f' on {pattern}'}",
+        fix=advice(member.name, action, pattern),
+        principal=member.name,
+        action=action.name,
+        route=pattern,
+    )

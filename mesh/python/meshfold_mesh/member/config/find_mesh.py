@@ -1,0 +1,81 @@
+"""Finds the mesh for a command or node: from options, settings, variables, and the meshes that run on this machine."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from meshfold_core.errors import ConfigError
+from meshfold_mesh.member.config.nats_login import (
+    configured_login,
+    configured_tls,
+    nats_context,
+    nats_context_exists,
+)
+from meshfold_mesh.member.config.settings import NodeSettings, load_settings
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.enrolment import MemberFolder
+
+__all__ = ("find_mesh", "with_settings")
+
+
+def find_mesh(
+    context: str | Path | None, config: Path | None, options: Mapping[str, Any]
+) -> tuple[Context, NodeSettings]:
+    """Return the context with the server and login of the settings, and the settings.
+
+    :param context: a context file or the name of a running mesh. Or the name of a context of the `nats` command, which gives
+        server and login of the mesh that is found without it.
+    :raises ConfigError: if there is no mesh, or something cannot be used
+    """
+    environ = dict(os.environ)
+    if isinstance(context, str) and _is_nats_context(context, environ):
+        environ["NATS_CONTEXT"] = context
+        context = None
+    settings = load_settings(config, environ=environ, options=options)
+    chosen = context
+    if chosen is None and settings.dir is not None:
+        chosen = Path(settings.dir) / "context.json"
+        if not chosen.exists() and MemberFolder.exists(chosen.parent):
+            # The folder of a voter that `meshfold init` created on another machine has no context yet.
+            MemberFolder.open(chosen.parent).context().save(link=False)
+        if not chosen.exists():
+            raise ConfigError(
+                f"there is no mesh in {settings.dir}",
+                fix="make one with `meshfold init`, or join one with `meshfold join`",
+                item="dir",
+            )
+    loaded = Context.load(chosen if chosen is not None else environ.get("MESHFOLD_CONTEXT"))
+    if loaded.embedded:
+        # This mesh has its own server, and NATS_* variables are for another one.
+        environ = {key: value for key, value in environ.items() if not key.startswith("NATS_")}
+        settings = load_settings(config, environ=environ, options=options)
+    return with_settings(loaded, settings, environ), settings
+
+
+def _is_nats_context(name: str, environ: Mapping[str, str]) -> bool:
+    """Whether the `nats` command has a context with this name, and no running mesh has it."""
+    if "/" in name or name.endswith(".json") or not nats_context_exists(name, environ):
+        return False
+    return all(context.mesh != name for context in Context.running())
+
+
+def with_settings(context: Context, settings: NodeSettings, environ: Mapping[str, str]) -> Context:
+    """Return the context with the server, login, TLS, app and kind of folder of the settings.
+
+    :raises ConfigError: if a file cannot be used
+    """
+    if environ.get("NATS_CONTEXT"):
+        settings = nats_context(environ["NATS_CONTEXT"], settings, environ)
+    return dataclasses.replace(
+        context,
+        url=settings.nats or context.url,
+        login=configured_login(settings, environ),
+        tls=configured_tls(settings),
+        app=settings.app or "",
+        app_version=settings.app_version or "",
+        temporary_state=settings.temporary_state,
+    )

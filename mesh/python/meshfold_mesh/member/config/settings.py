@@ -1,0 +1,373 @@
+"""Settings of a node. Command-line options win over `MESHFOLD_*` and `NATS_*` variables, and these over `meshfold.toml`.
+
+The file can name code to run, secrets to read and a server to send them to. So it is read only if the user names it, and never because
+it is in the working directory. Relative paths in it begin at its own folder.
+
+An unknown key, a wrong type or a syntax error in the file is an error that names the line. `meshfold schema` prints the JSON Schema
+of the file, which is made from the same types.
+"""
+
+from __future__ import annotations
+
+import difflib
+import functools
+import os
+import re
+import tomllib
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from meshfold_core.errors import ConfigError
+from meshfold_core.logs import get_logger
+from meshfold_mesh.base.files import read_named_text
+from meshfold_mesh.base.folders import is_trusted
+
+__all__ = (
+    "FILE_NAME",
+    "GATEWAY_SUFFIXES",
+    "AllowSettings",
+    "NodeSettings",
+    "PackSettings",
+    "Settings",
+    "json_schema",
+    "load_allow_settings",
+    "load_pack_settings",
+    "load_settings",
+)
+
+FILE_NAME: Final = "meshfold.toml"
+#: An `app` with such an ending is a gateway file.
+GATEWAY_SUFFIXES: Final = (".toml", ".json")
+FILE_BYTES_MAX: Final = 1024 * 1024
+#: The settings of `[node]` that are paths.
+_PATHS: Final = (
+    "dir",
+    "creds",
+    "nkey",
+    "password_file",
+    "token_file",
+    "ca",
+    "cert",
+    "key",
+    "join_token_file",
+)
+
+_log = get_logger("meshfold.mesh")
+
+
+class NodeSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """The table `[node]`."""
+
+    #: the node's name; a joined node has the name of its token
+    name: str | None = None
+    #: folder of the node's or the mesh's state
+    dir: str | None = None
+    #: whether that folder is lost when the node is replaced, as in a pod without a volume
+    temporary_state: bool = False
+    #: the server's URL, or several joined by commas, instead of what the mesh says
+    nats: str | None = None
+    #: a creds file, nkey file, user or token of the operator's own, for servers that know no JWTs of the mesh
+    creds: str | None = None
+    nkey: str | None = None
+    user: str | None = None
+    password_file: str | None = None
+    token_file: str | None = None
+    #: TLS: authorities to trust, and this client's certificate and key
+    ca: str | None = None
+    cert: str | None = None
+    key: str | None = None
+    #: file that holds a join token, used when `dir` holds no identity
+    join_token_file: str | None = None
+    #: what runs on the node: `sampler`, `reader`, a gateway file, or `package.module:function` of your own
+    app: str | None = None
+    #: the version of the app in `meshfold status`; none: that of its module or package
+    app_version: str | None = None
+    #: routes that `reader` bridges in
+    read: list[str] = msgspec.field(default_factory=list)
+    #: address of health and metrics, such as `127.0.0.1:8080`; none: not served
+    health_listen: str | None = None
+    log_level: str = "warning"
+    log_format: str = "text"
+
+
+class PackSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """The table `[packs]`."""
+
+    #: public keys of the authors whose packs may be loaded and used
+    trust: list[str] = msgspec.field(default_factory=list)
+    #: folder of the loaded packs; none: `meshfold/packs` in the user's data folder
+    dir: str | None = None
+
+
+class AllowSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """The table `[allow]`: what a network file may use outside the mesh."""
+
+    #: `host:port` of the peers of connectors, of the servers that templates call, and on which something may listen
+    connect: list[str] = msgspec.field(default_factory=list)
+    http: list[str] = msgspec.field(default_factory=list)
+    listen: list[str] = msgspec.field(default_factory=list)
+    #: serial ports and buses, such as `/dev/ttyUSB0` or `socketcan:can0`
+    devices: list[str] = msgspec.field(default_factory=list)
+    #: folders that may be read and written
+    files: list[str] = msgspec.field(default_factory=list)
+    #: programs that templates may start
+    programs: list[str] = msgspec.field(default_factory=list)
+    #: folders with the secrets that `$file` may name, and as `$NAME` the variables that `$env` may name
+    secrets: list[str] = msgspec.field(default_factory=list)
+
+
+class Settings(msgspec.Struct, forbid_unknown_fields=True):
+    """The whole file."""
+
+    node: NodeSettings = msgspec.field(default_factory=NodeSettings)
+    packs: PackSettings = msgspec.field(default_factory=PackSettings)
+    allow: AllowSettings = msgspec.field(default_factory=AllowSettings)
+
+
+#: The setting of each variable. Variables with secrets are no settings; they are read where they are used.
+_VARIABLES: Final = {
+    "NATS_URL": "nats",
+    "NATS_CREDS": "creds",
+    "NATS_NKEY": "nkey",
+    "NATS_USER": "user",
+    "NATS_CA": "ca",
+    "NATS_CERT": "cert",
+    "NATS_KEY": "key",
+    "MESHFOLD_NAME": "name",
+    "MESHFOLD_STATE_DIR": "dir",
+    "MESHFOLD_TEMPORARY_STATE": "temporary_state",
+    "MESHFOLD_NATS": "nats",
+    "MESHFOLD_CREDS": "creds",
+    "MESHFOLD_NKEY": "nkey",
+    "MESHFOLD_CA": "ca",
+    "MESHFOLD_CERT": "cert",
+    "MESHFOLD_KEY": "key",
+    "MESHFOLD_PASSWORD_FILE": "password_file",
+    "MESHFOLD_TOKEN_FILE": "token_file",
+    "MESHFOLD_JOIN_TOKEN_FILE": "join_token_file",
+    "MESHFOLD_APP": "app",
+    "MESHFOLD_APP_VERSION": "app_version",
+    "MESHFOLD_READ": "read",
+    "MESHFOLD_HTTP": "health_listen",
+    "MESHFOLD_HEALTH_LISTEN": "health_listen",
+    "MESHFOLD_LOG_LEVEL": "log_level",
+    "MESHFOLD_LOG_FORMAT": "log_format",
+}
+#: Variables that are read elsewhere.
+_OTHER: Final = frozenset(
+    {
+        "MESHFOLD_CONTEXT",
+        "MESHFOLD_CONTEXTS",
+        "MESHFOLD_JOIN_TOKEN",
+        "MESHFOLD_INVITE_NATS",
+        "MESHFOLD_CONFIG",
+        "MESHFOLD_PASSPHRASE_FILE",
+        "MESHFOLD_PACKS_DIR",
+        "MESHFOLD_PACKS_TRUST",
+        *(f"MESHFOLD_ALLOW_{name.upper()}" for name in AllowSettings.__struct_fields__),
+    }
+)
+_BOOLEANS: Final = {"true": True, "false": False, "1": True, "0": False}
+_FOREIGN: Final = re.compile(r"MESHFOLD_(TEST|BENCH|JAEGER|NATS_CHART|SERVICE|PORT)")
+
+
+def json_schema() -> dict[str, Any]:
+    """The JSON Schema (2020-12) of `meshfold.toml`."""
+    schema = msgspec.json.schema(Settings)
+    return {"$schema": "https://json-schema.org/draft/2020-12/schema", "title": FILE_NAME, **schema}
+
+
+def load_settings(
+    path: Path | None = None,
+    *,
+    environ: Mapping[str, str] | None = None,
+    options: Mapping[str, Any] | None = None,
+) -> NodeSettings:
+    """Read the settings.
+
+    :param path: the file; None takes `MESHFOLD_CONFIG`. Without both, a `meshfold.toml` in the working directory
+        causes a warning, and is not read
+    :param options: what the command line gave; None values are left out
+    :raises ConfigError: naming file and line, variable or option, and what to write instead
+    """
+    environ = os.environ if environ is None else environ
+    chosen = path or _default_file(environ)
+    document = _read(chosen) if chosen is not None else {}
+    node = dict(document.get("node", {})) if isinstance(document.get("node", {}), dict) else document["node"]
+    if chosen is not None:
+        _convert({**document, "node": node}, chosen)
+        node |= {key: _beside(chosen, node[key]) for key in _PATHS if key in node}
+        if (node.get("app") or "").endswith(GATEWAY_SUFFIXES):
+            node["app"] = _beside(chosen, node["app"])
+    for variable, value in _variables(environ).items():
+        node[_VARIABLES[variable]] = _parse_variable(variable, value)
+    node |= {key: value for key, value in (options or {}).items() if value is not None}
+    settings = _convert({"node": node}, None).node
+    _check(settings)
+    return settings
+
+
+def load_pack_settings(path: Path | None = None) -> PackSettings:
+    """Read the settings of packs. The file is found, and errors are raised, as in `load_settings`."""
+    chosen = path or _default_file(os.environ)
+    settings = PackSettings() if chosen is None else _convert(_read(chosen), chosen).packs
+    if chosen is not None and settings.dir is not None:
+        settings.dir = _beside(chosen, settings.dir)
+    trust = os.environ.get("MESHFOLD_PACKS_TRUST", "").replace(",", " ").split()
+    return PackSettings(
+        trust=trust or settings.trust, dir=os.environ.get("MESHFOLD_PACKS_DIR") or settings.dir
+    )
+
+
+def load_allow_settings(path: Path | None, options: Mapping[str, Any]) -> AllowSettings:
+    """Read what network files may use. The file is found, and errors are raised, as in `load_settings`.
+
+    The lists of the file, of the variables `MESHFOLD_ALLOW_*` with commas between their items, and of the options add up.
+    """
+    chosen = path or _default_file(os.environ)
+    allowed = AllowSettings() if chosen is None else _convert(_read(chosen), chosen).allow
+    if chosen is not None:
+        allowed.files = [_beside(chosen, folder) for folder in allowed.files]
+        allowed.secrets = [
+            name if name.startswith("$") else _beside(chosen, name) for name in allowed.secrets
+        ]
+    for name in AllowSettings.__struct_fields__:
+        variable = os.environ.get(f"MESHFOLD_ALLOW_{name.upper()}", "")
+        getattr(allowed, name).extend((*filter(None, variable.split(",")), *(options.get(name) or ())))
+    return allowed
+
+
+def _default_file(environ: Mapping[str, str]) -> Path | None:
+    if environ.get("MESHFOLD_CONFIG"):
+        return Path(environ["MESHFOLD_CONFIG"])
+    if os.path.lexists(FILE_NAME):
+        _warn_unused(Path(FILE_NAME).absolute())
+    return None
+
+
+@functools.lru_cache(maxsize=1)
+def _warn_unused(path: Path) -> None:
+    """Cached, because one command reads its settings several times."""
+    owner = "" if is_trusted(path.lstat()) else ", and it belongs to another user"
+    _log.warning(
+        "%s in the working directory is not used: it was not named%s. If you trust it, name it with --config or MESHFOLD_CONFIG",
+        FILE_NAME,
+        owner,
+    )
+
+
+def _beside(file: Path, path: str) -> str:
+    """Return a path of a settings file, independent of the working directory. One with `~` stays, to be refused where it is used."""
+    return path if not path or path.startswith("~") else str(file.absolute().parent / path)
+
+
+def _variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that are set. `MESHFOLD_*` come after `NATS_*`, so that they win.
+
+    :raises ConfigError: for an unknown `MESHFOLD_*` variable
+    """
+    for name in environ:
+        if name.startswith("MESHFOLD_") and name not in _VARIABLES and name not in _OTHER:
+            if _FOREIGN.match(name):
+                continue
+            raise ConfigError(
+                f"unknown variable {name}",
+                fix=_nearest(name, (*_VARIABLES, *_OTHER), prefix="MESHFOLD_"),
+                item=name,
+            )
+    return {name: environ[name] for name in _VARIABLES if environ.get(name)}
+
+
+def _parse_variable(variable: str, text: str) -> str | bool | list[str]:
+    setting = _VARIABLES[variable]
+    if setting == "read":
+        return [part for part in text.split(",") if part]
+    if setting != "temporary_state":
+        return text
+    if text.lower() not in _BOOLEANS:
+        raise ConfigError(
+            f"{variable} cannot be {text!r}", fix=f"one of {', '.join(_BOOLEANS)}", item=variable
+        )
+    return _BOOLEANS[text.lower()]
+
+
+def _read(path: Path) -> dict[str, Any]:
+    text = read_named_text(path, FILE_BYTES_MAX, str(path))
+    if not text.strip():
+        # A full disk or a failed template may have emptied it, so this does not mean "all defaults".
+        raise ConfigError(
+            f"{path}:1: the file is empty", fix="write [node] into it, or remove it", item=str(path)
+        )
+    try:
+        return tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        match = re.search(r"at line (\d+)", str(error))
+        line = int(match[1]) if match else text.count("\n") + 1
+        raise ConfigError(f"{path}:{line}: {error}", item=str(path)) from None
+
+
+def _line_of(path: Path, key: str) -> int:
+    """Return the line in which a key occurs first."""
+    for number, line in enumerate(path.read_text().splitlines(), 1):
+        if re.match(rf"\s*\[?\s*{re.escape(key)}\b", line):
+            return number
+    return 1
+
+
+def _convert(document: dict[str, Any], path: Path | None) -> Settings:
+    def refusal(key: str, what: str, fix: str) -> ConfigError:
+        place = f"{path}:{_line_of(path, key)}: " if path is not None else ""
+        return ConfigError(f"{place}{what}", fix=fix, item=key)
+
+    tables = (
+        (document, Settings),
+        (document.get("node"), NodeSettings),
+        (document.get("packs"), PackSettings),
+        (document.get("allow"), AllowSettings),
+    )
+    for table, kind in tables:
+        known = list(kind.__struct_fields__)
+        for key in table if isinstance(table, dict) else ():
+            if key not in known:
+                raise refusal(key, f"unknown key {key!r}", _nearest(key, known))
+    try:
+        return msgspec.convert(document, Settings)
+    except msgspec.ValidationError as error:
+        # msgspec names the place only in its message.
+        what, _, where = str(error).partition(" - at")
+        named = re.search(r"`\$\.(?:node\.|packs\.|allow\.)?(\w+)", where)
+        key = named[1] if named else "node"
+        raise refusal(key, f"{key}: {what}", "`meshfold schema` shows what goes where") from None
+
+
+def _nearest(name: str, known: Iterable[str], prefix: str = "") -> str:
+    """Suggest a known name that is similar, apart from the common prefix."""
+    ends = sorted(candidate.removeprefix(prefix) for candidate in known if candidate.startswith(prefix))
+    close = difflib.get_close_matches(name.removeprefix(prefix), ends, n=1)
+    if close:
+        return f"did you mean {prefix}{close[0]}?"
+    return f"known: {', '.join(prefix + end for end in ends)}"
+
+
+LEVELS: Final = ("debug", "info", "warning", "error")
+FORMATS: Final = ("text", "json")
+
+
+def _check(settings: NodeSettings) -> None:
+    for name, value, allowed in (
+        ("log_level", settings.log_level, LEVELS),
+        ("log_format", settings.log_format, FORMATS),
+    ):
+        if value not in allowed:
+            raise ConfigError(f"{name} {value!r} is unknown", fix=f"one of {', '.join(allowed)}", item=name)
+    if settings.health_listen is not None:
+        host, _, port = settings.health_listen.rpartition(":")
+        if not host or not re.fullmatch(r"[0-9]{1,5}", port) or int(port) > 65_535:
+            raise ConfigError(
+                f"health_listen {settings.health_listen!r} is not an address",
+                fix="write host:port",
+                item="health_listen",
+            )

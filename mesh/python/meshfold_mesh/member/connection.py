@@ -1,0 +1,44 @@
+"""`BrokerConnection`: how a running node reaches the broker."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from meshfold_mesh.member.known_voters import KnownVoters
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.transport import NatsTransport
+
+__all__ = ("BrokerConnection",)
+
+#: Seconds that a new grant may wait for a login that allows it.
+LOGIN_S: Final = 5.0
+
+
+class BrokerConnection:
+    """The transport of a node, the names of its subjects, and the state of its login. Creating it does not connect."""
+
+    def __init__(self, me: ThisNode, voters: KnownVoters) -> None:
+        self.subjects = Subjects(me.context.cluster, me.context.site)
+        self.transport = _create_transport(me, self.subjects, voters)
+        #: set while the login at the broker has the rights of our grants
+        self.login_current = asyncio.Event()
+
+    async def wait_for_login(self) -> None:
+        """Return when the broker allows what was granted last, or after `LOGIN_S`. Before that it drops what we publish."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LOGIN_S):
+                await self.login_current.wait()
+
+
+def _create_transport(me: ThisNode, subjects: Subjects, voters: KnownVoters) -> NatsTransport:
+    context = me.context
+    login = context.login or me.store.login(subjects, me.clock.now_ms, voters.replica_records)
+    return NatsTransport(
+        context.url,
+        name=me.name,
+        login=login.over(context.tls) if context.tls is not None else login,
+        inbox_prefix=subjects.inbox(me.identity.tag),
+    )

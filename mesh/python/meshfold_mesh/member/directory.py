@@ -1,0 +1,347 @@
+"""The members of the mesh as this node knows them: verified identities, and the last heartbeat of each.
+
+Invariants: an identity is added only after the signature of a pinned issuer was verified, or from the control log; the table is bounded; a member is
+alive while its last heartbeat is younger than `MEMBER_TIMEOUT_S` and was not its last one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Protocol
+
+from msgspec import structs
+
+from meshfold_core.errors import FrameRejected
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.pattern_uses import PatternUses
+from meshfold_mesh.member.route_claims import RouteUse
+from meshfold_mesh.protocol.records import Difference, Heartbeat
+from meshfold_security import Identity, IssuerCertificate, Trust, WrapRecord
+from meshfold_security.identity import SKEW_MS
+
+__all__ = ("Directory", "Member")
+
+#: Producers of other sites whose names are remembered.
+FOREIGN_MAX = 4096
+#: Seconds between two heartbeats. A member that missed five of them counts as gone.
+HEARTBEAT_S = 0.5
+MEMBER_TIMEOUT_S = 2.5
+MEMBERS_MAX = 16_384
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A node as this node sees it."""
+
+    #: from its signed identity
+    name: str
+    #: hex of the node's 8-byte tag
+    id: str
+    #: hex of the incarnation heard last
+    incarnation: str
+    alive: bool
+    #: whether it stopped cleanly, so that nobody misses it
+    left: bool
+    age_ms: int
+
+
+@dataclass(slots=True)
+class _Seen:
+    heartbeat: Heartbeat
+    incarnation: bytes
+    at_mono_ns: int
+    closed: bool
+    #: when it last sent a heartbeat with its routes
+    routes_mono_ns: int
+
+
+class MemberRecords(Protocol):
+    """What the control log says of members."""
+
+    def by_tag(self, tag: bytes) -> Identity | None:
+        """The newest identity of a member."""
+        ...
+
+    def is_retired(self, node_pub: bytes) -> bool:
+        """Whether a key was ever retired."""
+        ...
+
+
+class Directory:
+    """Identities by tag, and the last heartbeat of each.
+
+    :param trust: the roots and issuers whose identities are accepted; replaced as certificates arrive
+    """
+
+    def __init__(self, trust: Trust, clock: HybridClock) -> None:
+        self._foreign: dict[bytes, str] = {}
+        self.trust = trust
+        #: when the term of each issuer ends, in ms since 1970, by each of its two keys. `KnownVoters` sets it
+        self.terms: Mapping[bytes, int] = {}
+        self._clock = clock
+        self._identities: dict[bytes, Identity] = {}
+        self._pinned: set[bytes] = set()
+        self._revoked = frozenset[bytes]()
+        #: the members in the control log; None unless this node is a voter
+        self.recorded: MemberRecords | None = None
+        self._seen: dict[bytes, _Seen] = {}
+        self._wraps: dict[bytes, WrapRecord] = {}
+        #: the nodes whose last heartbeat names a route: by address its owners, by `FORM ADDRESS` its users; with since when, in ms
+        self._naming: dict[str, dict[bytes, int]] = {}
+        self.pattern_uses = PatternUses()
+        #: rises when a node appears, returns, ends, or names other routes
+        self.revision = 0
+
+    def pin(self, raw: bytes) -> Identity:
+        """Add an identity from this node's own folder: its own, or a voter's.
+
+        It does not expire, so that a node whose clock is far ahead can still talk to its voters.
+
+        :raises FrameRejected: if it is malformed
+        """
+        identity = Identity.parse(raw)
+        self._pinned.add(identity.tag)
+        known = self._identities.get(identity.tag)
+        if known is None or (known.not_before_ms < identity.not_before_ms and known.tag not in self._wraps):
+            self._identities[identity.tag] = identity
+        return self._identities[identity.tag]
+
+    def add_certificates(self, raws: Iterable[bytes]) -> None:
+        """Trust further issuers. Certificates that are invalid or revoked are left out."""
+        for raw in sorted(set(raws).difference(self.trust.certificates)):
+            with contextlib.suppress(FrameRejected):
+                if IssuerCertificate.parse(raw).identity_pub not in self._revoked:
+                    self.trust = self.trust.with_certificates((raw,))
+
+    def revoke_issuers(self, revoked: frozenset[bytes]) -> None:
+        """Stop trusting the issuers whose keys are among the revoked ones."""
+        self._revoked = revoked
+        known = map(IssuerCertificate.parse, self.trust.certificates)
+        self.trust = replace(
+            self.trust,
+            certificates=tuple(identity.raw for identity in known if identity.identity_pub not in revoked),
+        )
+
+    def _issuers_for(self, identity: Identity, now_ms: int) -> frozenset[bytes]:
+        """The keys that may have signed an identity. Only the certificate that it names is verified."""
+        if now_ms > self.terms.get(identity.issuer_pub, 0) + SKEW_MS:
+            return frozenset({self.trust.identity_root})
+        named = tuple(raw for raw in self.trust.certificates if identity.issuer_pub in raw)
+        return replace(self.trust, certificates=named).issuers()
+
+    def admit(self, raw: bytes) -> Identity:
+        """Verify and add an identity record (ID1). Return the newest identity of that node.
+
+        A voter knows a member by its key. If the record or its issuer has ended, the one in the control log counts instead.
+
+        :raises FrameRejected: if it is malformed, of another mesh, not signed by a pinned issuer, expired, or has the tag of
+            another key; with reason `limit` if the table is full
+        """
+        identity = Identity.parse(raw)
+        known = self._identities.get(identity.tag)
+        if known is not None and known.raw == raw:
+            return known
+        now_ms = self._clock.now_ms()
+        try:
+            identity.verify(
+                cluster=self.trust.cluster, issuers=self._issuers_for(identity, now_ms), now_ms=now_ms
+            )
+        except FrameRejected as error:
+            # The term of an issuer ends, too: the reason is `root` then.
+            stand_in = self._stand_in(identity) if error.reason in ("time", "root") else None
+            if stand_in is None:
+                raise
+            identity = stand_in
+        if known is not None and known.node_pub != identity.node_pub:
+            raise FrameRejected("member", "two keys with one tag")
+        if known is not None and identity.not_before_ms < known.not_before_ms:
+            # An older record of the same node, sent again.
+            return known
+        if known is None and len(self._identities) >= MEMBERS_MAX:
+            raise FrameRejected("limit", f"more than {MEMBERS_MAX} members")
+        wrap = self._wraps.get(identity.tag)
+        if wrap is not None:
+            identity = replace(identity, wrap_pub=wrap.wrap_pub)
+        self._identities[identity.tag] = identity
+        return identity
+
+    def _stand_in(self, ended: Identity) -> Identity | None:
+        """The identity that counts for the key of one that has ended: a pinned one, or the one in the control log."""
+        if ended.tag in self._pinned:
+            other: Identity | None = self._identities[ended.tag]
+        else:
+            other = self.recorded.by_tag(ended.tag) if self.recorded is not None else None
+        return other if other is not None and other.node_pub == ended.node_pub else None
+
+    def take_wrap(self, tag: bytes, raw: bytes) -> None:
+        """Use a node's newer wrapping key from now on. An older record is ignored.
+
+        :raises FrameRejected: if the record does not verify
+        """
+        identity = self._identities[tag]
+        known = self._wraps.get(tag)
+        if known is not None and known.raw == raw:
+            return
+        record = WrapRecord.parse(raw, cluster=self.trust.cluster, node_pub=identity.node_pub)
+        if known is None or record.counter > known.counter:
+            self._wraps[tag] = record
+            self._identities[tag] = replace(identity, wrap_pub=record.wrap_pub)
+
+    def lookup(self, tag: bytes) -> Identity | None:
+        """Return the identity with this tag, if it is known."""
+        return self._identities.get(tag)
+
+    def note_foreign(self, producer: Identity, site: str) -> None:
+        """Remember the name of a producer of another site. It does not become a member."""
+        self._foreign[producer.tag] = f"{producer.name}@{site}"
+        if len(self._foreign) > FOREIGN_MAX:
+            del self._foreign[next(iter(self._foreign))]
+
+    def name_of(self, tag: bytes) -> str:
+        """Return the name of a node, or the hex of its tag if it is not known."""
+        identity = self._identities.get(tag)
+        return identity.name if identity is not None else self._foreign.get(tag, tag.hex())
+
+    def by_name(self, name: str, revoked: frozenset[bytes]) -> Identity | None:
+        """Return the member with this name whose key is not among the revoked ones.
+
+        The voters let one member at a time have a name.
+        """
+        named = [
+            identity
+            for identity in self._identities.values()
+            if identity.name == name and identity.node_pub not in revoked
+        ]
+        return max(named, key=lambda identity: identity.not_before_ms, default=None)
+
+    def heard(
+        self, tag: bytes, incarnation: bytes, heartbeat: Heartbeat, difference: Difference | None = None
+    ) -> bool:
+        """Store a heartbeat. Return whether the incarnation is new. An older heartbeat of the same one is ignored."""
+        last = self._seen.get(tag)
+        fresh = last is None or last.incarnation != incarnation
+        if last is not None and not fresh and heartbeat.counter < last.heartbeat.counter:
+            return False
+        now_ns = routes_ns = self._clock.mono_ns()
+        if heartbeat.brief and last is not None and not fresh:
+            routes_ns = last.routes_mono_ns
+            if now_ns - routes_ns < MEMBER_TIMEOUT_S * 1e9:
+                # What the last whole heartbeat said of its routes still holds.
+                heartbeat = structs.replace(
+                    heartbeat, routes=last.heartbeat.routes, reads=last.heartbeat.reads
+                )
+        ended = heartbeat.closing or bool(heartbeat.failure)
+        if last is None or fresh or ended or now_ns - last.at_mono_ns > MEMBER_TIMEOUT_S * 1e9:
+            self.revision += 1
+        before = None if last is None else last.heartbeat
+        if difference is not None and not heartbeat.brief and _same_lists(before, difference.before):
+            self._index(tag, difference.gone, [*difference.shared, *difference.reads])
+        elif not _same_lists(before, heartbeat):
+            named_before = _named(before)
+            named_now = _named(heartbeat)
+            self._index(tag, named_before - named_now, named_now - named_before)
+        self._seen[tag] = _Seen(heartbeat, incarnation, now_ns, ended, routes_ns)
+        return fresh
+
+    def _index(self, tag: bytes, gone: Collection[str], new: Collection[str]) -> None:
+        self.revision += bool(gone or new)
+        if gone or new:
+            self.pattern_uses.change(tag, gone, new, self._clock.now_ms())
+        for name in gone:
+            tags = self._naming.get(name, {})
+            if tags.pop(tag, None) is not None and not tags:
+                del self._naming[name]
+        for name in new:
+            self._naming.setdefault(name, {})[tag] = self._clock.now_ms()
+
+    def owners(self, address: str, within_s: float = MEMBER_TIMEOUT_S) -> list[bytes]:
+        """The tags of the nodes that share a route, were heard within a time, and have not closed."""
+        return [tag for tag in self._naming.get(address, ()) if not self.gone(tag, within_s)]
+
+    def users(self, form: str, address: str, within_s: float = MEMBER_TIMEOUT_S) -> list[bytes]:
+        """The tags of the nodes that use a route in one form, were heard within a time, and have not closed."""
+        tags = self.pattern_uses.users(form, address) | self._naming.get(f"{form} {address}", {})
+        return [tag for tag in tags if not self.gone(tag, within_s)]
+
+    def uses_since_ms(self, tag: bytes, use: str) -> int | None:
+        """Since when the heartbeats of a node name a use, by the wall clock. None if they do not."""
+        return self._naming.get(use, {}).get(tag) or self.pattern_uses.users(*RouteUse.parse(use)).get(tag)
+
+    def shared_addresses(self) -> list[str]:
+        """The routes that a node has shared in its last heartbeat."""
+        return [name for name in self._naming if " " not in name]
+
+    def forget(self, tag: bytes) -> None:
+        """Drop the heartbeat of a node. Its identity stays."""
+        self._index(tag, _named(self.last(tag)), set())
+        self._seen.pop(tag, None)
+
+    def last(self, tag: bytes) -> Heartbeat | None:
+        """The last heartbeat of a node."""
+        seen = self._seen.get(tag)
+        return seen.heartbeat if seen else None
+
+    def incarnation(self, tag: bytes) -> bytes | None:
+        """The incarnation of a node that was heard last."""
+        seen = self._seen.get(tag)
+        return seen.incarnation if seen else None
+
+    def alive(self, tag: bytes) -> bool:
+        """Whether a recent heartbeat of the node is there, and was not a closing one."""
+        seen = self._seen.get(tag)
+        return seen is not None and not seen.closed and self._age_s(seen) < MEMBER_TIMEOUT_S
+
+    def present(self) -> list[Identity]:
+        """Every node that is alive."""
+        return [self._identities[tag] for tag in self._seen if self.alive(tag)]
+
+    def silent(self, tag: bytes) -> bool:
+        """Whether the node was heard once and is not alive now."""
+        return tag in self._seen and not self.alive(tag)
+
+    def failure(self, name: str) -> str:
+        """Why the node with this name has ended, in its own words on one line. Empty unless its last heartbeat said so."""
+        failures = (seen.heartbeat.failure for seen in self._seen.values() if seen.heartbeat.name == name)
+        return "".join(char if char.isprintable() else " " for char in next(filter(None, failures), ""))
+
+    def gone(self, tag: bytes, after_s: float) -> bool:
+        """Whether a node that was heard has closed, or was silent for `after_s` seconds."""
+        seen = self._seen[tag]
+        return seen.closed or self._age_s(seen) > after_s
+
+    def heard_incarnations(self, tags: Iterable[bytes]) -> dict[str, bytes]:
+        """The incarnations heard last of these nodes, by hex tag."""
+        return {tag.hex(): self._seen[tag].incarnation for tag in tags if tag in self._seen}
+
+    def tags(self) -> list[bytes]:
+        """The tags of all nodes that were heard, alive or not."""
+        return list(self._seen)
+
+    def members(self) -> list[Member]:
+        """Every node that was heard, by name."""
+        members = [
+            Member(
+                self._identities[tag].name,
+                tag.hex(),
+                seen.incarnation.hex(),
+                self.alive(tag),
+                seen.heartbeat.closing,
+                int(self._age_s(seen) * 1000),
+            )
+            for tag, seen in self._seen.items()
+        ]
+        return sorted(members, key=lambda member: (member.name, member.id))
+
+    def _age_s(self, seen: _Seen) -> float:
+        return (self._clock.mono_ns() - seen.at_mono_ns) / 1e9
+
+
+def _same_lists(known: Heartbeat | None, other: Heartbeat) -> bool:
+    """Whether two heartbeats have the very same lists of routes and uses."""
+    return known is not None and known.routes is other.routes and known.reads is other.reads
+
+
+def _named(heartbeat: Heartbeat | None) -> set[str]:
+    return set() if heartbeat is None else {*heartbeat.reads, *(tally.address for tally in heartbeat.routes)}

@@ -1,0 +1,368 @@
+"""The folder of a mesh's authority: the sealed root, the online issuer, the broker's accounts, the invites.
+
+cluster          the mesh's id
+root.sealed      identity root, grant root, broker operator and account keys, sealed under a passphrase or key file
+broker.json      operator and account JWTs; public
+backup.pub       the key for which backups are encrypted, signed by the root
+revoked.json     logins that the broker refuses
+issuer/          keys of the online issuer, its certificate and delegation
+access           `open` if every node may read everything and lead every election, else `closed`
+invites/         one file for each join token
+grace            the grace period of a new mesh in ms, if it is not the default
+
+Every voter has such a folder. The keys that sign identities and grants are its own; the rest is the same at all voters.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import threading
+import time
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from meshfold_core.errors import ConfigError
+from meshfold_core.formats import Format
+from meshfold_mesh.base.files import as_config_error, write_private
+from meshfold_mesh.transport import Login
+from meshfold_mesh.transport.broker import (
+    BrokerAccounts,
+    Permissions,
+    account_update_subject,
+    mint_account,
+    mint_user,
+)
+from meshfold_security import Authority, Issuer, seal_secret, unseal_secret
+from meshfold_security.backup import backup_key_record
+from meshfold_security.keys import destroy, load_secret, save_secret
+from meshfold_security.policy_record import GRACE_MS
+from meshfold_security.term import TERM_MS
+
+__all__ = ("AuthorityFolder", "RootLock")
+
+SECRET_BYTES: Final = 4 * 32
+#: The longest life of a login, except for those that can only ask for a new one.
+LOGIN_S_MAX: Final = 86_400
+SYSTEM_LOGIN_S: Final = 60
+#: Keys of the issuer beside `account.key`, which signs users: one signs newer accounts, the other logs in to update them.
+OPERATOR_KEY: Final = "operator.key"
+SYSTEM_KEY: Final = "system.key"
+BACKUP_KEY: Final = "backup.pub"
+#: The fields of `BrokerAccounts` that `broker.json` has in hex.
+_HEX_FIELDS: Final = ("account_pub", "system_pub")
+#: Logins of retired nodes issued until this time are refused, which is all of them. Seconds since 1970.
+FOR_GOOD_S: Final = 2**40
+#: So many retired nodes stay refused after their last login with an end. Earlier ones can reach the voters, who refuse them.
+RETIRED_KEPT: Final = 1024
+#: The files that a new voter gets: its own, and copies. The last one says that the folder is complete.
+_OWN: Final = ("identity.key", "grant.key", "enrol.key", "certificate", "delegation")
+_COPIED: Final = (
+    "cluster",
+    "access",
+    "broker.json",
+    BACKUP_KEY,
+    "issuer/account.key",
+    f"issuer/{OPERATOR_KEY}",
+    f"issuer/{SYSTEM_KEY}",
+    "root.sealed",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class RootLock:
+    """The secret that seals the root key. Its repr is redacted."""
+
+    passphrase: bytes | None = None
+    key: bytes | None = None
+
+    @classmethod
+    def file(cls, path: Path) -> RootLock:
+        """Read a key file of 32 bytes, mode 0600.
+
+        :raises ConfigError: if it is missing, readable by others or of another length
+        """
+        return cls(key=load_secret(path))
+
+    @classmethod
+    def new_file(cls, path: Path) -> RootLock:
+        """Write a key file with random bytes.
+
+        :raises ConfigError: if the file exists, or cannot be written
+        """
+        with as_config_error("write the key file"):
+            save_secret(path, os.urandom(32))
+        return cls.file(path)
+
+    def __repr__(self) -> str:
+        return "RootLock(REDACTED)"
+
+
+class _Revoked(msgspec.Struct, forbid_unknown_fields=True):
+    #: revocations of the policy that were applied here, in hex
+    seen: list[str] = []
+    #: login key in hex -> logins issued until this time, seconds since 1970, are refused
+    logins: dict[str, int] = {}
+    #: login key of a retired node in hex -> when its last login with an end expires. All its logins are refused.
+    retired: dict[str, int] = {}
+
+
+class AuthorityFolder:
+    """The authority of a mesh. Whoever can read the folder can admit nodes; the root key stays sealed."""
+
+    def __init__(self, path: Path, issuer: Issuer, accounts: BrokerAccounts, signing_key: bytes) -> None:
+        self.path = path
+        self.issuer = issuer
+        self.accounts = accounts
+        self._signing_key = signing_key
+        self._revoked = _Revoked()
+        #: keeps a thread that reads the file from undoing a revocation that another one is about to write
+        self._revoked_lock = threading.Lock()
+        #: spared login key -> until when its logins were refused before it was spared, or 0
+        self._spared: dict[bytes, int] = {}
+
+    @property
+    def cluster(self) -> bytes:
+        """The mesh's id."""
+        return self.issuer.cluster
+
+    @cached_property
+    def is_open(self) -> bool:
+        """Whether every node may read everything and lead every election, whatever the rules say. That is for development."""
+        path = self.path / "access"
+        return path.exists() and path.read_bytes() == b"open"
+
+    @classmethod
+    def found(
+        cls, path: Path, cluster: bytes, lock: RootLock, now_ms: int, *, is_open: bool = False
+    ) -> AuthorityFolder:
+        """Create the authority of a new mesh.
+
+        :param is_open: see `is_open`
+        :raises ConfigError: if the folder holds one, or cannot be written
+        """
+        if (path / "root.sealed").exists():
+            raise ConfigError(
+                f"{path} already holds an authority", fix="choose another folder", item=str(path)
+            )
+        with as_config_error("write the authority"):
+            (path / "issuer").mkdir(parents=True, exist_ok=True, mode=0o700)
+            (path / "invites").mkdir(exist_ok=True, mode=0o700)
+        path.chmod(0o700)
+        authority = Authority.generate(cluster)
+        keys = [Ed25519PrivateKey.generate().private_bytes_raw() for _ in range(5)]
+        operator, account, signing, operator_signing, system = keys
+        signing_pub = Ed25519PrivateKey.from_private_bytes(signing).public_key().public_bytes_raw()
+        accounts = BrokerAccounts.mint(
+            operator, account, (signing_pub,), operator_signing=operator_signing, system_key=system
+        )
+        issuer = Issuer.generate(authority, not_before_ms=now_ms, not_after_ms=now_ms + TERM_MS)
+        Format.AUTHORITY_FOLDER.mark_folder(path)
+        write_private(path / "cluster", cluster)
+        write_private(path / "access", b"open" if is_open else b"closed")
+        write_private(path / BACKUP_KEY, backup_key_record(authority))
+        _write_broker(path, accounts)
+        issuer.save(path / "issuer")
+        save_secret(path / "issuer" / "account.key", signing)
+        save_secret(path / "issuer" / OPERATOR_KEY, operator_signing)
+        save_secret(path / "issuer" / SYSTEM_KEY, system)
+        # Written last: its presence says that the folder is complete.
+        sealed = seal_secret(
+            authority.secret() + operator + account, passphrase=lock.passphrase, key=lock.key
+        )
+        write_private(path / "root.sealed", sealed)
+        return cls(path, issuer, accounts, signing)
+
+    @classmethod
+    def open(cls, path: Path) -> AuthorityFolder:
+        """Open the folder, to issue identities, grants and logins.
+
+        :raises ConfigError: if it does not exist, cannot be read or is damaged
+        """
+        Format.AUTHORITY_FOLDER.check_folder(path)
+        issuer = Issuer.load(path / "issuer")
+        try:
+            fields = msgspec.json.decode((path / "broker.json").read_bytes(), type=dict[str, str])
+            keys = {name: bytes.fromhex(fields[name]) for name in _HEX_FIELDS if name in fields}
+            accounts = msgspec.convert(fields | keys, BrokerAccounts)
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            raise ConfigError(f"{path / 'broker.json'} cannot be used: {error}", item=str(path)) from None
+        folder = cls(path, issuer, accounts, load_secret(path / "issuer" / "account.key"))
+        folder._read_revoked()
+        return folder
+
+    def files_for_voter(self, root: Authority, now_ms: int) -> dict[str, bytes]:
+        """Generate the issuer of another voter. Return the files of its folder, for `install`. They include private keys."""
+        issuer = self.issuer.sibling(root, not_before_ms=now_ms, not_after_ms=now_ms + TERM_MS)
+        own = {f"issuer/{name}": content for name, content in issuer.files().items()}
+        return own | {name: (self.path / name).read_bytes() for name in _COPIED}
+
+    @classmethod
+    def install(cls, path: Path, files: Mapping[str, bytes]) -> AuthorityFolder:
+        """Write the folder of a new voter. An issuer that is there is replaced. It is on disk on return.
+
+        :raises OSError: if it cannot be written; call this again
+        :raises ConfigError: if the files cannot be used
+        """
+        for folder in (path, path / "issuer", path / "invites"):
+            folder.mkdir(exist_ok=True, mode=0o700)
+        Format.AUTHORITY_FOLDER.mark_folder(path)
+        for name in (*(f"issuer/{own}" for own in _OWN), *_COPIED):
+            write_private(path / name, files[name])
+        return cls.open(path)
+
+    @staticmethod
+    def erase(path: Path) -> None:
+        """Overwrite the keys of a former voter, and remove its folder if it exists."""
+        for secret in (path / "root.sealed", *path.glob("issuer/*.key")):
+            destroy(secret)
+        shutil.rmtree(path, ignore_errors=True)
+
+    def first_grace_ms(self) -> int:
+        """The grace period with which the mesh was created."""
+        path = self.path / "grace"
+        return int(path.read_bytes()) if path.exists() else GRACE_MS
+
+    def dump_revoked(self) -> bytes:
+        """The revoked logins, for the control log."""
+        return msgspec.json.encode(self._revoked)
+
+    def load_revoked(self, raw: bytes) -> None:
+        """Replace the revoked logins by those of the control log, and write accounts that refuse them."""
+        write_private(self.path / "revoked.json", raw)
+        self._read_revoked()
+        self.revoke_logins(self.revocations_seen, {}, 0)
+
+    def _read_revoked(self) -> None:
+        """Read the revocations, which another process may have changed."""
+        path = self.path / "revoked.json"
+        try:
+            with self._revoked_lock:
+                self._revoked = msgspec.json.decode(path.read_bytes(), type=_Revoked)
+        except FileNotFoundError:
+            pass
+        except (OSError, msgspec.MsgspecError) as error:
+            raise ConfigError(f"{path} cannot be used: {error}", item=str(path)) from None
+
+    def root(self, lock: RootLock) -> Authority:
+        """Unseal the root.
+
+        :raises ConfigError: if the lock is the wrong one
+        """
+        with as_config_error("read the root key"):
+            sealed = (self.path / "root.sealed").read_bytes()
+        secret = unseal_secret(sealed, passphrase=lock.passphrase, key=lock.key)
+        if len(secret) != SECRET_BYTES:
+            raise ConfigError("the sealed root is of another format", item=str(self.path))
+        return Authority.from_secret(self.cluster, secret)
+
+    def mint_login(
+        self, login_pub: bytes, *, name: str, permissions: Permissions, expires_s: int | None
+    ) -> str:
+        """Sign a login for the broker. The broker refuses it if the node was retired.
+
+        :param expires_s: None for a login that can only ask the voters for a new one. It ends only when the node is retired
+        """
+        self._read_revoked()
+        # The issue time is after that of the last revocation, so that the new login is accepted.
+        until_s = self._revoked.logins.get(login_pub.hex(), 0)
+        return mint_user(
+            self._signing_key,
+            login_pub,
+            name=name,
+            permissions=permissions,
+            expires_s=expires_s,
+            account_pub=self.accounts.account_pub,
+            issued_s=FOR_GOOD_S if expires_s is None else max(int(time.time()), until_s + 1),
+        )
+
+    @property
+    def revocations_seen(self) -> frozenset[bytes]:
+        """The revocations of the policy that were applied here."""
+        return frozenset(map(bytes.fromhex, self._revoked.seen))
+
+    @property
+    def revokes_logins(self) -> bool:
+        """Whether any login is revoked. A restarted server has to be told then."""
+        return bool(self._revoked.logins or self._revoked.retired)
+
+    @property
+    def retired(self) -> dict[bytes, int]:
+        """Login keys of retired nodes, each with the time its last login ends, in seconds since 1970."""
+        return {bytes.fromhex(key): ends_s for key, ends_s in self._revoked.retired.items()}
+
+    def revoke_logins(
+        self,
+        revoked: frozenset[bytes],
+        logins: Mapping[bytes, int],
+        ended_s: int,
+        *,
+        retired: Mapping[bytes, int] | None = None,
+        spare: frozenset[bytes] = frozenset(),
+    ) -> None:
+        """Write accounts that refuse these logins. They are on disk on return; `LoginRevoker` sends them to the servers.
+
+        Times are seconds since 1970.
+
+        :param revoked: everything that the policy has revoked
+        :param logins: login key -> logins issued until this time are refused
+        :param ended_s: revocations of logins that expired before this time are dropped
+        :param retired: login key -> when the node's identity and last login end; all its logins are refused until then,
+            and afterwards while it is among the last `RETIRED_KEPT`
+        :param spare: keys whose newest revocation waits for a call without them. Logins that were refused before stay refused.
+        """
+        with self._revoked_lock:
+            gone = self._revoked.retired | {key.hex(): ends_s for key, ends_s in (retired or {}).items()}
+            last_gone = set(sorted(gone, key=gone.__getitem__)[-RETIRED_KEPT:])
+            until = dict(self._revoked.logins)
+            self._spared = {key: self._spared.get(key, until.get(key.hex(), 0)) for key in sorted(spare)}
+            for key, until_s in logins.items():
+                # Logins that were signed since the last revocation are dated at least a second after it.
+                until[key.hex()] = max(until_s, until.get(key.hex(), 0) + 1)
+            self._revoked = _Revoked(
+                sorted(login.hex() for login in revoked),
+                {key: until_s for key, until_s in until.items() if until_s > ended_s - 2 * LOGIN_S_MAX},
+                {key: ends_s for key, ends_s in gone.items() if ends_s >= ended_s or key in last_gone},
+            )
+            write_private(self.path / "revoked.json", msgspec.json.encode(self._revoked))
+        if not self.accounts.system_jwt:
+            return
+        signing_pub = Ed25519PrivateKey.from_private_bytes(self._signing_key).public_key().public_bytes_raw()
+        recorded = {bytes.fromhex(key): until_s for key, until_s in self._revoked.logins.items()}
+        named = recorded | self._spared | dict.fromkeys(self.retired, FOR_GOOD_S)
+        told = {key: until_s for key, until_s in named.items() if until_s}
+        account_jwt = mint_account(
+            load_secret(self.path / "issuer" / OPERATOR_KEY), self.accounts.account_pub, (signing_pub,), told
+        )
+        self.accounts = replace(self.accounts, account_jwt=account_jwt)
+        _write_broker(self.path, self.accounts)
+
+    def system_login(self, inbox: str, subject: str = "") -> Login | None:
+        """A login of one minute that may update the account at a server, or send to `subject`; None without a system account."""
+        if not self.accounts.system_jwt:
+            return None
+        key = Ed25519PrivateKey.generate()
+        jwt = mint_user(
+            load_secret(self.path / "issuer" / SYSTEM_KEY),
+            key.public_key().public_bytes_raw(),
+            name="issuer",
+            permissions=Permissions(
+                (subject or account_update_subject(self.accounts.account_pub),), (f"{inbox}.>",)
+            ),
+            expires_s=int(time.time()) + SYSTEM_LOGIN_S,
+        )
+        return Login(jwt=lambda: jwt, sign=key.sign)
+
+    def __repr__(self) -> str:
+        return f"AuthorityFolder({self.path}, REDACTED)"
+
+
+def _write_broker(path: Path, accounts: BrokerAccounts) -> None:
+    keys = {name: getattr(accounts, name).hex() for name in _HEX_FIELDS}
+    write_private(path / "broker.json", msgspec.json.encode(asdict(accounts) | keys))

@@ -1,0 +1,242 @@
+"""The issuer's record of join tokens, and of the requests that used them.
+
+There is one file for each token, named by its id. A token is bound to the first valid request: that request gets the same
+answer until the token expires, and any other is refused. The token of a fleet is bound to a fixed number of requests.
+
+A token can be made and withdrawn here while no voter runs. The voters copy that to the control log, which decides about its uses.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from meshfold_core.errors import ConfigError, FrameRejected
+from meshfold_mesh.base.files import as_config_error, write_private
+from meshfold_mesh.member.enrolment.authority_folder import AuthorityFolder
+from meshfold_mesh.protocol.members import InviteRow, PutInvite
+from meshfold_mesh.protocol.subjects import Subjects, cluster_text
+from meshfold_mesh.rules.reserved_names import refuse_reserved_name
+from meshfold_mesh.transport.broker import Permissions
+from meshfold_security import Capability, IssuerCertificate
+from meshfold_security.join import SECRET_BYTES, JoinToken
+
+__all__ = ("Invite", "Invites")
+
+INVITES_MAX: Final = 10_000
+#: An expired invite is kept for this time, because the clock by which it expired may be wrong.
+KEPT_MS: Final = 30 * 86_400_000
+#: Nodes that one token may admit. Each is stored with its answer.
+USES_MAX: Final = 1000
+#: Appended to the name of a withdrawn token's file.
+WITHDRAWN: Final = ".withdrawn"
+PROOF_DOMAIN: Final = b"MF1 invite"
+
+
+class Admission(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """A request that used a token, and its answer."""
+
+    body: bytes
+    document: bytes
+
+
+class Invite(msgspec.Struct, forbid_unknown_fields=True):
+    """A token, the capabilities it grants, and the requests that used it."""
+
+    token: JoinToken
+    #: (actions, pattern) of the new node's grant. A node of a fleet gets what its own name is granted instead.
+    capabilities: list[tuple[int, str]]
+    uses: int = 1
+    admissions: list[Admission] = []
+
+    def admission(self, body: bytes) -> Admission | None:
+        """The admission of the request with this body, if it used the token."""
+        return next((admission for admission in self.admissions if admission.body == body), None)
+
+    @property
+    def spent(self) -> bool:
+        """Whether the token was used as often as it may be."""
+        return len(self.admissions) >= self.uses
+
+
+class Invites:
+    """The invites of an authority's folder."""
+
+    def __init__(self, authority: AuthorityFolder) -> None:
+        self._authority = authority
+        self._folder = authority.path / "invites"
+
+    def make(
+        self,
+        *,
+        mesh: str,
+        name: str,
+        roles: tuple[str, ...],
+        capabilities: tuple[Capability, ...],
+        url: str,
+        expires_ms: int,
+        site: str = "local",
+        uses: int = 1,
+    ) -> JoinToken:
+        """Create a token for a node of that name, or for `uses` nodes whose names begin with it.
+
+        :raises ConfigError: if there are too many invites or uses, the name is reserved, or the folder cannot be written
+        """
+        refuse_reserved_name(name)
+        if not 1 <= uses <= USES_MAX:
+            raise ConfigError(f"a token for {uses} nodes", fix=f"1 to {USES_MAX}", item="--uses")
+        if sum(1 for _ in self._folder.glob("*")) >= INVITES_MAX:
+            self._prune(time.time_ns() // 1_000_000)
+        if sum(not path.suffix for path in self._folder.glob("*")) >= INVITES_MAX:
+            raise ConfigError(
+                f"more than {INVITES_MAX} invites",
+                fix="withdraw some: meshfold invite --list, --withdraw ID",
+                item="invites",
+            )
+        issuer = self._authority.issuer
+        token = JoinToken(
+            mesh=mesh,
+            cluster=issuer.cluster,
+            authority=issuer.trust.authority_hash,
+            enrol_pub=issuer.certificate.enrol_pub,
+            secret=os.urandom(SECRET_BYTES),
+            name=name,
+            roles=roles,
+            expires_ms=expires_ms,
+            url=url,
+            fleet=uses > 1,
+        )
+        key = os.urandom(32)
+        token = msgspec.structs.replace(token, login_key=key, login_jwt=self._login(token, key, site))
+        capability_list = [(int(capability.actions), capability.pattern) for capability in capabilities]
+        self.save(Invite(token, capability_list, uses))
+        return token
+
+    def _login(self, token: JoinToken, key: bytes, site: str) -> str:
+        """Sign a login that can only send join requests with this token."""
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+        subjects = Subjects(token.cluster, site)
+        return self._authority.mint_login(
+            Ed25519PrivateKey.from_private_bytes(key).public_key().public_bytes_raw(),
+            name=f"join {token.name}",
+            permissions=Permissions(
+                pub=(subjects.enrol(token.id),), sub=(f"{subjects.enrol_inbox(token.id)}.>",)
+            ),
+            expires_s=token.expires_ms // 1000,
+        )
+
+    def find(self, token_id: bytes) -> Invite | None:
+        """Return the invite of a token, or None.
+
+        :raises ConfigError: if its file is damaged
+        """
+        path = self._folder / token_id.hex()
+        return None if path.with_suffix(WITHDRAWN).exists() else self._read(path)
+
+    def find_withdrawn(self, token_id: bytes) -> Invite | None:
+        """Return the invite of a token that was withdrawn here, or None. Raises as `find`."""
+        return self._read(self._folder / f"{token_id.hex()}{WITHDRAWN}")
+
+    def ids(self) -> set[bytes]:
+        """The ids of all tokens, including withdrawn ones."""
+        return {bytes.fromhex(path.name[:32]) for path in self._folder.glob("[0-9a-f]" * 32 + "*")}
+
+    @staticmethod
+    def _read(path: Path) -> Invite | None:
+        try:
+            return msgspec.msgpack.decode(path.read_bytes(), type=Invite)
+        except FileNotFoundError:
+            return None
+        except (OSError, msgspec.MsgspecError) as error:
+            raise ConfigError(f"the invite {path} cannot be used: {error}", item=str(path)) from None
+
+    def save(self, invite: Invite) -> None:
+        """Write an invite. It is on disk on return.
+
+        :raises ConfigError: if it cannot be written
+        """
+        path = self._folder / invite.token.id.hex()
+        with as_config_error("write the invite"):
+            write_private(path, msgspec.msgpack.encode(invite))
+
+    def withdraw(self, beginning: str) -> Invite:
+        """Delete a token, named by its id or the beginning of it. Nodes that joined with it stay members.
+
+        :raises ConfigError: if no token matches, or several do
+        """
+        invite = named(self.all(), beginning)
+        path = self._folder / invite.token.id.hex()
+        write_private(path.with_suffix(WITHDRAWN), path.read_bytes())
+        path.unlink(missing_ok=True)
+        return invite
+
+    def offer(self, token_id: bytes) -> PutInvite:
+        """Return the request that gives a token to the other voters."""
+        encoded = msgspec.msgpack.encode(self.find(token_id))
+        return PutInvite(encoded, proof=self._authority.issuer.sign_with_certificate(PROOF_DOMAIN, encoded))
+
+    def signer_of(self, request: PutInvite) -> bytes | None:
+        """Return the public key of the issuer from whose folder an offered invite comes; None if its proof is not valid."""
+        trust = self._authority.issuer.trust
+        try:
+            return IssuerCertificate.of_signer(
+                request.proof,
+                PROOF_DOMAIN,
+                request.invite,
+                cluster=trust.cluster,
+                root_pub=trust.identity_root,
+            ).identity_pub
+        except FrameRejected:
+            return None
+
+    def _prune(self, now_ms: int) -> None:
+        """Delete tokens that expired long ago."""
+        for path in list(self._folder.iterdir()):
+            invite = self._read(path) if path.suffix in ("", WITHDRAWN) else None
+            if invite is not None and invite.token.expires_ms + KEPT_MS < now_ms:
+                path.unlink(missing_ok=True)
+
+    def all(self) -> list[Invite]:
+        """Every invite, in the order of expiry."""
+        invites = [
+            self.find(bytes.fromhex(path.name)) for path in self._folder.iterdir() if len(path.name) == 32
+        ]
+        return sorted(
+            (invite for invite in invites if invite is not None), key=lambda invite: invite.token.expires_ms
+        )
+
+
+def named(invites: list[Invite], beginning: str) -> Invite:
+    """Return the invite whose id begins so.
+
+    :raises ConfigError: if no token matches, or several do
+    """
+    matches = [invite for invite in invites if invite.token.id.hex().startswith(beginning)]
+    if len(matches) != 1 or not beginning:
+        raise ConfigError(
+            f"{beginning!r} names {len(matches)} tokens",
+            fix="`meshfold invite --list` shows them",
+            item="--withdraw",
+        )
+    return matches[0]
+
+
+def describe(invite: Invite, now_ms: int) -> InviteRow:
+    """An invite without its secret."""
+    token = invite.token
+    return InviteRow(
+        id=token.id.hex(),
+        mesh=token.mesh,
+        cluster=cluster_text(token.cluster),
+        name=token.name,
+        roles=list(token.roles),
+        expires_ms=token.expires_ms,
+        state="used" if invite.spent else ("expired" if now_ms > token.expires_ms else "open"),
+        uses=invite.uses,
+        used=len(invite.admissions),
+    )

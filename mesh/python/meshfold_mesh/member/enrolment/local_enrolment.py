@@ -1,0 +1,307 @@
+"""Local enrolment: a process that can read a mesh's authority becomes a member under a name of its choice.
+
+The name decides the first grant. `outsider` gets none. Any other name owns the routes whose owner token is that name. In an open
+mesh it may also read everything, make and serve every call, lead every election, run every consumer, and publish on `shared/>`.
+`operator` may administer everything. A name that begins with `link-` may
+run the links, and store what other sites send. Reserved names are refused. The rules add further grants.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+from meshfold_consensus import election_address
+from meshfold_core.errors import ConfigError
+from meshfold_core.model.address import escape_token
+from meshfold_core.model.registry import LAYERS, PLANES, Action
+from meshfold_mesh.base.files import write_private
+from meshfold_mesh.base.folders import taking_turns
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.enrolment.authority_folder import LOGIN_S_MAX, AuthorityFolder
+from meshfold_mesh.member.enrolment.enrolment import Enrolment
+from meshfold_mesh.member.enrolment.grant_files import (
+    REVOKED_SUFFIX,
+    disable_grants,
+    read_grants,
+    read_identity,
+    remove_grants,
+    save_grants,
+)
+from meshfold_mesh.member.enrolment.permissions import permissions
+from meshfold_mesh.member.enrolment.restart_state import RestartState
+from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION, MIRRORS, SPANS
+from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.rules.reserved_names import RESERVED_NAMES, refuse_reserved_name
+from meshfold_mesh.rules.verbs import ADMIN, CALLS, READING, capabilities_of, route_pattern
+from meshfold_mesh.transport import Login
+from meshfold_security import Capability, Grant, Identity, NodeKeys, Trust
+
+__all__ = (
+    "capabilities_for",
+    "check_voters",
+    "enrol_locally",
+    "grant_locally",
+    "identity_of",
+    "local_identity",
+    "local_voters",
+)
+
+OPERATOR = "operator"
+OUTSIDER = "outsider"
+#: In an open mesh, every node may publish the routes of this owner.
+SHARED_OWNER = "shared"
+IDENTITY_MS = 365 * 86_400_000
+GRANT_MS = 30 * 86_400_000
+#: Logins are valid for a day, and renewed after two thirds of it.
+LOGIN_S = LOGIN_S_MAX
+VOTERS_MAX = 7
+
+
+class LocalEnrolmentStore:
+    """Stores an enrolment beside the authority, which signs its logins. Implements `EnrolmentStore`."""
+
+    def __init__(self, authority: AuthorityFolder, folder: Path, keys: NodeKeys) -> None:
+        self._authority = authority
+        self._folder = folder
+        #: What the node remembers over its restarts.
+        self.restart_state = RestartState(folder)
+        self._keys = keys
+
+    def login(
+        self, subjects: Subjects, now_ms: Callable[[], int], voters: Callable[[], Sequence[bytes]]
+    ) -> Login:
+        """A login that is signed anew at each connect."""
+        identity = read_identity(self._folder)
+        assert identity is not None
+        return Login(
+            jwt=lambda: sign_login(
+                self._authority, identity, read_grants(self._folder), subjects, voters(), now_ms()
+            ),
+            sign=self._keys.login_sign,
+        )
+
+    def save(self, grants: Iterable[Grant], trust: Trust) -> bool:
+        """Save grants. Return whether any was new."""
+        return save_grants(self._folder, grants)
+
+    def save_logins(self, login_jwt: str, narrow_jwt: str, grace_s: int, *, has_login: bool) -> bool:
+        """Do nothing: this machine signs its own logins."""
+        return False
+
+    def save_identity(self, identity: Identity) -> None:
+        """Save a renewed identity."""
+        write_private(self._folder / "identity", identity.raw)
+
+    def save_voters(self, voters: tuple[bytes, ...]) -> None:
+        """Do nothing: the voters' identities are in folders of this machine already."""
+
+    def remove(self, hashes: Iterable[bytes]) -> None:
+        """Remove expired grants."""
+        remove_grants(self._folder, hashes)
+
+    def disable(self, hashes: Iterable[bytes]) -> None:
+        """Disable revoked grants."""
+        disable_grants(self._folder, hashes)
+
+
+def extension_ms(grace_ms: int) -> int:
+    """How much longer than usual logins and grants have to be valid, so that they outlast a grace period."""
+    return max(0, grace_ms - LOGIN_S * 1000 // 2)
+
+
+def operator_of(issuer_pub: bytes) -> str:
+    """The name under which commands run at a voter that joined. `operator` belongs to the folder where the mesh was made."""
+    return f"{OPERATOR}-{issuer_pub.hex()[:12]}"
+
+
+def sign_login(
+    authority: AuthorityFolder,
+    identity: Identity,
+    grants: Iterable[Grant],
+    subjects: Subjects,
+    voters: Sequence[bytes],
+    now_ms: int,
+    grace_ms: int = 0,
+) -> str:
+    """Sign a login with the permissions of the grants. It is valid for a day, or longer to outlast the grace period."""
+    return authority.mint_login(
+        identity.login_pub,
+        name=identity.name,
+        permissions=permissions(identity, grants, subjects, voters),
+        expires_s=(now_ms + extension_ms(grace_ms)) // 1000 + LOGIN_S,
+    )
+
+
+def narrow_login(
+    authority: AuthorityFolder, identity: Identity, subjects: Subjects, voters: Sequence[bytes]
+) -> str:
+    """Sign a login that can only ask the voters for a new one. It has no end, and is the same each time."""
+    # The narrow login of a voter does not have the rights of a voter.
+    others = [voter for voter in voters if identity.node_pub not in voter]
+    return authority.mint_login(
+        identity.login_pub,
+        name=identity.name,
+        permissions=permissions(identity, (), subjects, others),
+        expires_s=None,
+    )
+
+
+def local_identity(
+    authority: AuthorityFolder, nodes_dir: Path, name: str, now_ms: int, roles: tuple[str, ...]
+) -> tuple[NodeKeys, Identity]:
+    """Return keys and identity of `name` in `nodes_dir`. They are created on first use, and renewed before they end.
+
+    :raises ConfigError: if they cannot be read
+    """
+    folder = nodes_dir / escape_token(name)
+    known = read_identity(folder)
+    if known is not None and not known.due(now_ms):
+        return NodeKeys.load(folder), known
+    if known is None:
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        if not (folder / "start").exists():
+            # A full disk or a crash may have left some keys. No node has run with them.
+            for path in folder.glob("*.key"):
+                path.unlink()
+        keys = NodeKeys.generate()
+        keys.save(folder)
+    else:
+        keys = NodeKeys.load(folder)
+        roles = known.roles
+    identity = authority.issuer.issue_identity(
+        node_pub=keys.node_pub,
+        wrap_pub=known.wrap_pub if known is not None else keys.wrap_pub,
+        login_pub=keys.login_pub,
+        name=name,
+        roles=roles,
+        not_before_ms=now_ms,
+        not_after_ms=now_ms + IDENTITY_MS,
+    )
+    write_private(folder / "identity", identity.raw)
+    return keys, identity
+
+
+def local_voters(
+    authority: AuthorityFolder, state_dir: Path, names: Sequence[str], now_ms: int
+) -> tuple[bytes, ...]:
+    """Return the identity records of the voters of a mesh whose state is in `state_dir`, in the order of `names`.
+
+    :raises ConfigError: if a mesh cannot have these voters
+    """
+    check_voters(names)
+    voters = [
+        local_identity(authority, state_dir / "nodes", name, now_ms, ("node", "voter")) for name in names
+    ]
+    return tuple(identity.raw for _, identity in voters)
+
+
+def check_voters(names: Sequence[str]) -> None:
+    """Return if a mesh can have these voters.
+
+    :raises ConfigError: if there are too many, an even number of them, one twice, or one with a reserved name
+    """
+    for name in names:
+        refuse_reserved_name(name)
+    if len(names) % 2 == 0 or len(names) > VOTERS_MAX or len(set(names)) != len(names):
+        raise ConfigError(
+            f"{len(names)} voters: {', '.join(names)}",
+            fix="name 1, 3, 5 or 7 different nodes: an even number tolerates no more failures than one less",
+            item="voters",
+        )
+
+
+def capabilities_for(name: str, *, is_open: bool, operator: bool = False) -> tuple[Capability, ...]:
+    """The capabilities that a name is granted when it enrols."""
+    if name == OUTSIDER or name in RESERVED_NAMES:
+        return ()
+    if name.startswith(LINK_PREFIX) and not operator:
+        return (
+            Capability(Action.OWN | READING, f"{MIRRORS}.>"),
+            Capability(Action.OWN | READING, SPANS.text),
+            Capability(Action.LEAD, election_address(LINKS_ELECTION).text),
+        )
+    if operator:
+        return (ADMIN, *ownership_of(name))
+    if is_open:
+        all_calls = Capability(Action.WRITE_REQUEST | Action.OWN, f"{CALLS}.>")
+        at_sites = Capability(Action.WRITE_REQUEST, "query.site.>")
+        # Nodes that replace each other need the same consumers and outputs.
+        consumers = Capability(Action.WRITE_REQUEST | Action.OWN, capabilities_of("runs", "*")[0].pattern)
+        outputs = Capability(Action.OWN, route_pattern(f"{SHARED_OWNER}/>"))
+        everything = Capability(READING | Action.LEAD, ">")
+        return (everything, all_calls, at_sites, consumers, outputs, *ownership_of(name))
+    # Its events, and its keys in the control log.
+    own = (f"{start}.{escape_token(name)}.>" for start in ("read.logical", "state.internal"))
+    return (*(Capability(READING, pattern) for pattern in own), *ownership_of(name))
+
+
+def ownership_of(name: str) -> tuple[Capability, ...]:
+    """The capabilities to own every route whose owner token is this name."""
+    owner = escape_token(name)
+    return tuple(
+        Capability(Action.OWN, f"{plane}.{layer}.{owner}.>")
+        for plane in PLANES
+        for layer in LAYERS
+        if layer != "site" and (layer != "shadow" or plane == "write")
+    )
+
+
+def enrol_locally(context: Context, name: str, now_ms: int) -> Enrolment:
+    """Enrol this process as `name` in the mesh of `context`. A name keeps its keys and identity.
+
+    :raises ConfigError: if the authority's files cannot be read, or the name is reserved
+    """
+    refuse_reserved_name(name)
+    # Several commands may be the first to run as `operator`.
+    with taking_turns(context.state_dir / "nodes"):
+        return _enrol(context, name, now_ms)
+
+
+def _enrol(context: Context, name: str, now_ms: int) -> Enrolment:
+    assert context.authority_dir is not None
+    authority = AuthorityFolder.open(context.authority_dir)
+    keys, identity = local_identity(authority, context.state_dir / "nodes", name, now_ms, ("node",))
+    capabilities = capabilities_for(
+        name,
+        is_open=authority.is_open,
+        operator=name in (OPERATOR, operator_of(authority.issuer.certificate.identity_pub)),
+    )
+    folder = context.state_dir / "nodes" / escape_token(name)
+    # The same grant is used at each start, so that revoking it has an effect.
+    own = folder / "local.grant"
+    revoked = own.with_name(own.name + REVOKED_SUFFIX).exists()
+    known = Grant.parse(own.read_bytes()) if own.exists() else None
+    holds = known is not None and known.not_after_ms > now_ms and known.capabilities == capabilities
+    if capabilities and not revoked and not holds:
+        grant = authority.issuer.issue_grant(identity.node_pub, capabilities, not_after_ms=now_ms + GRANT_MS)
+        write_private(own, grant.raw)
+    store = LocalEnrolmentStore(authority, folder, keys)
+    return Enrolment(keys, identity, read_grants(folder), authority.issuer.trust, context.voters, store)
+
+
+def grant_locally(
+    context: Context, name: str, capabilities: Sequence[Capability], now_ms: int, valid_ms: int = GRANT_MS
+) -> Grant:
+    """Issue a further grant to `name`, and put it into its folder. The node has it from its next start."""
+    assert context.authority_dir is not None
+    grant = AuthorityFolder.open(context.authority_dir).issuer.issue_grant(
+        enrol_locally(context, name, now_ms).identity.node_pub,
+        tuple(capabilities),
+        not_after_ms=now_ms + valid_ms,
+    )
+    save_grants(context.state_dir / "nodes" / escape_token(name), [grant])
+    return grant
+
+
+def identity_of(context: Context, name: str) -> Identity:
+    """Return the identity that was enrolled here as `name`.
+
+    :raises ConfigError: if there is none
+    """
+    identity = read_identity(context.state_dir / "nodes" / escape_token(name))
+    if identity is None:
+        raise ConfigError(
+            f"no node named {name!r} was ever here", fix="`meshfold status` lists them", item=name
+        )
+    return identity

@@ -1,0 +1,80 @@
+"""Maps grants to NATS permissions: allow lists only, never a deny.
+
+The table has the subjects that each action may publish and subscribe. The broker is only the outer fence: every node checks
+signatures and grants of what the broker delivers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.subjects import GROUP, Subjects
+from meshfold_mesh.transport.broker import Permissions
+from meshfold_security import Grant, Identity
+
+__all__ = ("permissions",)
+
+#: action -> (classes published under our own site, classes subscribed from any site)
+_TABLE: dict[Action, tuple[tuple[str, ...], tuple[str, ...]]] = {
+    Action.OWN: (("m", "d", "x", "s"), ("w", "c")),
+    Action.META_READ: (("c",), ("m",)),
+    Action.PAYLOAD_OPEN: (("c",), ("d",)),
+    Action.WRITE_REQUEST: (("w",), ()),
+    Action.DEBUG_READ: ((), ("x",)),
+}
+
+
+def permissions(
+    identity: Identity, grants: Iterable[Grant], subjects: Subjects, voters: Sequence[bytes] = ()
+) -> Permissions:
+    """Return the permissions of a node: its own inbox and key subject, and what its grants name."""
+    # These name no voter, so a login still finds the voters after all of them were replaced.
+    publish = {subjects.voter_queries(None), subjects.voter_list_wanted(identity.tag)}
+    subscribe = {
+        subjects.voter_list(None),
+        subjects.voter_list(identity.tag),
+        f"{subjects.inbox(identity.tag)}.>",
+        subjects.node("k", identity.tag),
+        subjects.node("q", identity.tag),
+        subjects.every("p"),
+    }
+    capabilities = {capability for grant in grants for capability in grant.capabilities}
+    for capability in capabilities:
+        if capability.actions & Action.OWN:
+            publish.add(subjects.pattern("sp", capability.pattern, own_site=False))
+        for action, (sends, hears) in _TABLE.items():
+            if capability.actions & action:
+                publish |= {
+                    subjects.pattern(frame_class, capability.pattern, own_site=True) for frame_class in sends
+                }
+                subscribe |= {
+                    subjects.pattern(frame_class, capability.pattern, own_site=False) for frame_class in hears
+                }
+    tags = [Identity.parse(voter).tag for voter in voters]
+    if identity.tag in tags:
+        # Every voter admits new nodes, and sends keys, the policy and the voter list.
+        subscribe |= {subjects.every("e"), subjects.raft(GROUP, identity.tag)}
+        subscribe |= {subjects.voter_queries(identity.tag), subjects.voter_list_wanted(None)}
+        publish |= {subjects.every("k"), subjects.node("p", identity.tag)}
+        publish |= {subjects.every("v"), subjects.every("q"), subjects.raft(GROUP, None)}
+    if capabilities:
+        publish |= {subjects.node("h", identity.tag), subjects.beats_from(identity.tag), subjects.every("q")}
+        # Only voters receive all heartbeats. Others receive those of the voters, those sent to them, and their own.
+        subscribe |= {subjects.voter_beats, subjects.node("h", identity.tag)}
+        subscribe.add(subjects.beats_to(identity.tag))
+        if identity.tag in tags:
+            subscribe.add(subjects.beats)
+            publish.add(subjects.voter_beat(identity.tag))
+    else:
+        # Without a grant a node may query the voters only.
+        publish |= {subjects.node("q", tag) for tag in tags}
+    # A voter answers the other voters before it has a grant: without its signature nobody gets one.
+    answers = bool(capabilities) or identity.tag in tags
+    if answers:
+        # Not the server's `allow_responses`: a node could send itself a request with any reply subject, and then publish there.
+        # It could delete the stream that way.
+        publish |= {subjects.inboxes, "$JS.FC.>"}
+    if identity.tag in tags:
+        publish |= {"$JS.API.>", "$JS.ACK.>", subjects.every("sc")}
+    return Permissions(pub=tuple(sorted(publish)), sub=tuple(sorted(subscribe)))

@@ -1,0 +1,54 @@
+"""`VoterState`: what nodes tell each other about the voters, and keep in the file `voter-list`. All of it is signed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+
+from meshfold_core.errors import FrameRejected
+from meshfold_security.issuer import CERTIFICATES_MAX
+from meshfold_security.voter_list import VOTERS_MAX
+
+__all__ = ("PROPOSALS_MAX", "VOTER_LIST_FILE", "VoterState", "ever_changed", "saved_files")
+
+VOTER_LIST_FILE: Final = "voter-list"
+#: Proposals that are remembered. Beyond that the oldest is dropped.
+PROPOSALS_MAX: Final = 8
+
+
+class VoterState(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
+    """The voter list in force, proposals for the next one, the certificates of the issuers, and the voters' confirmations."""
+
+    #: empty while the voters are the founders, and share one issuer
+    current: bytes = b""
+    proposals: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PROPOSALS_MAX)] = ()
+    certificates: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=CERTIFICATES_MAX)] = ()
+    #: of the list in force: the newest of each voter
+    confirmations: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=VOTERS_MAX)] = ()
+
+    def encode(self) -> bytes:
+        """Return the state as bytes."""
+        return msgspec.msgpack.encode(self)
+
+    @classmethod
+    def decode(cls, raw: bytes) -> VoterState:
+        """Parse a state. Nothing is verified yet.
+
+        :raises FrameRejected: with reason `decode` if it is malformed
+        """
+        try:
+            return msgspec.msgpack.decode(raw, type=cls)
+        except (msgspec.MsgspecError, ValueError) as error:
+            raise FrameRejected("decode", str(error)) from None
+
+
+def saved_files(state_dir: Path) -> list[Path]:
+    """The files in which the nodes of a state folder have saved their voter lists."""
+    return [*state_dir.glob(VOTER_LIST_FILE), *state_dir.glob(f"nodes/*/{VOTER_LIST_FILE}")]
+
+
+def ever_changed(state_dir: Path) -> bool:
+    """Whether the mesh of a state folder has a voter list. Without one, all its voters run from the folder where it was made."""
+    return any(VoterState.decode(path.read_bytes()).current for path in saved_files(state_dir))

@@ -1,0 +1,47 @@
+"""Sealed bytes with the identity record (ID1) of their sender in front.
+
+The identity travels along because the recipient may never have heard of the sender. It is verified against the pinned issuers
+before anything else.
+"""
+
+from __future__ import annotations
+
+import struct
+from dataclasses import dataclass
+
+from meshfold_core.errors import FrameRejected
+from meshfold_security import Identity
+from meshfold_security.frame import SENDER_TAG
+
+__all__ = ("Introduced", "introduce")
+
+
+@dataclass(frozen=True, slots=True)
+class Introduced:
+    """Sealed bytes behind the identity record of their sender. Nothing is verified yet."""
+
+    identity: bytes
+    sealed: bytes
+
+    @classmethod
+    def parse(cls, data: bytes) -> Introduced:
+        """Split what `introduce` joined.
+
+        :raises FrameRejected: with reason `short` if the identity record is incomplete
+        """
+        if len(data) < 2:
+            raise FrameRejected("short", "no identity")
+        (size,) = struct.unpack_from(">H", data)
+        if len(data) < 2 + size:
+            raise FrameRejected("short", "identity record past the end")
+        return cls(bytes(data[2 : 2 + size]), bytes(data[2 + size :]))
+
+    @property
+    def sender_tag(self) -> bytes:
+        """The tag of the node that the box names as its sender. Only opening the box proves it."""
+        return self.sealed[SENDER_TAG]
+
+
+def introduce(identity: Identity, sealed: bytes) -> bytes:
+    """Put the identity record of the sender in front of sealed bytes."""
+    return struct.pack(">H", len(identity.raw)) + identity.raw + sealed

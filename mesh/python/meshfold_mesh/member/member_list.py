@@ -1,0 +1,115 @@
+"""The member list, which a voter publishes and other nodes copy.
+
+Each change has the next version, and only the last change of each member is kept. So the changes since version 0 are the whole list.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from itertools import islice
+from typing import Final, Literal
+
+import msgspec
+
+from meshfold_core.errors import FrameRejected
+from meshfold_mesh.member.directory import MEMBERS_MAX
+from meshfold_security import Identity, NodeKeys
+from meshfold_security.keys import verify
+
+__all__ = ("Changes", "ListedMember", "MemberList")
+
+DOMAIN: Final = b"MF1 member list"
+#: Members in one message.
+PAGE_MAX: Final = 500
+#: Seconds after which a subscriber is told that nothing has changed.
+WAIT_S: Final = 10.0
+
+
+class ListedMember(msgspec.Struct, frozen=True, array_like=True):
+    """One member. Only a living one has its identity record."""
+
+    state: Literal["alive", "silent", "gone"]
+    name: str = ""
+    identity: bytes = b""
+
+
+class Changes(msgspec.Struct, frozen=True):
+    """What has changed in a list between two versions."""
+
+    list_id: str
+    since: int
+    version: int
+    #: by hex tag
+    entries: dict[str, ListedMember]
+    #: whether there are newer changes, which did not fit
+    more: bool
+
+    def sign(self, keys: NodeKeys, cluster: bytes) -> bytes:
+        """Return the record: tag of the voter 8 | signature 64 | JSON."""
+        body = msgspec.json.encode(self)
+        return keys.tag + keys.sign(DOMAIN, cluster + body) + body
+
+    @staticmethod
+    def verified(record: bytes, voters: Mapping[bytes, Identity]) -> Changes:
+        """Read a record.
+
+        :raises FrameRejected: if none of the voters has signed it, or it is malformed
+        """
+        voter = voters.get(record[:8])
+        signature = record[8:72]
+        body = record[72:]
+        if voter is None:
+            raise FrameRejected("member", "a member list of no voter")
+        verify(voter.node_pub, DOMAIN, voter.cluster + body, signature)
+        try:
+            return msgspec.json.decode(body, type=Changes)
+        except (msgspec.DecodeError, ValueError) as error:
+            raise FrameRejected("format", f"a member list: {error}") from None
+
+
+class MemberList:
+    """A list that is either updated by its voter, or follows the changes of another."""
+
+    def __init__(self) -> None:
+        #: versions count only within one list; a voter begins a new one when it starts
+        self.id = os.urandom(8).hex()
+        self.version = 0
+        self.entries: dict[str, ListedMember] = {}
+        #: the version of each member's last change, oldest first
+        self._changed: dict[str, int] = {}
+
+    def update(self, members: Mapping[str, ListedMember]) -> None:
+        """Record what differs from these members. All others are gone."""
+        for tag, entry in {**dict.fromkeys(self.entries, ListedMember("gone")), **members}.items():
+            if self.entries.get(tag) != entry:
+                self.version += 1
+                self._changed.pop(tag, None)
+                self.entries[tag] = entry
+                self._changed[tag] = self.version
+
+    def changes(self, list_id: str, version: int) -> Changes:
+        """The next changes for a copy. A copy of another list begins anew."""
+        since = version if list_id == self.id else 0
+        tags = list(islice((tag for tag, at in self._changed.items() if at > since), PAGE_MAX))
+        last = self._changed[tags[-1]] if tags else self.version
+        return Changes(self.id, since, last, {tag: self.entries[tag] for tag in tags}, last < self.version)
+
+    def apply(self, changes: Changes) -> bool:
+        """Apply changes, unless they are old or leave a gap. Return whether the copy has caught up with their sender.
+
+        :raises FrameRejected: with reason `limit` for more members than a mesh can have
+        """
+        if changes.list_id != self.id and not changes.since:
+            self.id = changes.list_id
+            self.version = 0
+            self.entries = {}
+        if changes.list_id != self.id or changes.since > self.version:
+            return False
+        if changes.version > self.version:
+            entries = self.entries | changes.entries
+            if len(entries) > MEMBERS_MAX:
+                raise FrameRejected("limit", f"more than {MEMBERS_MAX} members")
+            self.version = changes.version
+            self.entries = entries
+        return not changes.more

@@ -1,0 +1,62 @@
+"""Uses of routes with placeholders. A node that reads `{vehicle}/gps/position` counts as a user of every route that matches."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from itertools import islice
+from typing import Final
+
+from meshfold_mesh.member.route_claims import RouteUse, parse_address
+
+__all__ = ("PATTERNS_MAX", "PatternUses", "is_pattern", "uses_among")
+
+#: Routes with placeholders that one node may read live. Each costs its contacts a comparison with all their routes.
+PATTERNS_MAX: Final = 64
+
+
+def is_pattern(use: RouteUse) -> bool:
+    """Return whether a use that was checked reads a route with placeholders."""
+    return use.form in ("d", "m") and "_7b" in use.address and bool(parse_address(use.address).placeholders)
+
+
+def _matches(use: RouteUse, address: str) -> bool:
+    return parse_address(use.address).covers(parse_address(address))
+
+
+def uses_among(uses: Collection[RouteUse], addresses: Collection[str]) -> Iterator[RouteUse]:
+    """Yield the uses that concern some addresses, with an address in the place of each route with placeholders."""
+    yield from (use for use in uses if use.address in addresses)
+    for use in islice(filter(is_pattern, uses), PATTERNS_MAX):
+        yield from (RouteUse(use.form, address) for address in addresses if _matches(use, address))
+
+
+class PatternUses:
+    """Which nodes name such a use in their heartbeats."""
+
+    def __init__(self) -> None:
+        #: by the tag of a node: its uses, each with the time at which it was first named
+        self._uses: dict[bytes, dict[RouteUse, int]] = {}
+
+    def change(self, tag: bytes, gone: Iterable[str], new: Iterable[str], now_ms: int) -> None:
+        """Note what a node no longer names, and what it names now. Both may also be addresses that it shares."""
+        uses = self._uses.pop(tag, {})
+        for name in gone if uses else ():
+            uses.pop(RouteUse.parse(name), None)
+        for use in sorted(filter(is_pattern, map(RouteUse.parse, new))):
+            if len(uses) < PATTERNS_MAX:
+                uses[use] = now_ms
+        if uses:
+            self._uses[tag] = uses
+
+    def of(self, tag: bytes) -> list[RouteUse]:
+        """Return the uses of a node."""
+        return list(self._uses.get(tag, ()))
+
+    def users(self, form: str, address: str) -> dict[bytes, int]:
+        """Return the nodes whose placeholders match an address, each with the time since which they do."""
+        return {
+            tag: since_ms
+            for tag, uses in self._uses.items()
+            for use, since_ms in uses.items()
+            if use.form == form and _matches(use, address)
+        }

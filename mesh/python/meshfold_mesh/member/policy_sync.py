@@ -1,0 +1,380 @@
+"""Keeps policy and keys of a node in step with the voters.
+
+Voters publish the policy on a common subject, and send key packets to each node. This part receives both, applies them to the
+keyring, and tells its listeners of each newer policy. It also restores what earlier runs of the node left on disk, and saves
+the replay windows at a clean stop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import ConfigError, FrameRejected, KeyMissing, NoQuorum
+from meshfold_core.model.registry import FrameKind
+from meshfold_core.ports.transport import Message, Subscribed
+from meshfold_mesh.base.durations import duration_text
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.grace import SavedKeys
+from meshfold_mesh.member.pending_frames import PendingFrames
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.member.voter_list_sync import VoterListSync
+from meshfold_mesh.protocol.subjects import GROUP
+from meshfold_security import PolicyRecord
+from meshfold_security.policy_record import GRACE_MS_MIN
+
+__all__ = ("OTHER_LIFE", "PolicySync")
+
+#: The problem that another process runs as this node. The decision about the copies ends it.
+OTHER_LIFE: Final = "other life"
+TICK_S: Final = 1.0
+#: Seconds between two requests for missing keys.
+REQUEST_KEYS_S: Final = 0.25
+#: The wall clock was set if it moved by more than this against the monotonic clock. The epochs in force depend on it.
+CLOCK_SET_MS: Final = 1_000
+#: The voters publish the policy every 5 s. If none was received for this time, they are asked, and again after as long.
+POLICY_LATE_MS: Final = 12_000
+#: Seconds for which the replaced wrapping key still opens messages: longer than any answer may take.
+WRAP_OVERLAP_S: Final = 120.0
+
+
+class PolicySync:
+    """Receives policy and keys of one node."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        records: Records,
+        scope: Scope,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
+        self._records = records
+        self._scope = scope
+        # Shielded, so that the folder is also released if the event loop ends before the thread begins.
+        scope.defer(lambda: asyncio.shield(scope.loop.run_in_executor(None, me.store.restart_state.close)))
+        scope.defer(self._save)
+        self.voter_list = VoterListSync(
+            me, trust.known_voters, connection, records.refusals, scope.child("voter list")
+        )
+        self.saved_keys = SavedKeys(me, trust.known_voters, trust.policy, sealing.keyring)
+        #: the policy for which this voter last saved a packet to itself
+        self._own_rank = (0, 0)
+        #: frames that wait for keys
+        self.pending = PendingFrames()
+        #: set when the voters should be asked for keys and policy; `Credentials` asks, and clears it
+        self.refresh_needed = asyncio.Event()
+        #: set when keys are missing or the policy is late; `KeyRelay` clears it
+        self.keys_wanted = asyncio.Event()
+        trust.wildcard_routes.refresh = partial(scope.call_soon_threadsafe, self.refresh_needed.set)
+        sealing.keyring.on_missing = trust.wildcard_routes.want
+        self._listeners: list[Callable[[PolicyRecord], None]] = []
+        self._requested_ms = 0
+        self._wall_offset_ms = me.clock.now_ms() - me.clock.mono_ms()
+        #: shredded epochs that are not erased on disk yet
+        self._erasing = frozenset[str]()
+        #: when the replaced wrapping key is dropped, by the monotonic clock
+        self._old_wrap_ends_ms: int | None = None
+        self.subscriptions: list[Subscribed] = []
+        #: set, and cleared at once, when `is_online` may have become true
+        self._may_be_online = asyncio.Event()
+        #: grows whenever the node may have missed messages of the voters
+        self.outages = 0
+        connection.transport.on_event(lambda event: self._on_connection_change())
+
+    def on_policy(self, listener: Callable[[PolicyRecord], None]) -> None:
+        """Call `listener` with each newer policy, after it was applied here."""
+        self._listeners.append(listener)
+
+    async def restore(self, *, persistent: bool) -> None:
+        """Restore the state of earlier runs, and order this incarnation after them. Call it before anything is sent.
+
+        :param persistent: False for a node that only asks: it changes nothing on disk, so another process may run as it
+        :raises ConfigError: if another process runs as this node, or its state is damaged or another node's
+        """
+        me = self._me
+        state = self._me.store.restart_state
+        keys = me.keys
+        cluster = me.context.cluster
+        if persistent:
+            state.acquire()
+
+            def on_done(path: Path, error: OSError | None) -> None:
+                self._scope.call_soon_threadsafe(partial(self._on_file_done, path, error))
+
+            state.save_in_background(on_done)
+            start, windows = await asyncio.to_thread(
+                state.begin, keys, cluster, me.graph.incarnation, me.clock.stamp()
+            )
+            me.start_record = start
+            self._sealing.opener.starts.note(start, me.clock.mono_ms())
+            self._sealing.opener.restore_windows(windows)
+            wrap = await asyncio.to_thread(state.announced_wrap, keys, me.identity)
+        else:
+            wrap = state.wrap(keys, cluster)
+        if wrap is not None and wrap.wrap_pub == keys.wrap_pub:
+            self._announce_wrap(wrap.raw)
+        saved = state.policy()
+        if saved is not None:
+            try:
+                self._trust.policy.restore(saved, me.clock.mono_ms())
+            except FrameRejected as error:
+                raise ConfigError(
+                    f"the policy this node remembers is damaged: {error}",
+                    fix="remove the file `policy` in its folder, and start it where a voter answers",
+                    item="policy",
+                ) from None
+            self._apply(self._trust.policy.record)
+
+    def _on_file_done(self, path: Path, error: OSError | None) -> None:
+        if error is None:
+            self._records.problems.clear(f"file {path}")
+        else:
+            self._records.problems.report(f"file {path}", f"{path} cannot be written: {error.strerror}")
+
+    async def start(self) -> None:
+        """Subscribe to key packets and policy. It may be called again after an error."""
+        subjects = self._connection.subjects
+        transport = self._connection.transport
+        own = subjects.node("k", self._me.identity.tag)
+        wanted = ((own, self._on_packet), (subjects.every("p"), self._on_policy))
+        for subject, handler in wanted[len(self.subscriptions) :]:
+            self.subscriptions.append(await transport.subscribe(subject, handler))
+        self._wake_waiting()
+        self._scope.every("doing what is due", TICK_S, self._tick, at_once=False)
+
+    def _tick(self) -> None:
+        """Do what is due: ask for a late policy, follow a clock that was set, expire frames and the old wrapping key."""
+        now_ms = self._me.clock.mono_ms()
+        age_ms = self._trust.policy.age_ms(now_ms)
+        if age_ms is not None and min(age_ms, now_ms - self._requested_ms) > POLICY_LATE_MS:
+            # The published policy does not arrive, or is refused because a clock is wrong. The answer to a query is not.
+            self.request_keys()
+        wall_offset_ms = self._me.clock.now_ms() - now_ms
+        if abs(wall_offset_ms - self._wall_offset_ms) > CLOCK_SET_MS:
+            self._wall_offset_ms = wall_offset_ms
+            self._apply(self._trust.policy.record)
+            self.refresh_needed.set()
+        self.pending.expire(now_ms)
+        self._sealing.channels.expire(now_ms)
+        if self._old_wrap_ends_ms is not None and now_ms >= self._old_wrap_ends_ms:
+            self._old_wrap_ends_ms = None
+            self._me.keys.drop_old_wrap()
+
+    def _on_packet(self, message: Message) -> None:
+        try:
+            self.install(message.data)
+        except FrameRejected as error:
+            self._records.refusals.reject(error.reason, message.subject)
+        if len(self.pending):
+            self.request_keys()
+
+    def install(self, packet: bytes, *, own: PolicyRecord | None = None) -> None:
+        """Install and save the keys of a packet, and retry the frames that wait for keys.
+
+        :param own: the policy for which this voter made the packet. It makes one every few seconds, and saves only the first
+        :raises FrameRejected: as `Keyring.install`
+        """
+        self._sealing.keyring.install(packet, self._trust.voters_by_tag)
+        if own is None or own.rank != self._own_rank:
+            self._own_rank = self._own_rank if own is None else own.rank
+            self.saved_keys.keep(packet)
+        self.pending.release()
+
+    def _on_policy(self, message: Message) -> None:
+        refusals = self._records.refusals
+        try:
+            opened = self._sealing.opener.open_members(message.data, message.subject)
+            if (
+                opened.header.kind is not FrameKind.POLICY
+                or opened.sender.tag not in self._trust.voters_by_tag
+            ):
+                raise FrameRejected("member", "a policy from no voter")
+            self.take(opened.body)
+        except FrameRejected as error:
+            refusals.reject(error.reason, message.subject)
+            self.voter_list.ask()
+            if error.fields.get("jump"):
+                self.refresh_needed.set()
+        except KeyMissing:
+            refusals.reject("epoch", message.subject)
+            self.request_keys()
+
+    def take(self, raw: bytes, *, fresh: bool = False, confirms: bool = True) -> None:
+        """Apply a policy record if it is newer than the one in force.
+
+        :param fresh: whether it answers a query with a nonce of ours
+        :param confirms: whether it comes from a voter, so that the grace period begins again. A voter whose term has
+            ended does not count: it may be a stolen one
+        :raises FrameRejected: as `PolicyKeeper.take`; nothing changed then
+        """
+        policy = self._trust.policy
+        was_stalled = not self.may_send(GRACE_MS_MIN)
+        self.outages += not self.may_send(POLICY_LATE_MS)
+        confirms = confirms and self._trust.known_voters.in_term(self._me.clock.now_ms())
+        newer = policy.take(raw, self._me.clock.mono_ms(), fresh=fresh, confirms=confirms)
+        self.saved_keys.confirmed()
+        self._wake_waiting()
+        if newer:
+            self._apply(policy.record)
+        elif was_stalled:
+            self._notify(policy.record)
+
+    def _apply(self, record: PolicyRecord) -> None:
+        sealing = self._sealing
+        try:
+            sealing.keyring.set_epochs(record.epochs, record.suite, self._me.clock.now_ms())
+        except FrameRejected as error:
+            # The signed policy and a key from one of the voters contradict each other. No key is used until this is resolved.
+            self._records.problems.report("keys of voters", f"ALARM: {error}")
+            self._records.refusals.reject(error.reason, "policy")
+            sealing.keyring.erase()
+        self._trust.directory.revoke_issuers(record.revoked)
+        sealing.opener.starts.decide(record.decided)
+        own = self._me.identity.tag
+        if any(tag == own for tag, _ in record.decided) and own not in self._trust.starts.fenced:
+            self._records.problems.clear(OTHER_LIFE)
+        self._erase_shredded(record)
+        self._notify(record)
+        self.pending.release()
+
+    def _notify(self, record: PolicyRecord) -> None:
+        book = self._trust.book
+        if record.policy_epoch >= book.policy.epoch:
+            book.set_policy(record.policy)
+        for listener in self._listeners:
+            listener(record)
+
+    def _erase_shredded(self, record: PolicyRecord) -> None:
+        """Erase the keys of shredded epochs, and replace the wrapping key, which could open recorded key packets."""
+        state = self._me.store.restart_state
+        names = {
+            f"{'.'.join(raised.path)} {raised.epoch}": raised
+            for raised in record.epochs.raises
+            if raised.shredded
+        }
+        fresh = frozenset(names) - state.shredded()
+        if not fresh or state.writer is None:
+            return
+        for name in sorted(fresh):
+            self._sealing.keyring.forget(names[name].path, names[name].vector)
+        self._erasing |= fresh
+        state.writer.run(state.shredded_path, partial(self._erase_on_disk, self._erasing))
+
+    def _erase_on_disk(self, names: frozenset[str]) -> None:
+        """Replace the wrapping key, and note the erased epochs. Runs in the thread of the writer."""
+        state = self._me.store.restart_state
+        fresh = names - state.shredded()
+        if fresh:
+            self._replace_wrap()
+            state.note_shredded(fresh)
+        self._scope.call_soon_threadsafe(partial(self._on_erased, names))
+
+    def replace_lost_wrap(self) -> None:
+        """Announce a new wrapping key soon, because others use one that this node does not have.
+
+        That is so if it was restored from an image, and has replaced its key after the image was taken.
+        """
+        state = self._me.store.restart_state
+        if state.writer is not None and self._old_wrap_ends_ms is None:
+            self._old_wrap_ends_ms = self._me.clock.mono_ms() + int(WRAP_OVERLAP_S * 1000)
+            state.writer.run(state.folder / "wrap", self._replace_wrap)
+
+    def _replace_wrap(self) -> None:
+        """Runs in the thread of the writer."""
+        wrap = self._me.store.restart_state.rotate_wrap(self._me.keys, self._me.identity)
+        self._scope.call_soon_threadsafe(partial(self._on_wrap_replaced, wrap.raw))
+
+    def _announce_wrap(self, record: bytes) -> None:
+        """Have messages to this node sealed to its newest wrapping key. A voter also sends key packets to itself."""
+        self._me.wrap_record = record
+        self._trust.directory.take_wrap(self._me.identity.tag, record)
+
+    def _on_wrap_replaced(self, record: bytes) -> None:
+        self._announce_wrap(record)
+        # The saved packet is sealed to the replaced key.
+        self.refresh_needed.set()
+        self._old_wrap_ends_ms = self._me.clock.mono_ms() + int(WRAP_OVERLAP_S * 1000)
+
+    def _on_erased(self, names: frozenset[str]) -> None:
+        self._erasing -= names
+
+    async def has_shredded(self, name: str) -> bool:
+        """Whether an epoch, named `ADDRESS EPOCH`, is erased here. Waits if that is under way."""
+        state = self._me.store.restart_state
+        if state.writer is not None:
+            await state.writer.settled()
+        return name in state.shredded()
+
+    def request_keys(self) -> None:
+        """Have the voters asked for keys, at most once in `REQUEST_KEYS_S`."""
+        now_ms = self._me.clock.mono_ms()
+        if now_ms - self._requested_ms >= REQUEST_KEYS_S * 1000:
+            self._requested_ms = now_ms
+            self.refresh_needed.set()
+            self.keys_wanted.set()
+
+    def may_send(self, limit_ms: int | None = None) -> bool:
+        """Whether bridges may send: a voter confirmed the policy within the grace period, and within `limit_ms`."""
+        return self._trust.policy.in_grace(self._me.clock.mono_ms(), limit_ms) or not self._trust.voters
+
+    @property
+    def is_online(self) -> bool:
+        """Whether bridges can begin: the node has reached its mesh, is connected, and is within the grace period."""
+        return bool(self.subscriptions) and self._connection.transport.connected and self.may_send()
+
+    @property
+    def hears_voters(self) -> bool:
+        """Whether the node is online, and an answer of the voters can be expected."""
+        return self._trust.policy.was_confirmed and self.is_online and self.may_send(POLICY_LATE_MS)
+
+    async def wait_until_online(self) -> None:
+        """Return when `is_online` is true."""
+        while not self.is_online:
+            await self._may_be_online.wait()
+
+    async def wait_for_recovery(self, outages: int) -> None:
+        """Return when `outages` has grown beyond a number, and the node hears the voters again."""
+        while self.outages == outages or not self.hears_voters:
+            await self._may_be_online.wait()
+
+    def _on_connection_change(self) -> None:
+        self.outages += not self._connection.transport.connected
+        self._wake_waiting()
+
+    def _wake_waiting(self) -> None:
+        self._may_be_online.set()
+        self._may_be_online.clear()
+
+    def require_fresh(self) -> None:
+        """Return if something may be sent.
+
+        :raises NoQuorum: if no voter confirmed the policy within the grace period
+        """
+        if not self.may_send():
+            raise NoQuorum(
+                f"no voter has confirmed the policy within the grace period of {duration_text(self._trust.policy.record.grace_ms)}",
+                fix=f"start a voter: {' or '.join(voter.name for voter in self._trust.voters)}",
+                group=GROUP,
+            )
+
+    async def _save(self) -> None:
+        """Save the replay windows, as after a clean stop."""
+        self.saved_keys.save()
+        state = self._me.store.restart_state
+        if self._me.start_record is not None:
+            with contextlib.suppress(OSError):
+                await asyncio.to_thread(state.save_windows, self._sealing.opener.replay.save())

@@ -1,0 +1,116 @@
+"""What a node refused, and what was refused to it.
+
+Each refusal is counted for `status` and the metrics, written to the audit log, and recorded as a span.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from typing import Final
+
+from meshfold_core.errors import GrantDenied, MeshfoldError, NotLeader, SecurityError
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_core.ports.access import Decision
+from meshfold_core.ports.transport import TransportEvent
+from meshfold_mesh.member.audit_log import AuditLog
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.protocol.node_queries import Refusal
+from meshfold_mesh.telemetry import Recorder
+from meshfold_security import Identity
+
+__all__ = ("Refusals",)
+
+#: Denied actions of this node that `refusals` lists.
+RECENT_MAX: Final = 256
+#: Queries that arrive many times a second. The audit log has them only if they were refused.
+FREQUENT_QUERIES: Final = frozenset(
+    (
+        "clock",
+        "invoke",
+        "durable_state",
+        "election_keep",
+        "challenge",
+        "raft_channel",
+        "log_watch",
+        "durable_prove",
+        "durable_generation",
+        "durable_check",
+        "durable_acknowledge",
+        "durable_position",
+        "durable_trim",
+        "durable_progress",
+        "durable_chunk",
+        "durable_pull",
+        "payload",
+        "work_roster",
+        "queue_lease",
+        "queue_settle",
+    )
+)
+
+
+class Refusals:
+    """Counts and records refusals."""
+
+    def __init__(self, node: str, directory: Directory, audit: AuditLog, recorder: Recorder) -> None:
+        self._node = node
+        self._directory = directory
+        self._audit = audit
+        self._recorder = recorder
+        #: refused frames by reason
+        self.rejected: Counter[str] = Counter()
+        #: actions denied for lack of a grant: to this node, or by it
+        self.denials = 0
+        #: the last actions that this node was denied
+        self.recent: deque[Refusal] = deque(maxlen=RECENT_MAX)
+
+    def reject(self, reason: str, where: str) -> None:
+        """Record that a frame was refused."""
+        self.rejected[reason] += 1
+        self._audit.note("", "frame", where, False, reason)
+        self._recorder.rejected(reason, where)
+
+    def denied_to_us(self, route: str, action: str, error: str) -> None:
+        """Record that this node was denied an action."""
+        self.recent.append(Refusal(self._node, route, action, error))
+        self.denials += 1
+        self._recorder.denied(action, route, self._node)
+
+    def denied_by_us(self, error: GrantDenied) -> None:
+        """Record that this node denied another one an action."""
+        self.denials += 1
+        fields = {name: str(error.fields.get(name, "")) for name in ("action", "route", "principal")}
+        self._recorder.denied(**fields)
+
+    def on_decision(self, principal: bytes, action: Action, address: Address, decision: Decision) -> None:
+        """Write a decision of the grant book to the audit log."""
+        identity = self._directory.lookup(principal)
+        self._audit.note(
+            identity.name if identity is not None else principal.hex(),
+            action.name or str(int(action)),
+            address.short,
+            decision.allowed,
+            decision.because,
+            decision.grant.hex(),
+        )
+
+    def on_query(self, sender: Identity, command: str, error: MeshfoldError | None) -> None:
+        """Write a query of another node to the audit log, with the error that answered it.
+
+        A query that may succeed when it is repeated has failed, and was not refused. Redirects to the leader are left out.
+        """
+        refused = error is not None and (isinstance(error, SecurityError) or not error.retryable)
+        if isinstance(error, NotLeader) or (not refused and command in FREQUENT_QUERIES):
+            return
+        because = "" if error is None else str(error) if refused else f"it failed: {error}"
+        self._audit.note(sender.name, f"ask {command}", "", not refused, because[:200])
+
+    def on_transport_event(self, event: TransportEvent) -> None:
+        """Count what the connection refused."""
+        if event.kind == "permission":
+            self.denied_to_us("", "broker", event.detail)
+        elif event.kind == "malformed":
+            self.rejected["header"] += 1
+        elif event.kind == "handler_error":
+            self.rejected["format"] += 1

@@ -1,0 +1,153 @@
+"""Which of the routes that a node names it may own or use.
+
+A node may name any number of routes, and a check takes much longer than naming one. So each new route uses up an allowance of the
+node, and a route without a grant also a smaller one. Once an allowance is spent, the rest of the list is not checked. Granted routes
+are remembered, because heartbeats name them again: for as long as the node holds the right that allowed them, in any grant.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from meshfold_core.errors import FrameRejected, WiringError
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.paging import ROUTES_MAX
+from meshfold_security import GrantBook, Identity
+from meshfold_security.allowance import Allowance
+from meshfold_security.capability import Capability, pattern_covers
+
+__all__ = ("RouteClaims", "RouteUse", "parse_address")
+
+#: The action that each form of use needs: `m` metadata, `d` whole events, `w` write requests.
+USES: Final = {"m": Action.META_READ, "d": Action.PAYLOAD_OPEN, "w": Action.WRITE_REQUEST}
+#: Routes without a grant that are checked for one node: at once, and again each second.
+REFUSED_MAX: Final = 1024
+REFUSED_PER_S: Final = 128
+#: New routes that are checked for one node: at once, and again each second.
+CHECKED_MAX: Final = 4096
+CHECKED_PER_S: Final = 2048
+#: Granted routes that are remembered of one node, and the number of nodes.
+KNOWN_EACH_MAX: Final = 3 * ROUTES_MAX
+KNOWN_NODES_MAX: Final = 1024
+
+
+@lru_cache(maxsize=2 * ROUTES_MAX)
+def parse_address(text: str) -> Address:
+    """As `Address.parse`. Cached, because heartbeats name the same routes again and again."""
+    return Address.parse(text)
+
+
+@dataclass(slots=True)
+class _Known:
+    """The claims of a node that were granted."""
+
+    #: the capabilities of its valid grants
+    rights: frozenset[Capability] = frozenset()
+    #: with the right that allows each
+    routes: dict[tuple[Action, str], Capability] = field(default_factory=dict[tuple[Action, str], Capability])
+
+    def add(self, action: Action, address: str) -> None:
+        """Remember a claim that was granted."""
+        for right in self.rights if len(self.routes) < KNOWN_EACH_MAX else ():
+            if right.actions & action and pattern_covers(right.pattern, address):
+                self.routes[action, address] = right
+                return
+
+    def keep_for(self, rights: frozenset[Capability]) -> None:
+        """Forget the claims whose right the node holds no more."""
+        if not self.rights <= rights:
+            self.routes = {claim: right for claim, right in self.routes.items() if right in rights}
+        self.rights = rights
+
+
+class RouteUse(NamedTuple):
+    """How a node uses a route. Heartbeats and queries carry it as text: `FORM ADDRESS`."""
+
+    form: str
+    address: str
+
+    @classmethod
+    def parse(cls, text: str) -> RouteUse:
+        """Read the text; the address is not checked."""
+        form, _, address = text.partition(" ")
+        return cls(form, address)
+
+    def __str__(self) -> str:
+        return f"{self.form} {self.address}"
+
+
+class RouteClaims:
+    """Checks the claims of other nodes against their grants."""
+
+    def __init__(self, book: GrantBook, mono_ns: Callable[[], int]) -> None:
+        self._book = book
+        self._mono_ns = mono_ns
+        self._refused = Allowance(REFUSED_MAX, REFUSED_PER_S)
+        self._checked = Allowance(CHECKED_MAX, CHECKED_PER_S)
+        #: by node; the one that named routes last is at the end
+        self._known: OrderedDict[bytes, _Known] = OrderedDict()
+
+    def owned(self, owner: Identity, addresses: Iterable[str]) -> list[str]:
+        """Return the routes that the node holds a grant to own.
+
+        :raises FrameRejected: with reason `route` if one is not an address
+        """
+        claims = (RouteUse("", address) for address in addresses)
+        return [claim.address for claim in self._granted(owner, claims)]
+
+    def used(self, user: Identity, uses: Iterable[str]) -> list[RouteUse]:
+        """Return the uses that the node holds a grant for.
+
+        :param uses: `FORM ADDRESS` texts; those of unknown forms are left out
+        :raises FrameRejected: with reason `route` if one does not name an address
+        """
+        claims = (RouteUse.parse(use) for use in uses)
+        return list(self._granted(user, (claim for claim in claims if claim.form in USES)))
+
+    def refuse(self, node: Identity) -> None:
+        """Take one refused route off the node's allowance.
+
+        :raises FrameRejected: with reason `limit` if the allowance is spent
+        """
+        self._refused.spend(node.tag, 1, self._mono_ns())
+
+    def _known_of(self, tag: bytes) -> _Known:
+        """The remembered routes of a node, as far as its grants allow them now."""
+        known = self._known.pop(tag, None) or _Known()
+        known.keep_for(
+            frozenset(right for grant in self._book.grants_of(tag) for right in grant.capabilities)
+        )
+        self._known[tag] = known
+        if len(self._known) > KNOWN_NODES_MAX:
+            self._known.popitem(last=False)
+        return known
+
+    def _granted(self, node: Identity, claims: Iterable[RouteUse]) -> Iterator[RouteUse]:
+        known = self._known_of(node.tag)
+        for claim in claims:
+            action = USES.get(claim.form, Action.OWN)
+            if (action, claim.address) in known.routes:
+                yield claim
+                continue
+            try:
+                self._checked.spend(node.tag, 1, self._mono_ns())
+            except FrameRejected:
+                return
+            try:
+                # A claim is repeated in every heartbeat. It is no attempt to use the route.
+                allowed = self._book.probe(node.tag, action, parse_address(claim.address)).allowed
+            except WiringError as error:
+                raise FrameRejected("route", str(error)) from None
+            if allowed:
+                known.add(action, claim.address)
+                yield claim
+                continue
+            try:
+                self.refuse(node)
+            except FrameRejected:
+                return

@@ -1,0 +1,74 @@
+"""`Sealing`: what seals the frames and messages of a running node, and opens those of others."""
+
+from __future__ import annotations
+
+from meshfold_core.model.registry import FrameKind
+from meshfold_mesh.member.introduced import Introduced, introduce
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_security import (
+    FreshnessNonce,
+    Identity,
+    Keyring,
+    OpenedControl,
+    Opener,
+    Sealer,
+)
+from meshfold_security.channel_table import ChannelTable
+from meshfold_security.reseal import DraftKeyring
+
+__all__ = ("Sealing",)
+
+
+class Sealing:
+    """The keys of routes and channels that a node holds, and the sealer and opener that use them.
+
+    A message to one node is the sender's identity and a box: HPKE to the recipient, signed by the sender.
+    """
+
+    def __init__(self, me: ThisNode, trust: MeshTrust) -> None:
+        cluster = me.context.cluster
+        self._me = me
+        self._trust = trust
+        self.keyring = Keyring(me.keys, me.identity)
+        self.sealer = Sealer(me.keys, cluster, me.graph.incarnation, self.keyring)
+        self.draft_keyring = DraftKeyring(me.keys, me.identity)
+        #: seals durable events for this node alone, while it may not seal them for the mesh
+        self.draft_sealer = Sealer(me.keys, cluster, me.graph.incarnation, self.draft_keyring)
+        self.opener = Opener(
+            self.keyring,
+            me.keys,
+            cluster,
+            trust.directory.lookup,
+            trust.book,
+            me.clock.physical,
+            trust.policy,
+            trust.starts,
+        )
+        #: proves that a query is fresh where its stamp cannot
+        self.nonce = FreshnessNonce()
+        self.channels = ChannelTable(me.clock.mono_ms())
+
+    def seal_message(self, kind: FrameKind, recipient: Identity, body: bytes, subject: str) -> bytes:
+        """Seal a message to one node, under its newest known wrapping key, and bind it to the subject."""
+        recipient = self._trust.directory.lookup(recipient.tag) or recipient
+        box = self.sealer.seal_box(
+            kind,
+            recipient,
+            body,
+            hlc=self._me.clock.stamp(),
+            policy_epoch=self._trust.policy_epoch,
+            subject=subject,
+        )
+        return introduce(self._me.identity, box)
+
+    def open_message(self, data: bytes, subject: str) -> OpenedControl:
+        """Open a message to this node. If its stamp is too old or too new, `stale` says so; the caller decides.
+
+        :raises FrameRejected: if the message or the identity in front of it is not authentic
+        """
+        message = Introduced.parse(data)
+        self._trust.directory.admit(message.identity)
+        opened = self.opener.open_box(message.sealed, subject, any_time=True)
+        self._me.clock.witness(opened.header.hlc)
+        return opened

@@ -1,0 +1,157 @@
+"""`MeshTrust`: whom a running node knows, and what they may do."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from meshfold_core.errors import FrameRejected, GrantDenied, MeshfoldError
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.enrolment import Enrolment
+from meshfold_mesh.member.known_voters import KnownVoters
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.route_claims import RouteClaims
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.wildcard_routes import WildcardRoutes
+from meshfold_mesh.rules.verbs import advice
+from meshfold_security import (
+    Budgets,
+    Grant,
+    GrantBook,
+    Identity,
+    PolicyKeeper,
+)
+from meshfold_security.capability import matches
+from meshfold_security.starts import StartBook
+
+__all__ = ("GRANTS_SHOWN_MAX", "MeshTrust")
+
+#: Grants of another node that one heartbeat or query may show. The rest is ignored.
+GRANTS_SHOWN_MAX: Final = 64
+
+
+class MeshTrust:
+    """The members and voters that a node has verified, their grants, and the policy in force. Parts call it `trust`.
+
+    It begins with what the enrolment and the node's folder say. An own grant that does not hold is reported as a problem.
+    """
+
+    def __init__(self, me: ThisNode, enrolment: Enrolment, directory: Directory, records: Records) -> None:
+        cluster = me.context.cluster
+        self._me = me
+        self._refusals = records.refusals
+        self.directory = directory
+        self.known_voters = KnownVoters(directory, enrolment.voters)
+        self.known_voters.load(me.context)
+        directory.pin(me.identity.raw)
+        self.book = GrantBook(
+            cluster,
+            frozenset({enrolment.trust.grant_root}),
+            clock=me.clock.physical,
+            directory=directory.lookup,
+            decided=records.refusals.on_decision,
+            advice=advice,
+        )
+        self.book.set_terms(directory.terms)
+        self.known_voters.on_change(lambda: self.book.set_terms(directory.terms))
+        #: the incarnations of the members, and their clones
+        self.starts = StartBook()
+        #: by the tag of a voter: whether its last heartbeat named this node as a clone
+        self.sees_us_twice: dict[bytes, bool] = {}
+        self.wildcard_routes = WildcardRoutes(me)
+        self.budgets = Budgets()
+        self.claims = RouteClaims(self.book, me.clock.mono_ns)
+        self.policy = PolicyKeeper(
+            cluster, lambda: self.known_voters.by_tag, me.store.restart_state.save_policy
+        )
+        for grant in enrolment.grants:
+            try:
+                self.book.add(grant, me.clock.now_ms())
+            except FrameRejected as error:
+                short = grant.hash.hex()[:12]
+                records.problems.report(f"grant {short}", f"grant {short} does not hold: {error}")
+
+    @property
+    def policy_epoch(self) -> int:
+        """The epoch of the policy in force here."""
+        return self.policy.record.policy_epoch
+
+    @property
+    def voters(self) -> tuple[Identity, ...]:
+        """The voters. They may change while the node runs."""
+        return self.known_voters.voters
+
+    @property
+    def voters_by_tag(self) -> Mapping[bytes, Identity]:
+        """The voters by their tags."""
+        return self.known_voters.by_tag
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this node is one of the voters."""
+        return not self._me.quiet and self._me.identity.tag in self.known_voters.by_tag
+
+    def is_retired(self, identity: Identity) -> bool:
+        """Whether the node's key is revoked, so that it is not a member any more."""
+        recorded = self.directory.recorded
+        return identity.node_pub in self.book.policy.revoked or (
+            recorded is not None and recorded.is_retired(identity.node_pub)
+        )
+
+    def require_voter(self, member: Identity) -> None:
+        """Return if the member is a voter, or a learner that the root key proposed as one.
+
+        :raises GrantDenied: if it is not
+        """
+        if member.tag not in self.known_voters.replicas:
+            raise GrantDenied(
+                f"{member.name} is not a voter", principal=member.name, action="CONSENSUS_MEMBER", route=""
+            )
+
+    def require_only_copy(self) -> None:
+        """:raises FrameRejected: while this node or a running voter sees two copies of it, and if an operator has refused this one"""
+        self.starts.check_copy(self._me.identity.tag, self._me.graph.incarnation)
+        if any(is_twice and self.directory.alive(voter) for voter, is_twice in self.sees_us_twice.items()):
+            raise FrameRejected("incarnation", "a voter has seen two copies of the node")
+
+    def allows(self, action: Action, route: Route[Any]) -> bool:
+        """Return whether this node may take an action on a route.
+
+        Outside the grace period, the dates of its grants do not count. Its clock may be wrong, or the voters will renew them,
+        and nothing is sent before they answer. So a program that starts without its mesh can open its routes.
+        """
+        allowed = self.book.probe(self._me.identity.tag, action, route.addr).allowed
+        return allowed or self._awaits_renewal(action, route)
+
+    def _awaits_renewal(self, action: Action, route: Route[Any]) -> bool:
+        me = self._me
+        return not self.policy.in_grace(me.clock.mono_ms()) and any(
+            capability.actions & action and matches(capability.pattern, route.addr)
+            for grant in me.grants.values()
+            for capability in grant.capabilities
+        )
+
+    def require(self, action: Action, route: Route[Any]) -> None:
+        """Return if `allows` is true. A refusal is recorded.
+
+        :raises GrantDenied: if it is not
+        """
+        if self._awaits_renewal(action, route):
+            return
+        try:
+            self.book.require(self._me.identity.tag, action, route.addr)
+        except MeshfoldError as error:
+            self._refusals.denied_to_us(route.text, action.name or "", str(error))
+            raise
+
+    def add_grants(self, holder: Identity, grants: Iterable[bytes]) -> None:
+        """Add the grants that another node shows. Invalid ones are rejected, and counted."""
+        for raw in list(grants)[:GRANTS_SHOWN_MAX]:
+            if self.book.has(holder.tag, raw):
+                continue
+            try:
+                self.book.show(holder.tag, Grant.parse(raw), self._me.clock.now_ms())
+            except FrameRejected as error:
+                self._refusals.reject(error.reason, f"grant of {holder.name}")

@@ -1,0 +1,70 @@
+"""`WildcardRoutes`: the routes whose keys a node has to ask for by name.
+
+Keys are derived from those of prefixes. For `*/kiln/reading` the prefix before the `*` would open every route, so a node gets a key for
+each route that it names instead. It names those that it has needed a key for, and the voters send the next ones with each rotation.
+
+One query names at most `NAMED_ROUTES_MAX`. A node that needs more asks again and again, and keeps the keys of those that it names no
+more. When it misses one of these, there was a rotation, so it asks for them all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import islice
+
+from meshfold_core.model.address import Address
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.credentials import NAMED_ROUTES_MAX
+from meshfold_mesh.protocol.paging import ROUTES_MAX
+from meshfold_security.capability import has_wildcard, matches
+from meshfold_security.key_tree import key_classes
+
+__all__ = ("WildcardRoutes",)
+
+
+class WildcardRoutes:
+    """The routes of one node. Each of its tables is an ordered set of addresses."""
+
+    def __init__(self, me: ThisNode) -> None:
+        self._me = me
+        #: has the voters asked for keys
+        self.refresh: Callable[[], object] = lambda: None
+        self._waiting: dict[str, None] = {}
+        self._named: dict[str, None] = {}
+        self._named_earlier: dict[str, None] = {}
+
+    def name_next(self) -> list[str]:
+        """Return the addresses for a query for keys. If further ones wait, another query follows."""
+        for address in list(self._waiting)[: NAMED_ROUTES_MAX // 2]:
+            del self._waiting[address]
+            self._named[address] = None
+        for address in list(self._named)[:-NAMED_ROUTES_MAX]:
+            del self._named[address]
+            self._named_earlier[address] = None
+        for address in list(islice(self._named_earlier, max(0, len(self._named_earlier) - ROUTES_MAX))):
+            del self._named_earlier[address]
+        if self._waiting:
+            self.refresh()
+        return list(self._named)
+
+    def want(self, key_class: str, address: Address) -> bool:
+        """Have the voters asked for a key that is missing, if a pattern with `*` gives it. Return whether one does."""
+        if not any(
+            has_wildcard(capability.pattern)
+            and key_class in key_classes(capability.actions)
+            and matches(capability.pattern, address)
+            for grant in list(self._me.grants.values())
+            for capability in grant.capabilities
+        ):
+            return False
+        text = address.text
+        if text in self._named:
+            # It is named last, so that it stays until its key is here.
+            self._named[text] = self._named.pop(text)
+        elif text not in self._waiting and len(self._waiting) < ROUTES_MAX:
+            self._waiting[text] = None
+            if text in self._named_earlier:
+                self._waiting |= self._named_earlier
+                self._named_earlier = {}
+            self.refresh()
+        return True

@@ -1,0 +1,155 @@
+"""The elections and routes of consumers with failover. One grant, with OWN on `work_pattern(name)`, covers all of them."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Collection, Iterable
+from typing import Final, NamedTuple
+
+from meshfold_consensus import check_name
+from meshfold_core.errors import WiringError
+from meshfold_core.model.address import Address, unescape_token
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_core.schema import Schema
+from meshfold_mesh.member.authorization import EVERYTHING, missing_grant, require_admin
+from meshfold_security import GrantBook, Identity
+from meshfold_security.capability import Capability, pattern_covers
+
+__all__ = (
+    "JOURNALS",
+    "TaskName",
+    "allow_running",
+    "default_name",
+    "is_valid_name",
+    "may_list_consumer",
+    "may_run",
+    "require_consumer_control",
+    "require_work",
+    "work_pattern",
+)
+
+#: The addresses of all journals begin with this.
+JOURNALS: Final = "state.internal.work."
+_PREFIX: Final = "work/"
+
+
+class TaskName(NamedTuple):
+    """The name of a consumer, and that of one of its tasks."""
+
+    work: str
+    task: str
+
+    @classmethod
+    def of_election(cls, election: str) -> TaskName | None:
+        """Return the task that an election is for. None for other elections."""
+        work, _, task = election.removeprefix(_PREFIX).rpartition("/")
+        return cls(work, task) if election.startswith(_PREFIX) and work else None
+
+    @classmethod
+    def of_journal(cls, address: str) -> TaskName | None:
+        """Return the task whose journal has an address. None for other routes."""
+        match address.split("."):
+            case ["state", "internal", "work", work, task, "state"]:
+                return cls(unescape_token(work), unescape_token(task))
+            case _:
+                return None
+
+    @property
+    def text(self) -> str:
+        """`WORK/TASK`, as queries name it."""
+        return f"{self.work}/{self.task}"
+
+    @property
+    def election(self) -> str:
+        """The election whose leader runs the task."""
+        return f"{_PREFIX}{self.text}"
+
+    def local_origin_name(self, node: bytes) -> bytes:
+        """Return the name of the producer of its outputs, if it runs without failover on the node with this tag."""
+        return f"{node.hex()}/{self.text}".encode()
+
+    @property
+    def journal(self) -> Route[bytes]:
+        """The route with the state of the task."""
+        return Route.parse(_address(self.work, self.task, "state").text, schema=Schema.bytes("journal"))
+
+
+def _address(work: str, task: str, variant: str) -> Address:
+    return Address.of("work", check_name(work), task, plane="state", layer="internal", variant=variant)
+
+
+def work_pattern(work: str) -> str:
+    """Return the pattern of all routes of a consumer.
+
+    :raises WiringError: if the name is not valid
+    """
+    return ".".join((*_address(work, "main", "state").text.split(".")[:4], ">"))
+
+
+def default_name(text: str) -> str:
+    """Return a valid name of a consumer for any text, such as a route. Different texts give different names."""
+    if is_valid_name(text):
+        return text
+    readable = re.sub("[^a-z0-9]+", "-", text.lower())[-36:].strip("-")
+    return f"{readable or 'consumer'}-{hashlib.sha256(text.encode()).hexdigest()[:8]}"
+
+
+def is_valid_name(name: str) -> bool:
+    """Return whether a consumer may have a name."""
+    try:
+        work_pattern(name)
+    except WiringError:
+        return False
+    return True
+
+
+def require_work(book: GrantBook, member: Identity, work: str, *actions: Action) -> None:
+    """Return if a member holds a grant with one of the actions on the routes of a consumer.
+
+    :raises GrantDenied: if it does not; the message names the first action
+    """
+    address = _address(work, "main", "state")
+    if not book.allows_any(member.tag, actions, address):
+        raise missing_grant(member, actions[0], work_pattern(work), f"take part in {work}")
+
+
+def may_run(book: GrantBook, member: Identity, name: str) -> bool:
+    """Return whether a member may run the consumer with a name with failover."""
+    return book.probe(member.tag, Action.OWN, _address(name, "main", "state")).allowed
+
+
+def allow_running(capabilities: Iterable[Capability], name: str) -> bool:
+    """Return whether a grant with these capabilities would make `may_run` true."""
+    journal = _address(name, "main", "state").text
+    return any(
+        right.actions & Action.OWN and pattern_covers(right.pattern, journal) for right in capabilities
+    )
+
+
+def may_list_consumer(book: GrantBook, member: Identity, name: str, inputs: Collection[str]) -> bool:
+    """Return whether a member may see a consumer: it may read or administer all inputs, or may run or administer the name."""
+    held = [capability for grant in book.grants_of(member.tag) for capability in grant.capabilities]
+
+    def holds(actions: Action, route: str) -> bool:
+        return any(right.actions & actions and pattern_covers(right.pattern, route) for right in held)
+
+    controlling = Action.OWN | Action.KEY_ADMIN
+    may_read = all(holds(Action.META_READ | controlling, route) for route in inputs or EVERYTHING)
+    return may_read or holds(controlling, _address(name, "main", "state").text)
+
+
+def require_consumer_control(
+    book: GrantBook, member: Identity, name: str, inputs: Collection[str], action: str, *, failover: bool
+) -> None:
+    """Return if a member may change a consumer, and see its dead letters.
+
+    With failover it must run or administer the name. Otherwise it must administer the inputs, or all routes if it has none.
+
+    :raises GrantDenied: if it may not
+    """
+    if failover:
+        require_work(book, member, name, Action.OWN, Action.KEY_ADMIN)
+    else:
+        require_admin(book, member, f"{action} a consumer", inputs or EVERYTHING)

@@ -1,0 +1,7 @@
+"""The node: a process's part of a mesh."""
+
+from meshfold_mesh.member.directory import Member
+from meshfold_mesh.node.node import Node
+from meshfold_mesh.rpc.write_client import WriteAnswer
+
+__all__ = ("Member", "Node", "WriteAnswer")

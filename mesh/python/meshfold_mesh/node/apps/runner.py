@@ -1,0 +1,113 @@
+"""The apps that a node can run. An app is built in, or an `async def app(node, stop)` of the user."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+from collections.abc import Awaitable, Callable, Collection
+from typing import Any, Final
+
+from meshfold_core.concurrency.tasks import first_of, wait_for_event
+from meshfold_core.errors import ConfigError, MeshfoldError
+from meshfold_core.model.address import Address
+from meshfold_core.model.route import Route
+from meshfold_core.schema import Schema
+from meshfold_mesh.base.user_modules import import_user_module
+from meshfold_mesh.live import Bridge
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.apps.host_sampler import Sampler, routes_of
+from meshfold_mesh.node.running import run_node
+from meshfold_mesh.protocol.route_rows import ONLY_MAX, AskRows
+from meshfold_mesh.protocol.site_names import LINK_PREFIX
+from meshfold_mesh.protocol.store import DURABLE_STATE, AskState
+
+__all__ = ("App", "load_app", "run_node")
+
+READY_S: Final = 20.0
+CATALOG_S: Final = 1.0
+#: Events of each route whose causes `why` can find.
+HISTORY: Final = 1024
+
+#: An app runs until `stop` is set, or returns earlier. The node continues then.
+App = Callable[[Node, asyncio.Event], Awaitable[None]]
+
+
+async def sampler(node: Node, stop: asyncio.Event) -> None:
+    """Publish measurements of this host on `NAME/host/...` at 20 Hz."""
+    routes = routes_of(node.name)
+    for r in routes.values():
+        node.graph.flow.retain(r, history=HISTORY)
+        await node.share(r).ready(READY_S)
+    await Sampler(node.graph, routes).run(stop)
+
+
+def reader(routes: list[str]) -> App:
+    """Return an app that reads these routes as soon as they are shared."""
+    wanted = {Address.parse(text).text: text for text in routes}
+
+    async def run(node: Node, stop: asyncio.Event) -> None:
+        missing = dict(wanted)
+        while missing and not stop.is_set():
+            with contextlib.suppress(MeshfoldError):
+                for address, r in (await _shared(node, missing)).items():
+                    # A route that cannot be read must not delay the others.
+                    with contextlib.suppress(MeshfoldError):
+                        node.graph.flow.retain(r, history=HISTORY)
+                        await (await _read_new_events(node, r)).ready(READY_S)
+                        del missing[address]
+            await wait_for_event(stop, CATALOG_S)
+
+    return run
+
+
+async def _read_new_events(node: Node, r: Route[Any]) -> Bridge:
+    """Read a route as its producer has declared it. Without voters it is read live."""
+    stored = None
+    with contextlib.suppress(MeshfoldError):
+        stored = (await node.query(DURABLE_STATE, AskState(r.address))).state
+    if stored is None:
+        return node.read(r)
+    return node.read(stored.declare(r), since=None if stored.contract == "latest" else "last")
+
+
+async def _shared(node: Node, wanted: Collection[str]) -> dict[str, Route[Any]]:
+    """Return those of the wanted routes that their owners share, by address."""
+    only = [Address.parse(address).short for address in wanted] if len(wanted) <= ONLY_MAX else None
+    everyone = await node.inspector.rows(AskRows(("routes",), only))
+    return {
+        row.address: Route(
+            Address.parse(row.address), Schema.from_descriptor(rows.schemas[row.schema_id]), row.secrecy
+        )
+        for rows in everyone.answers.values()
+        for row in rows.routes
+        if row.direction == "share" and row.address in wanted
+    }
+
+
+async def _without_app(node: Node, stop: asyncio.Event) -> None:
+    """A node whose name begins with `link-` runs the links."""
+    if node.name.startswith(LINK_PREFIX):
+        await first_of(node.run_links(), stop.wait())
+    await stop.wait()
+
+
+def load_app(name: str | None, read: list[str]) -> App:
+    """Return an app by name: `sampler`, `reader`, or `package.module:function`, installed or else in the current folder.
+
+    :raises ConfigError: if there is no such app, or it is not an `async def app(node, stop)`
+    """
+    if name is None or name == "reader":
+        return reader(read) if read else _without_app
+    if name == "sampler":
+        return sampler
+    module, _, attribute = name.partition(":")
+    try:
+        app: Any = getattr(import_user_module(module, "app"), attribute)
+    except (ImportError, AttributeError, ValueError) as error:
+        raise ConfigError(
+            f"no app {name!r}: {error}", fix="sampler, reader or package.module:function", item="app"
+        ) from None
+    if not inspect.iscoroutinefunction(app):
+        raise ConfigError(f"{name} is not an `async def app(node, stop)`", item="app")
+    return app  # type: ignore[no-any-return]

@@ -1,0 +1,125 @@
+"""`arrive`: the steps of a node's start that need the broker or a voter.
+
+A node that has joined once does not wait for them. It **starts alone**: its program runs and records, and the steps are repeated in the
+background until they succeed. Other nodes wait for them, in `arrive_within`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import Backoff, wait_for_event
+from meshfold_core.errors import (
+    ConfigError,
+    FrameRejected,
+    GrantDenied,
+    GrantExpired,
+    MeshfoldError,
+    TransportClosed,
+    TransportTimeout,
+)
+from meshfold_core.logs import get_logger
+
+__all__ = ("Step", "arrive", "arrive_within")
+
+#: Seconds after which a node starts alone, if no step has failed before.
+ALONE_S: Final = 4.0
+BACKOFF: Final = Backoff(0.2, 2.0)
+PROBLEM: Final = "alone"
+
+#: It may be called again after an error.
+Step = Callable[[], Awaitable[object]]
+
+_log = get_logger("meshfold.mesh")
+
+
+async def arrive(name: str, scope: Scope, steps: Sequence[Step]) -> None:
+    """Run steps in order. Return when they are done, one has to be repeated, or after `ALONE_S`. The rest runs in the scope.
+
+    :param name: that of the node, for messages
+    :raises MeshfoldError: if the mesh refuses the node before that. Later, a refusal is a failure of the scope
+    """
+    decided = asyncio.Event()
+    refusals: list[MeshfoldError] = []
+    #: the kinds of reasons that were logged; empty unless the node has started alone
+    reasons: set[type] = set()
+
+    def go_on_alone(why: object) -> None:
+        text = f"has started without its mesh, records durable events, and keeps trying: {why}"
+        if type(why) not in reasons:
+            reasons.add(type(why))
+            _log.warning("%s %s", name, text)
+        scope.report(PROBLEM, text)
+        decided.set()
+
+    async def run() -> None:
+        try:
+            for step in steps:
+                await _repeat(step, go_on_alone)
+        except MeshfoldError as error:
+            if reasons:
+                raise
+            refusals.append(error)
+        if reasons:
+            _log.warning("%s has reached its mesh", name)
+        scope.clear(PROBLEM)
+        decided.set()
+
+    scope.spawn("reaching the mesh", run())
+    if not await wait_for_event(decided, ALONE_S) and not decided.is_set():
+        go_on_alone(f"no answer within {ALONE_S:g} s")
+    if refusals:
+        raise refusals[0]
+
+
+async def arrive_within(name: str, steps: Sequence[Step], wait_s: float) -> None:
+    """Run steps in order. For `wait_s`, repeat one that fails because the server is away or does not answer.
+
+    :param name: that of the node, for messages
+    :raises MeshfoldError: as the steps
+    """
+    loop = asyncio.get_running_loop()
+    end = loop.time() + wait_s
+    is_logged = False
+
+    def wait_for_server(error: MeshfoldError) -> None:
+        nonlocal is_logged
+        if not _is_server_away(error) or loop.time() >= end:
+            raise error
+        if not is_logged:
+            _log.warning("%s waits for its server: %s", name, error)
+            is_logged = True
+
+    for step in steps:
+        await _repeat(step, wait_for_server)
+
+
+def _is_server_away(error: MeshfoldError) -> bool:
+    if isinstance(error, TransportTimeout):
+        return error.fields.get("subject") == "PING"
+    return isinstance(error, TransportClosed) and not error.fields.get("login")
+
+
+async def _repeat(step: Step, on_error: Callable[[MeshfoldError], None]) -> None:
+    for pause_s in BACKOFF.pauses():
+        try:
+            await step()
+            return
+        except MeshfoldError as error:
+            if not _may_pass(error):
+                raise
+            on_error(error)
+        # Random, because many nodes may wait for the same server.
+        await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
+
+
+def _may_pass(error: MeshfoldError) -> bool:
+    """Whether an error is no decision about the node. A wrong clock makes valid certificates, answers and grants look invalid."""
+    is_about_tls = isinstance(error, ConfigError) and error.fields.get("item") == "tls"
+    # The narrow login allows no subscriptions, and a voter replaces it.
+    lacks_login = isinstance(error, GrantDenied) and error.fields.get("action") == "subscribe"
+    return error.retryable or is_about_tls or lacks_login or isinstance(error, FrameRejected | GrantExpired)

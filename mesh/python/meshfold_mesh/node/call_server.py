@@ -1,0 +1,218 @@
+"""`CallServer`: runs the function of `Node.serve` for the calls of one address.
+
+It shares the route of the requests without publishing on it. That is how callers find it, as they find any owner.
+
+Invariants
+- The caller's grant and budget are checked for each call, before its request is decoded.
+- A call that is declined has not run. A function does not begin after its deadline, and an `async def` is cancelled at it.
+- Calls that wait are bounded, and no caller takes more than half of their places.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+from collections import Counter
+from typing import Any, Final, Literal, Self
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.logs import get_logger
+from meshfold_core.model.registry import Action
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.live import Bridge
+from meshfold_mesh.live.call_threads import CallThreads
+from meshfold_mesh.live.handler_calls import CLOSE_S
+from meshfold_mesh.live.handler_spec import HandlerSpec
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.invocations import InvocationOutcome, InvocationRequest
+from meshfold_mesh.protocol.raised_errors import RaisedError
+from meshfold_mesh.rpc.call_route import CallRoute
+from meshfold_mesh.rpc.call_values import ValueReader, serving_for, typed_value
+from meshfold_mesh.telemetry import Recorder
+from meshfold_mesh.telemetry.app_spans import app_span
+from meshfold_security import Identity
+
+__all__ = ("CallServer",)
+
+#: The calls that wait or run, and the bytes of their requests.
+OPEN_CALLS_MAX: Final = 4096
+OPEN_BYTES_MAX: Final = 64 * 1024 * 1024
+
+_log = get_logger("meshfold.mesh")
+
+
+class CallServer(Bridge):
+    """Serves one call until it is closed.
+
+    :param announcing: the bridge of the route of the requests; it is closed with this one
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        recorder: Recorder,
+        scope: Scope,
+        call: CallRoute[Any, Any],
+        spec: HandlerSpec,
+        announcing: Bridge,
+    ) -> None:
+        super().__init__(call.request, scope)
+        self._me = me
+        self._trust = trust
+        self._recorder = recorder
+        self._call = call
+        self._spec = spec
+        self._announcing = announcing
+        self._requests = ValueReader(call.request)
+        self._threads = CallThreads(spec.name, spec.function)
+        self._places = asyncio.Semaphore(spec.concurrency)
+        #: the deadline of each open call, and their load by caller: a call counts for its size, and at least for its share
+        self._open: dict[asyncio.Timeout, None] = {}
+        self._loads: Counter[bytes] = Counter()
+        self._tally: Counter[str] = Counter()
+        #: the classes of the errors that were logged
+        self._logged: set[type] = set()
+        self._scope.defer(announcing.close)
+        self._scope.defer(self._threads.close)
+        self._scope.defer(self._finish)
+        self._scope.call_soon_threadsafe(self._become_ready)
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether it takes calls."""
+        return not self._scope.closing
+
+    async def _wait_ready(self, timeout_s: float) -> Self:
+        await super()._wait_ready(timeout_s)
+        await self._announcing.ready(timeout_s)
+        return self
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """See `Handler.counters`."""
+        counted = {name: self._tally[name] for name in ("handled", "failed", "cancelled", "declined")}
+        return counted | {"waiting": len(self._open)}
+
+    async def answer(self, caller: Identity, invocation: InvocationRequest) -> InvocationOutcome:
+        """Run the function, unless the call is late or too many are open.
+
+        :raises GrantDenied: if the caller may not make this call
+        :raises FrameRejected: with reason `limit` beyond the budget of its grant
+        :raises SchemaMismatch, DecodeError: if the request does not fit
+        """
+        size_bytes = len(invocation.request.data)
+        self._check_grant(caller, size_bytes)
+        load = max(size_bytes, OPEN_BYTES_MAX // OPEN_CALLS_MAX)
+        loads = self._loads
+        if self._me.clock.now_ms() >= invocation.deadline_ms:
+            return self._decline("late")
+        if loads.total() + load > OPEN_BYTES_MAX or loads[caller.tag] + load > OPEN_BYTES_MAX // 2:
+            return self._decline("busy")
+        request = self._requests.read(invocation.request)
+        loads[caller.tag] += load
+        try:
+            return await self._run_in_time(request, invocation)
+        finally:
+            loads[caller.tag] -= load
+            if not loads[caller.tag]:
+                del loads[caller.tag]
+
+    def _check_grant(self, caller: Identity, size_bytes: int) -> None:
+        if not self._me.is_ours(caller):
+            decision = self._trust.book.require(caller.tag, Action.WRITE_REQUEST, self.route.addr)
+            if decision.limits:
+                now_ns = self._me.clock.mono_ns()
+                self._trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
+
+    def _decline(self, state: Literal["not_served", "busy", "late"]) -> InvocationOutcome:
+        self._tally["declined"] += 1
+        return InvocationOutcome(state, self._me.clock.now_ms())
+
+    async def _run_in_time(self, request: object, invocation: InvocationRequest) -> InvocationOutcome:
+        end_s = self._loop.time() + invocation.left_s
+        deadline = asyncio.timeout_at(end_s)
+        has_begun = False
+        try:
+            async with deadline:
+                self._open[deadline] = None
+                await self._places.acquire()
+                if not self.is_serving or self._me.clock.now_ms() >= invocation.deadline_ms:
+                    self._places.release()
+                    return self._decline("late" if self.is_serving else "not_served")
+                has_begun = True
+                with serving_for(end_s - self._loop.time()):
+                    return await self._outcome(request, invocation.traceparent or None)
+        except TimeoutError:
+            if not has_begun:
+                return self._decline("late" if self.is_serving else "not_served")
+            self._tally["cancelled"] += 1
+            return InvocationOutcome("cancelled", self._me.clock.now_ms())
+        finally:
+            self._open.pop(deadline, None)
+
+    async def _outcome(self, request: object, parent: str | None) -> InvocationOutcome:
+        call = self._call
+        try:
+            with app_span(self._recorder, "serve", call.request.text, call.text, parent):
+                answer = typed_value(call.answer, await self._run(request), "the answer")
+        except Exception as error:  # noqa: BLE001 - the caller raises it
+            return self._failed(error)
+        except asyncio.CancelledError as error:
+            task = asyncio.current_task()
+            if task is None or task.cancelling():
+                raise
+            # The function has waited for something that was cancelled.
+            return self._failed(RuntimeError(repr(error)))
+        self._tally["handled"] += 1
+        return InvocationOutcome("answered", self._me.clock.now_ms(), answer)
+
+    async def _run(self, request: object) -> object:
+        """Call the function, and free its place when it has ended. A thread cannot be cancelled, so that may be later."""
+        in_thread = None
+        try:
+            if self._spec.is_async:
+                result = self._spec.function(request)
+            else:
+                in_thread = self._threads.call(request)
+                result = await asyncio.shield(in_thread)
+            while inspect.isawaitable(result):
+                result = await result
+            return result
+        finally:
+            if in_thread is None or in_thread.done():
+                self._places.release()
+            else:
+                in_thread.add_done_callback(self._thread_ended)
+
+    def _thread_ended(self, ended: asyncio.Future[object]) -> None:
+        self._places.release()
+        if (error := ended.exception()) is not None:
+            self._log_once(error)
+
+    def _failed(self, error: Exception) -> InvocationOutcome:
+        self._tally["failed"] += 1
+        self._scope.note_exception(f"the function {self._spec.name} for calls of {self._call.text}", error)
+        self._log_once(error)
+        return InvocationOutcome("raised", self._me.clock.now_ms(), error=RaisedError.of(error))
+
+    def _log_once(self, error: BaseException) -> None:
+        """The caller gets no traceback. It is logged once for each class, so that callers cannot fill the log."""
+        if type(error) not in self._logged:
+            self._logged.add(type(error))
+            _log.warning("%s has raised for a call of %s", self._spec.name, self._call.text, exc_info=error)
+
+    async def _finish(self) -> None:
+        """Give the calls that run `CLOSE_S` to end, and cancel the rest."""
+        await self._wait_for_calls()
+        for deadline in self._open:
+            if not deadline.expired():
+                deadline.reschedule(self._loop.time())
+        await self._wait_for_calls()
+
+    async def _wait_for_calls(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_S):
+                await poll_until(lambda: not self._open)

@@ -1,0 +1,75 @@
+"""`Calls`: the calls that one node serves and makes. It is created when the first one is used."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import WiringError
+from meshfold_core.model.registry import Action
+from meshfold_mesh.live.factory import BridgeFactory
+from meshfold_mesh.live.handler_spec import HandlerSpec
+from meshfold_mesh.member.route_claims import parse_address
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.node.call_server import CallServer
+from meshfold_mesh.protocol.invocations import InvocationOutcome, InvocationRequest
+from meshfold_mesh.rpc.call_client import CallClient
+from meshfold_mesh.rpc.call_route import CallRoute
+from meshfold_mesh.telemetry import Recorder
+from meshfold_security import Identity
+
+__all__ = ("Calls",)
+
+
+class Calls:
+    """The servers of a node, by address, and its client.
+
+    :param make_client: gets a function that tells whether this node serves an address
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        recorder: Recorder,
+        bridge_factory: BridgeFactory,
+        scope: Scope,
+        make_client: Callable[[Callable[[str], bool]], CallClient],
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._recorder = recorder
+        self._bridge_factory = bridge_factory
+        self._scope = scope
+        self._servers: dict[str, CallServer] = {}
+        self._lock = threading.Lock()
+        self.client = make_client(self._serves)
+
+    def _serves(self, address: str) -> bool:
+        server = self._servers.get(address)
+        return server is not None and server.is_serving
+
+    def serve(self, call: CallRoute[Any, Any], spec: HandlerSpec) -> CallServer:
+        """Start a server. See `Node.serve`."""
+        address = call.request.address
+        with self._lock:
+            if address in self._servers and self._servers[address].state != "closed":
+                raise WiringError(
+                    f"this node serves {call.text} already", fix="close that function first", item=call.text
+                )
+            announcing = self._bridge_factory.share(call.request, False, None, None)
+            server = CallServer(self._me, self._trust, self._recorder, self._scope, call, spec, announcing)
+            self._servers[address] = server
+            return server
+
+    async def answer(self, caller: Identity, invocation: InvocationRequest) -> InvocationOutcome:
+        """Answer `invoke`. Raises as `CallServer.answer`."""
+        if self._serves(invocation.address):
+            return await self._servers[invocation.address].answer(caller, invocation)
+        if not self._me.is_ours(caller):
+            # Who may not make a call does not learn whether it is served.
+            self._trust.book.require(caller.tag, Action.WRITE_REQUEST, parse_address(invocation.address))
+        return InvocationOutcome("not_served", self._me.clock.now_ms())

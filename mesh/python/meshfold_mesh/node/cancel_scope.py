@@ -1,0 +1,83 @@
+"""`CancelScope`: ends the `with` block of a node when the node cannot continue."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+
+from meshfold_core.concurrency.scope import error_text
+from meshfold_core.logs import get_logger
+
+__all__ = ("CancelScope", "is_requested_end")
+
+log = get_logger("meshfold.node")
+
+
+def is_requested_end(error: BaseException) -> bool:
+    """Whether an exception ends a block on purpose, and not because something has failed. Call it where the block runs."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_requested_end, error.exceptions))
+    if isinstance(error, SystemExit):
+        return error.code in (None, 0)
+    if isinstance(error, asyncio.CancelledError):
+        # It also comes from awaiting another task that was cancelled.
+        try:
+            task = asyncio.current_task()
+        except RuntimeError:
+            return False
+        return task is not None and task.cancelling() > 0
+    return isinstance(error, KeyboardInterrupt | GeneratorExit)
+
+
+class CancelScope:
+    """Ends a block with an error that only a restart of the program can repair, as `asyncio.TaskGroup` ends its block.
+
+    Create it in the task that runs the block.
+    """
+
+    def __init__(self) -> None:
+        self._task = asyncio.current_task()
+        self._cancelling = self._task.cancelling() if self._task is not None else 0
+        self._error: BaseException | None = None
+        self._in_block = True
+        self._cancelled = False
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether `cancel` was called."""
+        return self._error is not None
+
+    def continue_in_main_thread(self) -> None:
+        """Note that the block does not run as a task, because the node has its own event loop in a thread."""
+        self._task = None
+
+    def cancel(self, error: BaseException) -> None:
+        """End the block with this error. Later errors are ignored."""
+        if self._error is not None:
+            return
+        self._error = error
+        log.critical("this program ends: %s", error_text(error))
+        if not self._in_block:
+            return
+        if self._task is None:
+            main = threading.main_thread().ident
+            assert main is not None
+            # Like Ctrl+C, a signal also interrupts a call that blocks the main thread.
+            signal.pthread_kill(main, signal.SIGINT)
+        else:
+            self._cancelled = self._task.cancel()
+
+    def leave(self) -> None:
+        """Note that the block has ended. An error no longer interrupts anything, and `exit` still raises it."""
+        self._in_block = False
+
+    def exit(self, kind: type[BaseException] | None) -> None:
+        """After the node has closed: raise the error instead of the interruption `kind` that it caused."""
+        if self._error is None:
+            return
+        if self._task is not None and self._cancelled:
+            self._task.uncancel()
+        others = self._task is not None and self._task.cancelling() > self._cancelling
+        if kind is None or kind is KeyboardInterrupt or (kind is asyncio.CancelledError and not others):
+            raise self._error

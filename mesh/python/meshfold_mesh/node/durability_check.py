@@ -1,0 +1,111 @@
+"""`DurabilityCheck`: reports a problem if one node declares a route as live, and another as durable.
+
+The voters are asked about each route that this node begins to read, or to share live. They are asked again only while the route has
+no producer, or has the problem. So whichever side starts later finds the mismatch, and a mesh without one pays nothing afterwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import Any, Final, Literal
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.route import Route
+from meshfold_mesh.protocol.discovery import FIND_ROUTE, FindRoute
+from meshfold_mesh.protocol.store import DURABLE_STATE, AskState
+from meshfold_mesh.rpc.voter_client import VoterClient
+
+__all__ = ("DurabilityCheck",)
+
+#: Seconds between two rounds of requests. The pause doubles, and is reset by a new route.
+PAUSE_S_MIN: Final = 2.0
+PAUSE_S_MAX: Final = 30.0
+#: Routes that one round asks about.
+ROUND_MAX: Final = 16
+
+_Use = Literal["reads", "publishes"]
+
+
+@dataclass(slots=True)
+class _Pending:
+    route: Route[Any]
+    is_closed: Callable[[], bool]
+    #: whether the last round found a producer, and nothing stored. A new durable producer looks like that for a moment
+    seemed_live: bool = False
+
+
+class DurabilityCheck:
+    """See the module."""
+
+    def __init__(self, scope: Scope, voters: VoterClient) -> None:
+        self._scope = scope
+        self._voters = voters
+        #: by use, address and whether it is declared as durable; in the order of their turns
+        self._pending: dict[tuple[_Use, str, bool], _Pending] = {}
+        self._added = asyncio.Event()
+        self._is_running = False
+
+    def add(self, use: _Use, route: Route[Any], is_closed: Callable[[], bool]) -> None:
+        """Check a route until the result is final, or its user is closed. Any thread may call it."""
+        address = route.addr
+        if address.plane == "read" and address.layer not in ("internal", "ephemeral", "site"):
+            self._scope.call_soon_threadsafe(partial(self._add, use, route, is_closed))
+
+    def _add(self, use: _Use, route: Route[Any], is_closed: Callable[[], bool]) -> None:
+        key = use, route.address, route.is_durable
+        self._pending.setdefault(key, _Pending(route, is_closed)).is_closed = is_closed
+        self._added.set()
+        if not self._is_running:
+            self._is_running = True
+            self._scope.spawn("asking the voters", self._run())
+
+    async def _run(self) -> None:
+        pause_s = PAUSE_S_MIN
+        while self._pending:
+            is_new = await wait_for_event(self._added, pause_s - PAUSE_S_MIN)
+            await asyncio.sleep(PAUSE_S_MIN)
+            self._added.clear()
+            pause_s = PAUSE_S_MIN if is_new else min(2 * pause_s, PAUSE_S_MAX)
+            for key, pending in list(islice(self._pending.items(), ROUND_MAX)):
+                try:
+                    is_final = await self._check(key[0], pending)
+                except MeshfoldError:
+                    # Other parts report missing voters and grants.
+                    is_final = False
+                del self._pending[key]
+                if not is_final:
+                    self._pending[key] = pending
+        self._is_running = False
+
+    async def _check(self, use: _Use, pending: _Pending) -> bool:
+        """Report or clear the problem of a route. Return whether there is no need to ask again."""
+        route = pending.route
+        subject = f"{use} {route.text} {'durable' if route.is_durable else 'live'}"
+        if pending.is_closed():
+            self._scope.clear(subject)
+            return True
+        state = (await self._voters.ask_once(DURABLE_STATE, AskState(route.address))).state
+        seemed_live = pending.seemed_live
+        pending.seemed_live = state is None and (
+            use == "publishes"
+            or (await self._voters.ask_once(FIND_ROUTE, FindRoute(route.address))).is_shared
+        )
+        is_live = pending.seemed_live and (seemed_live or use == "publishes")
+        if state is not None and not route.is_durable:
+            option = "latest=True" if state.contract == "latest" else "keep="
+            purge = ", or run `meshfold route purge` if it should be live" if use == "publishes" else ""
+            what = f"{route.text} is durable, but this node {use} it as a live route, which loses events"
+            self._scope.report(subject, f"{what}: declare it with {option}{purge}")
+            return False
+        if is_live and route.is_durable:
+            what = f"{route.text} is read as a durable route, but its producer does not store it"
+            self._scope.report(subject, f"{what}: declare it with keep= in both programs")
+            return False
+        self._scope.clear(subject)
+        return state is not None or is_live

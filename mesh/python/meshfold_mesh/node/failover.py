@@ -1,0 +1,179 @@
+"""The consumers of a node. Their code is imported when the node declares the first one."""
+
+from __future__ import annotations
+
+import threading
+from typing import TYPE_CHECKING
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import MeshfoldError, WiringError
+from meshfold_core.graph import Graph
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.presence.discovery import Discovery
+from meshfold_mesh.protocol.node_queries import DURABLE_POSITION, AskPosition, ReadPosition
+from meshfold_mesh.protocol.report import TaskRow
+from meshfold_mesh.rpc.election import MeshElectorate
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_security import Identity, Keyring
+
+if TYPE_CHECKING:
+    from meshfold_mesh.consumers.queues.queues import Queues
+    from meshfold_mesh.consumers.registry import ConsumerRegistry
+    from meshfold_mesh.consumers.runner import TaskRunner
+    from meshfold_mesh.consumers.task_client import TaskClient
+    from meshfold_mesh.store.lazy_store import LazyStore
+
+__all__ = ("Failover",)
+
+
+class Failover:
+    """Creates the parts for consumers on first use."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        keyring: Keyring,
+        records: Records,
+        scope: Scope,
+        requester: Requester,
+        responder: Responder,
+        voters: VoterClient,
+        discovery: Discovery,
+        store: LazyStore,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._keyring = keyring
+        self._records = records
+        self._consumers_scope = scope.child("failover")
+        self._queues_scope = scope.child("queues")
+        self._requester = requester
+        self._responder = responder
+        self._voters = voters
+        #: runs the campaigns of this node, for its consumers and for `Node.election`
+        self.electorate = MeshElectorate(voters)
+        self._discovery = discovery
+        self._store = store
+        self._consumers: ConsumerRegistry | None = None
+        self._queues: Queues | None = None
+        #: any thread may be the first to use one of the two
+        self._creating = threading.Lock()
+
+    @property
+    def consumers(self) -> ConsumerRegistry:
+        """The declared consumers."""
+        if self._consumers is None:
+            with self._creating:
+                self._consumers = self._consumers or self._create_consumers()
+        return self._consumers
+
+    def _create_consumers(self) -> ConsumerRegistry:
+        from meshfold_mesh.consumers.registry import ConsumerRegistry
+        from meshfold_mesh.consumers.task_consumer import ConsumerHost
+        from meshfold_mesh.consumers.turns import Turns
+
+        host = ConsumerHost(
+            self._me,
+            self._trust,
+            self._keyring,
+            self._records,
+            self._store.routes,
+            self._voters,
+            self.electorate,
+            Turns(),
+            self._ask_reader,
+        )
+        return ConsumerRegistry(host, self._consumers_scope, self._responder)
+
+    @property
+    def queues(self) -> Queues:
+        """The declared queues."""
+        if self._queues is None:
+            with self._creating:
+                self._queues = self._queues or self._create_queues()
+        return self._queues
+
+    def _create_queues(self) -> Queues:
+        from meshfold_mesh.consumers.queues.queues import Queues
+
+        return Queues(
+            self._me,
+            self._trust,
+            self._queues_scope,
+            self._requester,
+            self._responder,
+            self.electorate,
+            self._find,
+        )
+
+    def task_client(self, name: TaskName) -> TaskClient:
+        """Return a connection to whichever node runs a task."""
+        from meshfold_mesh.consumers.task_client import TaskClient
+
+        directory = self._trust.directory
+        return TaskClient(
+            name, self._me, directory, self._requester, self._responder, self.electorate, self._find
+        )
+
+    async def _ask_reader(self, name: str, asked: AskPosition) -> ReadPosition | None:
+        identity = self._trust.directory.by_name(name, self._trust.book.policy.revoked)
+        try:
+            identity = identity or await self._discovery.find(name=name)
+            return None if identity is None else await self._requester.ask(identity, DURABLE_POSITION, asked)
+        except MeshfoldError:
+            return None
+
+    async def _find(self, tag: bytes) -> Identity | None:
+        return await self._discovery.find(id=tag.hex())
+
+    def declared(self) -> list[str]:
+        """Return the names of the consumers for which this node is a candidate, or would be without a failure."""
+        return [] if self._consumers is None else self._consumers.failover_names()
+
+    def runners(self) -> list[TaskRunner]:
+        """Return the tasks that this node runs."""
+        return [] if self._consumers is None else self._consumers.runners()
+
+    def producer_ended(self, tag: bytes, incarnation: bytes, clean: bool) -> None:
+        """Tell the tasks that an incarnation of a producer has ended."""
+        for runner in self.runners():
+            runner.producer_ended(tag, incarnation, clean=clean)
+
+    def graphs(self) -> list[Graph]:
+        """Return the node's own graph, and then those of its tasks."""
+        return [self._me.graph, *self.task_graphs().values()]
+
+    def task_graphs(self) -> dict[str, Graph]:
+        """Return the graphs of the pipelines and queues that this node runs, by `NAME/TASK`."""
+        graphs = ((runner.definition.name.text, runner.graph) for runner in self.runners())
+        return {name: graph for name, graph in graphs if graph is not None}
+
+    async def close_handlers(self) -> None:
+        """See `ConsumerRegistry.close_handlers`."""
+        if self._consumers is not None:
+            await self._consumers.close_handlers()
+
+    def graph(self, task: str | None) -> Graph:
+        """Return the graph of the task `WORK/TASK`, or with None the node's own.
+
+        :raises WiringError: if this node does not run the task
+        """
+        if task is None:
+            return self._me.graph
+        if (graph := self.task_graphs().get(task)) is not None:
+            return graph
+        raise WiringError(
+            f"{self._me.name} does not run the task {task[:100]}",
+            fix="`meshfold audit flow` names the tasks and their nodes",
+            item="task",
+        )
+
+    def task_rows(self) -> list[TaskRow]:
+        """Return a row for each task that this node runs."""
+        return [] if self._consumers is None else self._consumers.task_rows()

@@ -1,0 +1,35 @@
+"""Logs the exceptions of the observers and operators in a node's graph. The graph itself only counts them, and goes on."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.graph import Graph
+from meshfold_core.logs import get_logger
+
+__all__ = ("FailureLog",)
+
+CHECK_S: Final = 2.0
+
+_log = get_logger("meshfold.mesh")
+
+
+class FailureLog:
+    """Logs the newest failure whenever their number has doubled, so that a function that always fails does not fill the log."""
+
+    def __init__(self, node: str, graph: Graph) -> None:
+        self._node = node
+        self._graph = graph
+        self._logged = 0
+
+    def start(self, scope: Scope) -> None:
+        """Check every `CHECK_S` from now on, and when the scope closes."""
+        scope.defer(self._check)
+        scope.every("logging failures of the graph", CHECK_S, self._check, at_once=False)
+
+    def _check(self) -> None:
+        count, last = self._graph.failures()
+        if last and count >= 2 * self._logged:
+            _log.warning("%s, failure %d: %s: %s", self._node, count, *last[-1])
+            self._logged = count

@@ -1,0 +1,89 @@
+"""Answers queries of other nodes about the local graph, with the commands and rows of `Graph.query`.
+
+Each answer is filtered by the grants of the sender.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from msgspec import structs
+
+from meshfold_core.errors import TooLarge, WiringError
+from meshfold_core.graph import Graph
+from meshfold_core.query.asking import watch as answer_watch
+from meshfold_core.query.commands import Audit, Catalog, Latest, Request, Trace, Watch, command_of
+from meshfold_core.query.rows import Answer, PayloadRow, ProblemRow
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.node.granted_sight import GrantedSight
+from meshfold_mesh.protocol.node_queries import GRAPH, AskGraph
+from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.transport.broker.jwt import RESPONSE_S
+from meshfold_security import Identity
+
+__all__ = ("answer_graph_queries",)
+
+#: Commands for which the mesh has calls of its own, whose answers are checked against the grants of their sender.
+_OWN_CALLS: Final[dict[type, str]] = {Audit: "AUDIT", Catalog: "ROWS", Latest: "LATEST", Trace: "WHY"}
+#: The longest watch. The answer must leave before the server stops to let it through.
+WATCH_S_MAX: Final = RESPONSE_S - 10.0
+
+
+def answer_graph_queries(
+    me: ThisNode, trust: MeshTrust, responder: Responder, graph_of: Callable[[str | None], Graph]
+) -> None:
+    """Answer `GRAPH` from now on.
+
+    :param graph_of: returns the graph of a task, or with None that of the node
+    """
+
+    async def answer(sender: Identity, asked: AskGraph) -> Answer:
+        command = command_of(asked.command, dict(asked.fields))
+        if type(command) in _OWN_CALLS:
+            raise WiringError(
+                f"a node does not answer `{asked.command}` about its graph",
+                fix=f"use the call {_OWN_CALLS[type(command)]}",
+                item="command",
+            )
+        graph = graph_of(asked.task)
+        sight = GrantedSight(me, trust, sender)
+        if isinstance(command, Watch):
+            # In the loop: a watch waits, so many of them would use up the threads.
+            return await answer_watch(
+                graph, sight, Request(command, asked.limit, "", asked.deadline_ms), WATCH_S_MAX
+            )
+        # In a thread, so that a long answer does not delay the bridges.
+        page = await asyncio.to_thread(
+            graph.query,
+            command,
+            limit=asked.limit,
+            after=asked.after,
+            sight=sight,
+            deadline_ms=asked.deadline_ms,
+        )
+        _refuse_large_payloads(page)
+        return page if sight.may_read_free_text() else _without_free_text(page)
+
+    responder.serve(GRAPH, answer)
+
+
+def _without_free_text(page: Answer) -> Answer:
+    """Leave only the kind of each problem. The rest can name any route, and hold any value."""
+    withheld = "withheld: it needs a grant to read all routes"
+    rows = [ProblemRow(row.kind, "", withheld) if isinstance(row, ProblemRow) else row for row in page.rows]
+    return structs.replace(page, rows=rows)
+
+
+def _refuse_large_payloads(page: Answer) -> None:
+    """Raise `TooLarge` for a payload that cannot be sent, before any time is spent on encoding it."""
+    for row in page.rows:
+        if isinstance(row, PayloadRow) and len(row.payload) > VALUE_BYTES_MAX:
+            raise TooLarge(
+                f"the payload has {len(row.payload)} bytes, and an answer takes {VALUE_BYTES_MAX}",
+                fix="read the route",
+                item=row.event,
+            )

@@ -1,0 +1,220 @@
+"""Answers the queries about events, grants and the audit log, which every node answers.
+
+The report of a node is made in `reporter.py`, and queries about its graph are in `graph_queries.py`. Each answer has only what the
+sender's grants allow it to see.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+
+from meshfold_core.concurrency.exception_log import clipped
+from meshfold_core.errors import WiringError
+from meshfold_core.model.address import Address
+from meshfold_core.model.event import Event, queried_event
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.authorization import administers, missing_grant, require_admin
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.node.failover import Failover
+from meshfold_mesh.node.granted_sight import GrantedSight
+from meshfold_mesh.node.producers import Producers
+from meshfold_mesh.protocol.call import Nothing
+from meshfold_mesh.protocol.lineage import WHY, AskWhy, Cause, filter_causes
+from meshfold_mesh.protocol.node_queries import (
+    AUDIT,
+    DURABLE_POSITION,
+    EXCEPTION_ROWS_MAX,
+    EXCEPTIONS,
+    EXPLAIN,
+    LATEST,
+    REFUSALS,
+    AskAudit,
+    AskExplain,
+    AskLatest,
+    AskPosition,
+    AuditTail,
+    ExceptionRow,
+    Explanation,
+    LatestEvent,
+    QueriedEvent,
+    ReadPosition,
+    RecentExceptions,
+    RecentRefusals,
+)
+from meshfold_mesh.protocol.traces import (
+    NEW_SPANS,
+    NO_TRACE,
+    TRACE,
+    AskNewSpans,
+    AskTrace,
+    NewSpans,
+    Trace,
+    TracedSpan,
+)
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.telemetry import find_trace, spans_of
+from meshfold_security import Identity
+
+__all__ = ("NodeHandlers",)
+
+#: Spans in one answer.
+NEW_SPANS_MAX = 512
+
+
+class NodeHandlers:
+    """Answers queries at one node."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        records: Records,
+        responder: Responder,
+        failover: Failover,
+        producers: Producers,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._records = records
+        self._failover = failover
+        self._producers = producers
+        responder.serve(LATEST, self._latest)
+        responder.serve(WHY, self._why)
+        responder.serve(TRACE, self._trace)
+        responder.serve(NEW_SPANS, self._new_spans)
+        responder.serve(REFUSALS, self._refusals)
+        responder.serve(EXCEPTIONS, self._exceptions)
+        responder.serve(EXPLAIN, self._explain)
+        responder.serve(AUDIT, self._audit)
+        responder.serve(DURABLE_POSITION, self._durable_position)
+
+    def _sight_of_member(self, sender: Identity) -> GrantedSight:
+        sight = GrantedSight(self._me, self._trust, sender)
+        sight.require_member()
+        return sight
+
+    async def _durable_position(self, sender: Identity, asked: AskPosition) -> ReadPosition:
+        if self._trust.book.probe(sender.tag, Action.OWN, Address.parse(asked.route)).allowed:
+            for runner in self._failover.runners():
+                if (position := runner.read_position(asked)) is not None:
+                    return position
+        return ReadPosition(None, False)
+
+    async def _latest(self, sender: Identity, asked: AskLatest) -> LatestEvent:
+        sight = GrantedSight(self._me, self._trust, sender)
+        address = Address.parse(asked.route)
+        # The grant is checked first: who may not read a route does not learn whether it is here.
+        sight.require_address(Action.PAYLOAD_OPEN, address)
+        event = self._newest(address)
+        if event is None or not sight.opens(event):
+            return LatestEvent(None)
+        return LatestEvent(msgspec.convert(queried_event(event), QueriedEvent))
+
+    def _newest(self, address: Address) -> Event[Any] | None:
+        graphs = self._failover.graphs()
+        latest = [graph.latest(route) for graph in graphs if (route := graph.flow.route(address.tag))]
+        if not latest:
+            raise WiringError(
+                f"{self._me.name} does not know route {address.short}",
+                fix="`meshfold route ls` lists them",
+                item=address.short,
+            )
+        events = (event for event in latest if event is not None)
+        return max(events, key=lambda event: event.ingest_time, default=None)
+
+    async def _why(self, sender: Identity, asked: AskWhy) -> Cause:
+        sight = self._sight_of_member(sender)
+        tree = await self._producers.causes(asked.event, asked.depth)
+        return filter_causes(tree, sight.may_read)
+
+    async def _trace(self, sender: Identity, asked: AskTrace) -> Trace:
+        sight = self._sight_of_member(sender)
+        recorder = self._records.recorder
+        try:
+            wanted = bytes.fromhex(asked.trace) or None
+        except ValueError:
+            raise WiringError(
+                f"{asked.trace!r:.80} is not a trace id", fix="32 hex digits", item="trace"
+            ) from None
+        records = recorder.kept()
+        newest = find_trace(records, trace=wanted, event=asked.event, route=asked.route)
+        if newest is None:
+            return NO_TRACE
+        shown = (
+            record for record in records if record.trace == newest.trace and sight.may_read(record.route)
+        )
+        return Trace(newest.trace.hex(), newest.event, spans_of(shown, recorder.attributes, self._me.name))
+
+    async def _new_spans(self, sender: Identity, asked: AskNewSpans) -> NewSpans:
+        sight = self._sight_of_member(sender)
+        recorder = self._records.recorder
+        run = self._me.graph.incarnation.hex()
+        place = asked.places.get(run, 0)
+        first, records = recorder.after(place, NEW_SPANS_MAX)
+        spans = [
+            TracedSpan(record.trace.hex(), span)
+            for record in records
+            if sight.may_read(record.route)
+            for span in spans_of([record], recorder.attributes, self._me.name)
+        ]
+        return NewSpans(run, first + len(records), spans, first - place)
+
+    async def _audit(self, sender: Identity, asked: AskAudit) -> AuditTail:
+        me = self._me
+        if not me.is_ours(sender):
+            require_admin(self._trust.book, sender, "read the audit log")
+        await self._records.audit.flush()
+        lines, first, broken = await asyncio.to_thread(self._records.audit.tail, asked.count)
+        return AuditTail(me.name, me.identity.node_pub.hex(), lines, first, not broken, broken)
+
+    async def _refusals(self, sender: Identity, asked: Nothing) -> RecentRefusals:
+        sight = self._sight_of_member(sender)
+        everything = self._me.is_ours(sender) or administers(self._trust.book, sender)
+        return RecentRefusals(
+            [row for row in self._records.refusals.recent if everything or sight.may_read(row.route)]
+        )
+
+    async def _exceptions(self, sender: Identity, asked: Nothing) -> RecentExceptions:
+        if not self._sight_of_member(sender).may_read_free_text():
+            raise missing_grant(sender, Action.PAYLOAD_OPEN, ">", "see exceptions, which can hold any value")
+        now_s = asyncio.get_running_loop().time()
+        rows = [
+            ExceptionRow(
+                noted.source, noted.text, noted.traceback, noted.count, round(now_s - noted.raised_s, 1)
+            )
+            for noted in self._records.exceptions.newest_first()
+        ]
+        # A graph also counts the failures of handlers, with their source in the text.
+        sources = tuple(f"{row.source}: " for row in rows)
+        for graph in self._failover.graphs():
+            newest = dict(graph.failures()[1])
+            rows += (
+                ExceptionRow(clipped(name or "its graph"), clipped(text))
+                for name, text in newest.items()
+                if not text.startswith(sources)
+            )
+        return RecentExceptions(rows[:EXCEPTION_ROWS_MAX])
+
+    async def _explain(self, sender: Identity, asked: AskExplain) -> Explanation:
+        self._sight_of_member(sender)
+        book = self._trust.book
+        address = Address.parse(asked.route)
+        name = sender.name if asked.who is None else asked.who
+        if name != sender.name and not self._me.is_ours(sender):
+            require_admin(book, sender, f"see what {name} may do", (address.text,))
+        if asked.action not in Action.__members__:
+            raise WiringError(
+                f"unknown action {asked.action!r:.80}", fix=f"one of {', '.join(Action.__members__)}"
+            )
+        identity = self._trust.directory.by_name(name, book.policy.revoked)
+        if identity is None:
+            raise WiringError(f"no member named {name!r}", fix="`meshfold status` lists them", item=name)
+        decision = book.probe(identity.tag, Action[asked.action], address)
+        return Explanation(
+            "allowed" if decision.allowed else "denied", decision.because, name, asked.action, address.short
+        )

@@ -1,0 +1,266 @@
+"""`Inspector`: how commands and the console look at a running mesh through one of its nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from msgspec import structs
+
+from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.errors import ConfigError, FrameRejected, GrantDenied, MeshfoldError, TooLarge
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_mesh.member.authorization import administers
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.node.producers import Producers
+from meshfold_mesh.presence.discovery import Discovery
+from meshfold_mesh.protocol.call import Answers, AnswerT, Call, RequestT
+from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowAudit, audit_of
+from meshfold_mesh.protocol.lineage import WHY, AskWhy, Cause
+from meshfold_mesh.protocol.paging import ListingDeadline
+from meshfold_mesh.protocol.problem import Problem
+from meshfold_mesh.protocol.report import REPORT, AskReport, Report
+from meshfold_mesh.protocol.route_rows import ROWS, SECTIONS, AskRows, Rows, join_rows
+from meshfold_mesh.rpc.clock_check import ClockCheck
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.store.lazy_store import LazyStore
+from meshfold_security import Identity
+
+if TYPE_CHECKING:
+    from meshfold_core.history.gap import Gap
+    from meshfold_mesh.store.past import TakeEvents
+
+__all__ = ("Inspector", "Peer", "Peers")
+
+T = TypeVar("T")
+
+#: Pages of rows that are taken from one node, which might otherwise send them for ever.
+PAGES_MAX: Final = 400
+
+
+class Peer:
+    """A member that can be asked, even while no voter could say where it is."""
+
+    def __init__(self, requester: Requester, identity: Identity) -> None:
+        self.name = identity.name
+        self._requester = requester
+        self._identity = identity
+
+    async def ask(
+        self, call: Call[RequestT, AnswerT], request: RequestT, timeout_s: float | None = None
+    ) -> AnswerT:
+        """Send a request, and return the answer. Raises as `Node.query`."""
+        return await self._requester.ask(self._identity, call, request, timeout_s)
+
+    async def report(self, asked: AskReport, rows: AskRows, timeout_s: float | None = None) -> Report:
+        """Return its report, with all pages of some rows. Raises as `rows`."""
+        report = await self.ask(REPORT, asked, timeout_s)
+        return structs.replace(report, rows=await self.rows(rows, timeout_s))
+
+    async def rows(self, request: AskRows, timeout_s: float | None = None) -> Rows:
+        """Return the rows of all pages. They are from different moments, but those of one route are from the same.
+
+        :param timeout_s: for each page
+        :raises TooLarge: if there are too many pages
+        :raises TransportTimeout: if the pages take longer than a `ListingDeadline` allows
+        :raises MeshfoldError: as `ask`
+        """
+        deadline = ListingDeadline(asyncio.get_running_loop().time, timeout_s or ROWS.timeout_s)
+        pages: list[Rows] = []
+        while len(pages) < PAGES_MAX:
+            page = await self.ask(ROWS, request, timeout_s)
+            pages.append(page)
+            if page.next is None:
+                return join_rows(pages)
+            if page.next <= request.after:
+                raise FrameRejected("format", f"{self.name} sent pages that are out of order")
+            deadline.check(sum(len(getattr(page, section)) for section in SECTIONS))
+            request = structs.replace(request, after=page.next)
+        raise TooLarge(f"its rows have more than {PAGES_MAX} pages", item=self.name)
+
+
+@dataclass(frozen=True, slots=True)
+class Peers:
+    """The living members and the voters, by name."""
+
+    by_name: dict[str, Peer]
+    #: the names of the members that the voters no longer hear
+    silent: list[str]
+    #: False if no voter answered, so that members may be missing
+    complete: bool
+
+    async def each(self, ask: Callable[[Peer], Awaitable[T]]) -> Answers[T]:
+        """Ask all at once. Those for which `ask` raises a `MeshfoldError` are `silent` in the result."""
+        fallen = [f"{name}: it fell silent" for name in self.silent if name not in self.by_name]
+        return await _each(self.by_name.values(), ask, fallen)
+
+
+async def _each(
+    peers: Iterable[Peer], ask: Callable[[Peer], Awaitable[T]], missing: Iterable[str]
+) -> Answers[T]:
+    answers: dict[str, T] = {}
+    silent = list(missing)
+
+    async def note(peer: Peer) -> None:
+        try:
+            answers[peer.name] = await ask(peer)
+        except MeshfoldError as error:
+            silent.append(f"{peer.name}: {error}")
+
+    await all_of(map(note, peers))
+    return Answers({name: answers[name] for name in sorted(answers)}, tuple(sorted(silent)))
+
+
+class Inspector:
+    """The mesh as one node sees it. Use it in the event loop of that node."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        connection: BrokerConnection,
+        requester: Requester,
+        responder: Responder,
+        discovery: Discovery,
+        clock_check: ClockCheck,
+        producers: Producers,
+        store: LazyStore,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._connection = connection
+        self._requester = requester
+        self._responder = responder
+        self._discovery = discovery
+        self._clock_check = clock_check
+        self._producers = producers
+        self._store = store
+
+    # What the node knows itself
+
+    @property
+    def voters(self) -> list[str]:
+        """The names of the voters, from their signed identities."""
+        return [voter.name for voter in self._trust.voters]
+
+    @property
+    def administers(self) -> bool:
+        """Whether the node holds KEY_ADMIN on `>`."""
+        return administers(self._trust.book, self._me.identity)
+
+    def require(self, action: Action, route: Route[Any]) -> None:
+        """Return if the node may take an action on a route.
+
+        :raises GrantDenied: if it may not
+        """
+        self._trust.require(action, route)
+
+    async def compare_clocks(self) -> dict[str, int]:
+        """Return how many ms the node's clock is ahead of that of each voter that answers."""
+        await self._clock_check.compare()
+        return dict(self._clock_check.offsets)
+
+    def clock_problems(self) -> list[Problem]:
+        """Return what the last comparison has found wrong with the node's clock."""
+        return self._clock_check.problems()
+
+    async def is_fenced(self) -> bool:
+        """Return whether the server refuses the node a subscription to the inbox of another one."""
+        subject = f"{self._connection.subjects.inbox(bytes(8))}.>"
+        try:
+            probe = await self._connection.transport.subscribe(subject, lambda message: None)
+        except GrantDenied:
+            return True
+        await probe.close()
+        return False
+
+    # What it asks the others
+
+    async def peers(self, *, follow: bool = False) -> Peers:
+        """Return the nodes to ask. The node itself is not among them, unless it is quiet: then another process may run as it.
+
+        :param follow: keep the member list up to date from now on, because it is needed again and again
+        """
+        if follow:
+            self._discovery.member_list.subscribe()
+        everyone = await self._discovery.everyone()
+        peers = {
+            member.name: Peer(self._requester, member)
+            for member in (*everyone.living, *self._trust.voters)
+            if self._me.quiet or not self._me.is_ours(member)
+        }
+        return Peers(peers, list(everyone.silent), everyone.complete)
+
+    async def ask(
+        self,
+        name: str | None,
+        call: Call[RequestT, AnswerT],
+        request: RequestT,
+        timeout_s: float | None = None,
+    ) -> AnswerT:
+        """Ask a node by its name, or with None this one. Raises as `Node.query`."""
+        if name is None or (name == self._me.name and not self._me.quiet):
+            return await self._responder.answer_self(call, request)
+        identity = next((voter for voter in self._trust.voters if voter.name == name), None)
+        identity = identity or await self._discovery.find(name=name)
+        if identity is None:
+            names = ", ".join(sorted(member.name for member in (await self._discovery.everyone()).living))
+            raise ConfigError(f"no node named {name!r} in this mesh", fix=f"here are: {names}", item=name)
+        return await self._requester.ask(identity, call, request, timeout_s)
+
+    async def ask_all(
+        self, call: Call[RequestT, AnswerT], request: RequestT, timeout_s: float | None = None
+    ) -> Answers[AnswerT]:
+        """See `Node.query_all`."""
+        return await (await self.peers()).each(lambda peer: peer.ask(call, request, timeout_s))
+
+    async def reports(self) -> Answers[Report]:
+        """Return the reports of all `peers`, without rows.
+
+        A leader can change during the wait for a node that does not answer. So after such a wait, the others are asked again.
+        """
+
+        def report(peer: Peer) -> Awaitable[Report]:
+            return peer.ask(REPORT, AskReport())
+
+        peers = await self.peers()
+        first = await peers.each(report)
+        if not first.silent:
+            return first
+        return await _each((peers.by_name[name] for name in first.answers), report, first.silent)
+
+    async def rows(self, request: AskRows) -> Answers[Rows]:
+        """Return the rows of all `peers`, each with all its pages."""
+        return await (await self.peers()).each(lambda peer: peer.rows(request))
+
+    async def audit_flow(self, *, values: bool) -> FlowAudit:
+        """See `Node.audit_flow`."""
+        return audit_of(await self.rows(AskRows(ACCOUNTING, values=values)))
+
+    async def read_past(
+        self,
+        route: Route[Any],
+        since_ns: int | None,
+        until_ns: int | None,
+        take: TakeEvents,
+        timeout_s: float,
+    ) -> list[Gap]:
+        """Give a function the events of `Node.history` part by part, and return the gaps. Raises as that method."""
+        from meshfold_mesh.store.past_gaps import TimeSpan
+
+        return await self._store.routes.read_past(route, TimeSpan(since_ns, until_ns), take, timeout_s)
+
+    async def why(self, event: str) -> Cause:
+        """See `Node.why`."""
+        tree = await self._producers.causes(event)
+        if not tree.known:
+            everyone = await self.ask_all(WHY, AskWhy(event))
+            unknown = structs.replace(tree, silent=list(everyone.silent))
+            tree = next((answer for answer in everyone.answers.values() if answer.known), unknown)
+        return await self._producers.complete(tree)

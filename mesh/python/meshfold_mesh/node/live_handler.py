@@ -1,0 +1,90 @@
+"""`LiveHandler`: a handler of a live route, or of the latest values of a route. It has no offset."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import MeshfoldError, TransportTimeout
+from meshfold_core.graph import Graph
+from meshfold_core.model.failure_policy import Retry
+from meshfold_core.model.route import Route
+from meshfold_mesh.live import Bridge
+from meshfold_mesh.live.graph_events import GraphEvents
+from meshfold_mesh.live.handler_calls import HandlerCalls
+from meshfold_mesh.live.handler_spec import HandlerSpec
+from meshfold_mesh.telemetry import Recorder
+
+__all__ = ("LiveHandler",)
+
+#: Seconds that `ready` waits for a first producer.
+PRODUCER_S: Final = 1.0
+
+
+class LiveHandler(Bridge):
+    """See `Node.on`.
+
+    :param read: brings the route into the graph. It returns the bridge, or None if a reader of the store does that already
+    """
+
+    def __init__(
+        self,
+        graph: Graph,
+        recorder: Recorder,
+        scope: Scope,
+        route: Route[Any],
+        spec: HandlerSpec,
+        read: Callable[[], Bridge | None],
+    ) -> None:
+        super().__init__(route, scope)
+        self._graph = graph
+        self._recorder = recorder
+        self._spec = spec
+        self._read = read
+        self._tally: Counter[str] = Counter()
+        self._calls: HandlerCalls[int] | None = None
+        # Before the first await, so that it has what the program publishes next.
+        self._events = GraphEvents(graph, route, spec.name)
+        self._scope.defer(self._events.close)
+        self._handling = self._scope.child("handler")
+        self._scope.spawn_threadsafe("handling", self._run)
+
+    async def _run(self) -> None:
+        spec = self._spec
+        scope = self._handling
+        bridge = self._read()
+        what = f"the handler {spec.name} of {self.route.text}"
+        calls = self._calls = HandlerCalls[int](
+            self._graph, self._recorder, scope, spec, spec.retry or Retry(0), self._events, what, self._tally
+        )
+        scope.defer(calls.stop)
+        scope.spawn("waiting for a producer", self._wait_for_producer(bridge))
+        while (taken := await self._events.next()) is not None:
+            calls.add(*taken)
+            await calls.wait_for_room()
+
+    async def _wait_for_producer(self, bridge: Bridge | None) -> None:
+        if bridge is not None:
+            try:
+                await bridge.ready(PRODUCER_S)
+            except TransportTimeout:
+                pass
+            except MeshfoldError as error:
+                self._fail(error)
+                return
+        self._recover()
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """See `Handler.counters`."""
+        queue = self._events.counters
+        return {
+            "handled": self._tally["handled"],
+            "failed": self._tally["failed"],
+            "waiting": queue.pending + (0 if self._calls is None else self._calls.waiting),
+            "dead_letters": 0,
+            "given_up": self._events.given_up_events,
+            "dropped": dict(queue.dropped),
+        }

@@ -1,0 +1,142 @@
+"""`LocalMesh`: server, authority and context of a mesh on this machine. `meshfold up` and the tests use it."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Self
+
+from meshfold_mesh.base.folders import FolderLock, state_folder
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock, local_voters
+from meshfold_mesh.member.enrolment.local_enrolment import grant_locally
+from meshfold_mesh.node import Node
+from meshfold_mesh.transport.broker import EmbeddedServer
+from meshfold_security import Capability, Grant
+
+__all__ = ("LocalMesh",)
+
+
+class LocalMesh:
+    """Owns an embedded server and the context of a mesh. Stopping it ends both; the state stays in the folder.
+
+    The mesh is open, for development: every node may read everything and lead every election.
+
+    :param state_dir: folder of the state; it is created if needed, and locked while the mesh runs
+    :param name: the mesh's name, for `--context`
+    :param voters: names of the voters: one, or an odd number, of which a majority has to run
+    :param port: of the server; None lets the system pick one
+    :param sync_interval: `always` has the server sync each message to its disk before it acknowledges it. With a duration such as
+        `1s` storing is faster, but a power failure loses that much, and producers have to store it again from their outboxes
+    """
+
+    def __init__(
+        self,
+        state_dir: Path,
+        *,
+        name: str = "local",
+        voters: Sequence[str] = ("hub",),
+        port: int | None = None,
+        sync_interval: str = "always",
+    ) -> None:
+        self.state_dir = state_folder(state_dir)
+        self.name = name
+        self.voters = tuple(voters)
+        self._port = port
+        self._sync_interval = sync_interval
+        self._lock = FolderLock(self.state_dir, "mesh")
+        self._authority: AuthorityFolder | None = None
+        self._voters_raw: tuple[bytes, ...] = ()
+        self.server: EmbeddedServer | None = None
+        self.context: Context | None = None
+
+    def start(self, via: str | None = None) -> Context:
+        """Create or open the mesh, start the server, and write the context.
+
+        :param via: URL for the nodes, instead of the server's
+        :raises ConfigError: if the folder cannot be used or is in use, the sync interval is invalid, or the server is not installed or does not start
+        """
+        self._lock.acquire()
+        now_ms = time.time_ns() // 1_000_000
+        self._authority = self._open_authority(now_ms)
+        self._voters_raw = local_voters(self._authority, self.state_dir, self.voters, now_ms)
+        self._start_server(self._port)
+        assert self.server is not None
+        self.announce(via or self.server.url)
+        assert self.context is not None
+        return self.context
+
+    def _open_authority(self, now_ms: int) -> AuthorityFolder:
+        """Open the authority. On first use it is created, with its key file beside it."""
+        folder = self.state_dir / "authority"
+        key_file = self.state_dir / "root.key"
+        if not (folder / "root.sealed").exists():
+            lock = RootLock.file(key_file) if key_file.exists() else RootLock.new_file(key_file)
+            return AuthorityFolder.found(folder, os.urandom(16), lock, now_ms, is_open=True)
+        return AuthorityFolder.open(folder)
+
+    def _start_server(self, port: int | None) -> None:
+        assert self._authority is not None
+        self.server = EmbeddedServer.start(
+            self.state_dir / "server", self._authority.accounts, port=port, sync_interval=self._sync_interval
+        )
+
+    def restart_server(self) -> int:
+        """Replace a server that died, and return its port, which is the same.
+
+        :raises ConfigError: if it does not start
+        """
+        assert self.server is not None
+        port = self.server.port
+        self.server.stop()
+        self._start_server(port)
+        return port
+
+    def announce(self, url: str) -> None:
+        """Write the context file with this URL for the nodes."""
+        assert self._authority is not None
+        self.context = Context(
+            self.name,
+            self._authority.cluster,
+            url,
+            self.state_dir,
+            self._authority.path,
+            self._voters_raw,
+            os.getpid(),
+            time.time_ns(),
+            embedded=True,
+        )
+        self.context.save()
+
+    def node(self, name: str) -> Node:
+        """Return a node of this mesh that is not yet connected."""
+        assert self.context is not None
+        return Node.open(name, context=self.context.path)
+
+    def grant(self, name: str, *capabilities: Capability) -> Grant:
+        """Issue a further grant to a node that is not open yet. For a running node, use `meshfold grant issue`."""
+        assert self.context is not None
+        return grant_locally(self.context, name, capabilities, time.time_ns() // 1_000_000)
+
+    def stop(self) -> None:
+        """Stop the server and remove the context. Idempotent."""
+        if self.context is not None:
+            self.context.remove()
+            self.context = None
+        if self.server is not None:
+            self.server.stop()
+            self.server = None
+        self._lock.release()
+
+    def __enter__(self) -> Self:
+        try:
+            self.start()
+        except BaseException:
+            self.stop()
+            raise
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.stop()

@@ -1,0 +1,73 @@
+"""`LoopThread`: the event loop of a node that is entered with a plain `with`."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from meshfold_core.concurrency.tasks import end_jobs
+from meshfold_core.errors import TransportTimeout
+
+__all__ = ("LoopThread",)
+
+#: Seconds after which a close is hurried, and for which it is waited for after that.
+STOP_S: Final = 15.0
+
+
+class LoopThread:
+    """Runs an event loop in a new thread. The thread itself ends the last tasks and closes the loop, so no interrupt prevents that."""
+
+    def __init__(self, name: str) -> None:
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread.start()
+
+    def _run(self) -> None:
+        try:
+            self._loop.run_forever()
+            self._loop.run_until_complete(_cancel_all())
+        finally:
+            self._loop.close()
+
+    def begin(self, opening: Coroutine[Any, Any, object]) -> None:
+        """Run `opening`. If it raises or is interrupted, the thread ends."""
+        try:
+            # No timeout: each step of the start has its own, and a voter may wait for its server.
+            asyncio.run_coroutine_threadsafe(opening, self._loop).result()
+        except BaseException:
+            self._stop_soon()
+            self._thread.join(STOP_S)
+            raise
+
+    def end(self, closing: Coroutine[Any, Any, None], hurry: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run `closing`, and end the thread. Ctrl-C runs `hurry`, and is raised after the end. A further one is raised at once.
+
+        :raises TransportTimeout: if it has not ended in time. It goes on then, as after a further Ctrl-C
+        """
+        closed = asyncio.run_coroutine_threadsafe(closing, self._loop)
+        try:
+            # Not `join`: once it was interrupted, it does not wait again.
+            concurrent.futures.wait((closed,), STOP_S)
+        finally:
+            if not closed.done():
+                asyncio.run_coroutine_threadsafe(hurry(), self._loop)
+            closed.add_done_callback(lambda _: self._stop_soon())
+            self._thread.join(STOP_S)
+        if not closed.done():
+            raise TransportTimeout(
+                f"{self._thread.name} has not ended within {2 * STOP_S} s",
+                fix="look for an observer that blocks its event loop",
+                timeout_s=2 * STOP_S,
+            )
+        closed.result()
+
+    def _stop_soon(self) -> None:
+        self._loop.call_soon_threadsafe(self._loop.stop)
+
+
+async def _cancel_all() -> None:
+    """Cancel every other task of this loop, so that an interrupted start releases what it holds."""
+    await end_jobs(task for task in asyncio.all_tasks() if task is not asyncio.current_task())

@@ -1,0 +1,103 @@
+"""`NodeEnds`: decides how a finished pipeline of `Node.pipe` runs. It may be used before the node is entered."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from meshfold_core.errors import WiringError
+from meshfold_core.graph import Graph
+from meshfold_core.operators.ends import ConsumerArguments, FinishedPipeline
+from meshfold_core.operators.operator import Operator
+from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.node.pipes import Pipes, is_private
+
+__all__ = ("NodeEnds",)
+
+
+class NodeEnds(NamedTuple):
+    """Implements `PipelineEnds`."""
+
+    graph: Graph
+    #: calls a function with the pipes of this process, as soon as the node is entered
+    declare: Callable[[str, Callable[[Pipes], Any]], Any]
+    #: the same with the pipes of the member. Of several replicas, one at a time has those
+    declare_once: Callable[[str, Callable[[Pipes], Consumer], Callable[[Pipes], bool]], Consumer]
+    is_replica: bool
+
+    def publish(self, pipeline: FinishedPipeline, options: ConsumerArguments) -> Consumer:
+        """Run a pipeline that ends with `into`, `materialize` or `install`. Raises as `Node.pipe` describes."""
+        if any(route.has_history for route in pipeline.inputs):
+            return self._consume(pipeline, options)
+        if given := [name for name, value in options.items() if value not in (None, False)]:
+            raise WiringError(
+                f"{pipeline.inputs[0].text} has no history, so {given[0]}= does not apply",
+                fix='declare the route with keep="7d"',
+                item=given[0],
+            )
+        operator = pipeline.install(self.graph)
+        if not self.is_replica:
+            return self.declare_once(
+                pipeline.label, lambda pipes: pipes.start_live(pipeline, operator), lambda _: False
+            )
+        operator.close()
+        return self.declare_once(
+            pipeline.label,
+            lambda pipes: pipes.start_live(pipeline),
+            lambda pipes: pipes.must_run_once(pipeline),
+        )
+
+    def _consume(self, pipeline: FinishedPipeline, arguments: ConsumerArguments) -> Consumer:
+        from meshfold_mesh.consumers.options import ConsumerOptions
+        from meshfold_mesh.consumers.pipelines.definitions import pipeline_tasks
+        from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
+        from meshfold_mesh.member.work_names import default_name
+
+        if not pipeline.outputs or is_private(pipeline.outputs[0]):
+            raise WiringError(
+                f"{pipeline.label} has a durable input, but no output in the mesh, so a restart would lose its results",
+                fix="end it with a route of the mesh, or put it into one `@node.pipeline` with the stages that follow",
+                item=pipeline.label,
+            )
+        name = pipeline.name or default_name(pipeline.outputs[0].text)
+        common: dict[str, Any] = dict(arguments)
+        by = common.pop("by", None)
+        reset_state = common.pop("reset_state", False)
+        options = ConsumerOptions.of(name, **common)
+        wiring = OperatorWiring.of(
+            name, pipeline.install, pipeline.outputs, reset_state=reset_state, inputs=pipeline.inputs
+        )
+        tasks = pipeline_tasks(options, wiring, by)
+        return self.declare_once(
+            f"the consumer {name}",
+            lambda pipes: pipes.start_consumer(options, tasks),
+            lambda _: options.partitions is None,
+        )
+
+    def observe(self, pipeline: FinishedPipeline, *, is_stream: bool) -> Operator:
+        """Run a pipeline that ends with `observe` or `stream`. Raises as `Node.pipe` describes."""
+        stored = [route for route in pipeline.inputs if route.has_history]
+        if not stored:
+            operator = pipeline.install(self.graph)
+            self.declare(pipeline.label, lambda pipes: pipes.start_live(pipeline, operator))
+            return operator
+        if not is_stream:
+            raise WiringError(
+                f"{stored[0].text} is durable, but `observe` has no offset, no retries and no dead letters",
+                fix="end the pipeline with .into(route) and handle that route with `node.on`, or use .stream()",
+                item="observe",
+            )
+        if pipeline.outputs:
+            raise WiringError(
+                f"a stream reads {stored[0].text} from its beginning, so each run would publish on {pipeline.outputs[0].text} again",
+                fix="end the pipeline with .into(route), and stream that route",
+                item=pipeline.outputs[0].text,
+            )
+        graph = Graph(name=self.graph.name)
+        operator = pipeline.install(graph)
+        try:
+            self.declare(pipeline.label, lambda pipes: pipes.replay(pipeline, graph, operator))
+        except BaseException:
+            graph.close()
+            raise
+        return operator

@@ -1,0 +1,216 @@
+"""`Pipes`: runs the pipelines of `Node.pipe` and `Node.pipeline`, reads their inputs and shares their outputs.
+
+| a pipeline with | runs |
+|---|---|
+| a durable input and outputs | as a consumer (`consumers/pipelines`) |
+| a durable input and a stream | in a graph of its own, from the first stored event |
+| only live inputs | in the node's graph |
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import WiringError, WouldBlock
+from meshfold_core.graph import Graph
+from meshfold_core.model.event import Event
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_core.operators.ends import FinishedPipeline
+from meshfold_core.operators.operator import Operator
+from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.live import Bridge, OutgoingBridge
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.node.failover import Failover
+from meshfold_mesh.node.failure_log import FailureLog
+from meshfold_mesh.node.live_pipeline import LivePipeline
+from meshfold_mesh.store.lazy_store import LazyStore
+from meshfold_native import push_events
+
+if TYPE_CHECKING:
+    from meshfold_mesh.consumers.options import ConsumerOptions
+    from meshfold_mesh.consumers.pipelines.graph_definition import GraphDefinition
+    from meshfold_mesh.consumers.task_consumer import TaskConsumer
+    from meshfold_mesh.store.graph_reader import GraphReader
+
+__all__ = ("Pipes", "is_private", "withhold_retained")
+
+#: Seconds between two checks whether a stream was closed.
+CLOSED_S: Final = 2.0
+
+
+def is_private(route: Route[Any]) -> bool:
+    """Return whether a route stays in its process."""
+    return route.addr.layer in ("internal", "ephemeral")
+
+
+def withhold_retained(share: Bridge) -> None:
+    """Give new readers of a live route no earlier event. An actor that restarts would process it a second time."""
+    if isinstance(share, OutgoingBridge):
+        share.withhold_retained()
+
+
+class Pipes:
+    """The pipelines of one node. Any thread may use it.
+
+    :param share: shares a route, unless it is shared
+    :param read: reads a route into the node's graph, unless it is read
+    :param check: has the declaration of a durable input compared with that of its producer
+    :param store: is loaded only if a pipeline has a durable input
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        scope: Scope,
+        share: Callable[[Route[Any]], Bridge],
+        read: Callable[[Route[Any]], object],
+        check: Callable[[Route[Any], Callable[[], bool]], None],
+        store: LazyStore,
+        failover: Failover,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._scope = scope
+        self._share = share
+        self._read = read
+        self._check = check
+        self._store = store
+        self._failover = failover
+        #: the addresses of the outputs that pipelines publish in the node's graph
+        self._written: set[str] = set()
+
+    def must_run_once(self, pipeline: FinishedPipeline) -> bool:
+        """Return whether each replica would publish the same results of a pipeline with live inputs.
+
+        :raises GrantDenied: if so, and this node may not read an input
+        :raises WiringError: if so, and an input stays in this process
+        """
+        inputs = pipeline.inputs
+        private = [route for route in inputs if is_private(route)]
+        is_own = len(private) == len(inputs) and self._written.isdisjoint(route.address for route in inputs)
+        if is_own or all(map(is_private, pipeline.outputs)):
+            return False
+        if private:
+            raise WiringError(
+                f"each replica has its own {private[0].text}, and would publish every result on {pipeline.outputs[0].text}",
+                fix="make it one pipeline whose inputs are routes of the mesh",
+                item=private[0].text,
+            )
+        for route in inputs:
+            self._trust.require(Action.META_READ, route)
+        return True
+
+    def start_consumer(self, options: ConsumerOptions, tasks: Sequence[GraphDefinition]) -> TaskConsumer:
+        """Run the tasks of a pipeline or a queue. Raises as `Node.pipeline`."""
+        from meshfold_mesh.consumers.pipelines.read_time import is_read_time
+
+        inputs = [route for route in tasks[0].live_inputs if not is_read_time(route)]
+        outputs = tasks[0].outputs
+        for route in inputs:
+            if route.latest:
+                self._trust.require(Action.META_READ, route)
+        self._connect(
+            [route for route in inputs if not route.latest],
+            [route for route in outputs if not route.has_history],
+        )
+        for port in tasks[0].remote_ports:
+            if port.is_output and not port.route.is_durable:
+                withhold_retained(self._share(port.route))
+        consumer = self._failover.consumers.start(options, tasks)
+        for route in (*tasks[0].inputs, *(route for route in inputs if route.latest)):
+            self._check(route, lambda: consumer.state == "closed")
+        return consumer
+
+    def start_live(self, pipeline: FinishedPipeline, operator: Operator | None = None) -> Consumer:
+        """Run a pipeline with live inputs in the node's graph. Raises as `Pipeline.into` of `Node.pipe`.
+
+        :param operator: if it is already installed there. It is closed after an error
+        """
+        operator = operator or pipeline.install(self._me.graph)
+        try:
+            self._connect(pipeline.inputs, pipeline.outputs)
+        except BaseException:
+            operator.close()
+            raise
+        return LivePipeline(self._me.name, self._scope, pipeline.label, operator)
+
+    def _connect(self, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
+        """Share outputs now, and read inputs in the next turn of the event loop, so that all pipelines get the first event."""
+        remote = [route for route in inputs if not is_private(route) and route.address not in self._written]
+        for route in remote:
+            self._trust.require(Action.META_READ, route)
+        for route in outputs:
+            if not is_private(route):
+                self._share(route)
+        self._written.update(route.address for route in outputs)
+        for route in remote:
+            self._scope.call_soon_threadsafe(partial(self._read_if_remote, route))
+
+    def _read_if_remote(self, route: Route[Any]) -> None:
+        if not self._scope.closing and route.address not in self._written:
+            self._read(route)
+
+    def replay(self, pipeline: FinishedPipeline, graph: Graph, operator: Operator) -> None:
+        """Feed a graph that has only this pipeline, until it is closed. Raises as `Pipeline.stream` of `Node.pipe`."""
+        from meshfold_mesh.consumers.pipelines.read_time import is_read_time
+
+        inputs = [route for route in dict.fromkeys(pipeline.inputs) if not is_read_time(route)]
+        stored = [route for route in inputs if route.is_durable]
+        live = [route for route in inputs if not route.is_durable]
+        for route in stored:
+            self._trust.require(Action.META_READ, route)
+        self._connect(live, ())
+        scope = self._scope.child(pipeline.label)
+        scope.defer(graph.close)
+        for route in stored:
+            self._check(route, lambda: scope.closing)
+        for route in live:
+            scope.defer(self._me.graph.observe(route, partial(_push, graph)).close)
+        read_times = [route for route in pipeline.inputs if is_read_time(route)]
+        scope.call_soon_threadsafe(partial(self._read_stored, scope, graph, operator, stored, read_times))
+
+    def _read_stored(
+        self,
+        scope: Scope,
+        graph: Graph,
+        operator: Operator,
+        stored: Sequence[Route[Any]],
+        read_times: Sequence[Route[int]],
+    ) -> None:
+        from meshfold_mesh.consumers.pipelines.read_time import tell_read_time
+
+        def close_if_removed() -> None:
+            if all(info.id != operator.id for info in graph.operators()):
+                scope.close_soon()
+
+        def tell(read_ns: int) -> None:
+            for route in read_times:
+                with contextlib.suppress(WouldBlock):
+                    graph.try_publish(route, read_ns)
+
+        scope.every("waiting for its end", CLOSED_S, close_if_removed, at_once=False)
+        FailureLog(self._me.name, graph).start(scope)
+        readers: list[GraphReader] = []
+        for route in stored:
+            if route.latest:
+                self._store.routes.read_latest(scope, route, graph)
+            elif not any(other != route and other.addr.covers(route.addr) for other in stored):
+                readers.append(self._store.routes.replay(scope, route, graph))
+        if read_times:
+            scope.spawn("telling the read time", tell_read_time(tell, partial(_read_until_s, readers)))
+
+
+def _push(graph: Graph, event: Event[Any]) -> None:
+    push_events(graph, event.route, [event])
+
+
+def _read_until_s(readers: Sequence[GraphReader]) -> float | None:
+    times = [reader.read_until_s for reader in readers]
+    return None if None in times else min(time or 0.0 for time in times)

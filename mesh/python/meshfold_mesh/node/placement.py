@@ -1,0 +1,191 @@
+"""`NodePlacement`: runs the part of a network that belongs to one node, and connects it to the other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from meshfold_core.actors.streams.frames import FRAMES
+from meshfold_core.durations import Duration
+from meshfold_core.errors import WiringError
+from meshfold_core.kernel.consumer_hooks import ConsumerHooks, RemotePort
+from meshfold_core.kernel.kernel import hooks_of
+from meshfold_core.model.policy import CREDIT_CLASSES, FlowPolicy
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_mesh.live import Bridge
+from meshfold_mesh.node.node import Node
+from meshfold_mesh.node.pipes import withhold_retained
+
+if TYPE_CHECKING:
+    from meshfold_core.actors.spec import Crossing
+    from meshfold_core.graph import Graph
+
+__all__ = ("NodePlacement",)
+
+#: Seconds that a start waits until the broker takes the events of a live output.
+READY_S: Final = 60.0
+#: The default of `capacity`.
+WINDOW_EVENTS: Final = 4096
+
+
+class NodePlacement:
+    """Places a network on a node: `Network(graph, name, placement=NodePlacement(node))`. Use one for each network.
+
+    The node runs the actors that were added with its name as `on`, and those without `on`. The graph decides the rest:
+
+    - **In the function of `Node.pipeline`**, the network is part of that consumer. Its connections between nodes are durable routes,
+      which deliver each event once. Lossy connections are live.
+    - **In `node.graph`**, all connections are live, nothing is saved, and the network can be edited while it runs. Starting,
+      editing and stopping wait for the node, so in its event loop use `asyncio.to_thread`.
+
+    Without the grants to publish and read these routes, `Node.pipeline` or `Network.start` raises `GrantDenied`.
+
+    :param capacity: in a consumer, an output waits while a reader lacks so many of its events, or 64 frames of byte streams.
+        Connections with `durable=True` do not wait for their reader. None: 4,096
+    :param keep: in a consumer, the retention of the routes of its outputs, with `keep_bytes`, as for `route`. None: seven days
+    :raises WiringError: for a capacity below 1
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        *,
+        capacity: int | None = None,
+        keep: Duration | None = None,
+        keep_bytes: int | None = None,
+    ) -> None:
+        if capacity is not None and (type(capacity) is not int or capacity < 1):
+            raise WiringError(
+                f"a placement cannot have the capacity {capacity!r}", fix="use an int from 1", item="capacity"
+            )
+        self._node = node
+        self._capacity = capacity
+        self._keep = keep
+        self._keep_bytes = keep_bytes
+        #: of the consumer that has the network, if one does
+        self._hooks: ConsumerHooks | None = None
+        #: the open bridges by route, direction (True: it leaves) and whether it may lose events
+        self._bridges: dict[tuple[Route[Any], bool, bool], Bridge] = {}
+        self._wanted: list[tuple[Route[Any], bool, bool]] = []
+
+    @property
+    def bridges(self) -> list[Bridge]:
+        """The open bridges of a network in `node.graph`, with their counters."""
+        return list(self._bridges.values())
+
+    def runs_here(self, on: str | None) -> bool:
+        """Return whether an actor runs on this node."""
+        return on in (None, self._node.name)
+
+    def check(self, graph: Graph, network: str, crossings: Sequence[Crossing], stored: bool) -> None:
+        """See `Placement.check`."""
+        self._hooks = hooks_of(graph)
+        if self._hooks is None:
+            self._check_live(graph, network, crossings, stored)
+            return
+        waiting = {(crossing.route, crossing.reader) for crossing in crossings if not crossing.durable}
+        for crossing in crossings:
+            if crossing.durable and crossing.reader and (crossing.route, crossing.reader) in waiting:
+                raise WiringError(
+                    f"{crossing.reader} reads {crossing.route.text} once for all its connections",
+                    fix="make all of them durable, or none",
+                    item="durable",
+                )
+
+    def _check_live(self, graph: Graph, network: str, crossings: Sequence[Crossing], stored: bool) -> None:
+        host = self._node.network_host
+        self._require_outside()
+        fix = "create the network in the function of `node.pipeline`"
+        if graph is not self._node.graph:
+            raise WiringError(
+                f"the network is not in a graph of {self._node.name}",
+                fix=f"pass node.graph, or {fix}",
+                item="graph",
+            )
+        if (self._capacity, self._keep, self._keep_bytes) != (None, None, None):
+            raise WiringError(
+                f"{network} is live, so capacity=, keep= and keep_bytes= do not apply",
+                fix=fix,
+                item="placement",
+            )
+        for crossing in crossings:
+            for action in (Action.OWN,) if crossing.leaves else (Action.META_READ, Action.PAYLOAD_OPEN):
+                host.require(action, crossing.route)
+            if crossing.durable and not (stored or crossing.leaves):
+                raise WiringError(
+                    f"a connection from {crossing.route.text} is durable",
+                    fix=f"{fix}, or give it a store=",
+                    item="store",
+                )
+
+    def prepare(self, crossings: Sequence[Crossing]) -> None:
+        """See `Placement.prepare`."""
+        if self._hooks is not None:
+            self._hooks.remote_ports += map(self._remote_port, crossings)
+            return
+        self._wanted = list(
+            dict.fromkeys((crossing.route, crossing.leaves, crossing.lossy) for crossing in crossings)
+        )
+        routes = {r for r, _, _ in self._wanted}
+        self._close(lambda r, leaves: not leaves or r in routes)
+        new = [key for key in self._wanted if key[1] and key not in self._bridges]
+        for key in new:
+            self._bridges[key] = self._share(key[0], lossy=key[2])
+            withhold_retained(self._bridges[key])
+        for key in new:
+            self._bridges[key].ready(READY_S).result()
+
+    def _remote_port(self, crossing: Crossing) -> RemotePort:
+        r = crossing.route
+        if crossing.lossy:
+            return RemotePort(r, crossing.leaves)
+        stored = r.with_options(keep="7d" if self._keep is None else self._keep, keep_bytes=self._keep_bytes)
+        if not crossing.leaves or crossing.durable or crossing.reader is None:
+            return RemotePort(stored, crossing.leaves)
+        capacity = self._capacity or WINDOW_EVENTS
+        if r.schema.id == FRAMES.id:
+            capacity = min(capacity, CREDIT_CLASSES["bulk_payload"].envelopes)
+        return RemotePort(stored, True, (crossing.reader, capacity))
+
+    def open(self) -> None:
+        """See `Placement.open`."""
+        if self._hooks is not None:
+            return
+        self._close(lambda r, leaves: True)
+        for key in self._wanted:
+            if key not in self._bridges:
+                self._bridges[key] = self._node.read(key[0])
+
+    def _share(self, r: Route[Any], lossy: bool) -> Bridge:
+        if lossy:
+            return self._node.share(r, flow=FlowPolicy(backpressure="isolate", overflow="drop_oldest"))
+        # Frames are large, so only a few may wait for the network.
+        flow = FlowPolicy("propagate", "bulk_payload" if r.schema.id == FRAMES.id else None, overflow="block")
+        return self._node.share(r, flow=flow)
+
+    def _close(self, now: Callable[[Route[Any], bool], bool]) -> None:
+        """Close some of the bridges that are no longer wanted. A node that has stopped has closed them itself."""
+        if self._connected():
+            self._require_outside()
+        gone = [
+            self._bridges.pop(key) for key in list(self._bridges) if key not in self._wanted and now(*key[:2])
+        ]
+        for reply in [bridge.close() for bridge in gone if self._connected()]:
+            reply.result()
+
+    def _connected(self) -> bool:
+        with contextlib.suppress(WiringError):
+            return not self._node.network_host.loop.is_closed()
+        return False
+
+    def _require_outside(self) -> None:
+        with contextlib.suppress(RuntimeError):
+            if asyncio.get_running_loop() is self._node.network_host.loop:
+                raise WiringError(
+                    "the network would block the event loop of its node",
+                    fix="use `await asyncio.to_thread(net.start)`, and the same for edits and close",
+                    item="placement",
+                )

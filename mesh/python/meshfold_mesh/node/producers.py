@@ -1,0 +1,153 @@
+"""`Producers`: finds the causes of an event, by asking their producers, in this mesh or through the links to other sites."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from typing import Final
+
+from msgspec import structs
+
+from meshfold_core.concurrency.tasks import Subtasks
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.ids import parse_event_id
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.node.failover import Failover
+from meshfold_mesh.node.lineage_walk import LineageWalk
+from meshfold_mesh.presence.discovery import Discovery
+from meshfold_mesh.protocol.call import Call
+from meshfold_mesh.protocol.lineage import DEPTH_MAX, EVENTS_MAX, SITE_WHY, WHY, AskWhy, Cause, unknown_event
+from meshfold_mesh.protocol.site_names import LINK_PREFIX
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_security import Identity
+
+__all__ = ("Producers",)
+
+#: Timeout of the query to the next node, in seconds.
+ASK_S: Final = 2.0
+#: More for each level that it may follow, so that a node waits longer than those that it waits for.
+LEVEL_S: Final = 0.2
+#: Seconds for all queries about one event to other sites.
+SITES_S: Final = 10.0
+
+
+class Producers:
+    """The queries of a node about causes."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        directory: Directory,
+        requester: Requester,
+        discovery: Discovery,
+        failover: Failover,
+    ) -> None:
+        self._me = me
+        self._directory = directory
+        self._requester = requester
+        self._discovery = discovery
+        self._failover = failover
+
+    async def causes(self, event: str, depth: int = DEPTH_MAX) -> Cause:
+        """Return the tree of causes in this mesh, beginning at this node. Raises as `LineageWalk.walk`."""
+        tasks = self._failover.task_graphs()
+        return await LineageWalk(self._me.graph, tasks, self._directory.name_of, self._ask_producer).walk(
+            event, depth
+        )
+
+    async def _ask_producer(self, producer: bytes, event: str, depth: int) -> Cause | None:
+        """Return the part of the tree that a producer of this mesh has, or None if it does not run or knows nothing.
+
+        :raises MeshfoldError: if it does not answer
+        """
+        directory = self._directory
+        identity = directory.lookup(producer)
+        if identity is None or not directory.alive(producer):
+            identity = await self._discovery.find(id=producer.hex())
+        if identity is None and directory.lookup(producer) is None:
+            return await self._ask_task(producer, event, depth)
+        if identity is None or self._me.is_ours(identity):
+            return None
+        return await self._ask(identity, WHY, event, depth, ASK_S + LEVEL_S * min(depth, DEPTH_MAX))
+
+    async def _ask_task(self, producer: bytes, event: str, depth: int) -> Cause | None:
+        """If its node does not know the event, the answer still names the task."""
+        task = await self._discovery.find_task(producer)
+        if not task.node:
+            return None
+        identity = await self._discovery.find(id=task.node_id)
+        answer = None
+        if identity is not None and not self._me.is_ours(identity):
+            answer = await self._ask(identity, WHY, event, depth, ASK_S + LEVEL_S * min(depth, DEPTH_MAX))
+        return answer or structs.replace(unknown_event(event, task.node), task=task.task or None)
+
+    async def _ask(
+        self, node: Identity, call: Call[AskWhy, Cause], event: str, depth: int, timeout_s: float
+    ) -> Cause | None:
+        answer = await self._requester.ask(node, call, AskWhy(event, depth), timeout_s)
+        # A producer that no longer retains the event still knows its route.
+        return answer if answer.known or answer.route else None
+
+    async def complete(self, tree: Cause, depth: int = DEPTH_MAX) -> Cause:
+        """Return a tree with what other sites know of its unknown events. Only the node that began a query waits for them.
+
+        Also mark the events whose producer is silent.
+        """
+        waiting = deque(_unknown_in(tree, depth))
+        if not waiting:
+            return tree
+        # By the identity of the leaf: an answer may name the same event again.
+        grafts: dict[int, Cause] = {}
+        with contextlib.suppress(MeshfoldError, TimeoutError):
+            async with asyncio.timeout(SITES_S):
+                everyone = await self._discovery.everyone()
+                for leaf, _ in waiting:
+                    if leaf.node in everyone.silent and not leaf.silent:
+                        grafts[id(leaf)] = structs.replace(leaf, silent=[f"{leaf.node}: it fell silent"])
+                links = [
+                    member
+                    for member in everyone.living
+                    if member.name.startswith(LINK_PREFIX) and not self._me.is_ours(member)
+                ]
+                for _ in range(EVENTS_MAX):
+                    if not (waiting and links):
+                        break
+                    leaf, left = waiting.popleft()
+                    answer = await self._ask_again(links, leaf.event, left)
+                    if answer is not None:
+                        silent = answer.silent or grafts.get(id(leaf), leaf).silent
+                        grafts[id(leaf)] = structs.replace(answer, silent=[] if answer.known else silent)
+                        waiting.extend(_unknown_in(answer, left) if answer.known else ())
+        return _grafted(tree, grafts)
+
+    async def _ask_again(self, links: list[Identity], event: str, depth: int) -> Cause | None:
+        """The causes may have returned to this mesh."""
+        producer = parse_event_id(event)[0]
+        if producer == self._me.identity.tag or self._directory.lookup(producer):
+            return await self.causes(event, depth)
+        return await self._ask_sites(links, event, depth)
+
+    async def _ask_sites(self, links: list[Identity], event: str, depth: int) -> Cause | None:
+        async with Subtasks() as subtasks:
+            tasks = [subtasks.start(self._ask(link, SITE_WHY, event, depth, SITES_S)) for link in links]
+            for answer in asyncio.as_completed(tasks):
+                with contextlib.suppress(MeshfoldError):
+                    if (tree := await answer) is not None:
+                        return tree
+        return None
+
+
+def _unknown_in(tree: Cause, depth: int) -> list[tuple[Cause, int]]:
+    """Return the unknown events, each with the depth that is left below it."""
+    if depth <= 0:
+        return []
+    below = [leaf for cause in tree.causes for leaf in _unknown_in(cause, depth - 1)]
+    return below if tree.known else [(tree, depth)]
+
+
+def _grafted(tree: Cause, grafts: dict[int, Cause]) -> Cause:
+    """Return a tree in which leaves are replaced."""
+    tree = grafts.get(id(tree), tree)
+    return structs.replace(tree, causes=[_grafted(cause, grafts) for cause in tree.causes])

@@ -1,0 +1,329 @@
+"""`Reporter`: makes the `Report` of a node, as far as the grants of the asker allow."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import socket
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec import structs
+
+from meshfold_core.model.problems import Problems
+from meshfold_mesh.live.bridges import Bridges
+from meshfold_mesh.member.authorization import administers
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.own_files import OwnFile, own_files
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.node.failover import Failover
+from meshfold_mesh.node.granted_sight import GrantedSight
+from meshfold_mesh.node.route_tables import RouteTables
+from meshfold_mesh.presence.heartbeat_receiver import HeartbeatReceiver
+from meshfold_mesh.presence.heartbeats import Heartbeats
+from meshfold_mesh.protocol.figures import as_version_text
+from meshfold_mesh.protocol.findings import backlog_problems, bridge_problem
+from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowTotals, totals_of
+from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.protocol.problem import (
+    FAILED,
+    Problem,
+    ProblemKind,
+    Severity,
+    shortlist,
+    without_free_text,
+)
+from meshfold_mesh.protocol.report import (
+    AskReport,
+    DiskSpace,
+    MemberRow,
+    Report,
+    SavedTask,
+    TaskRow,
+    VoterReport,
+)
+from meshfold_mesh.protocol.route_rows import AskRows
+from meshfold_mesh.rpc.clock_check import ClockCheck
+from meshfold_mesh.voter.ending_rights import ending_rights
+from meshfold_mesh.voter.voter_role import VoterRole
+from meshfold_native import VERSION
+from meshfold_security import Identity, Opener
+
+if TYPE_CHECKING:
+    from meshfold_mesh.connecting.runs import ConnectorRuns
+
+__all__ = ("Reporter",)
+
+#: From this number of rows on, their sums are used again, for a second for each of that many rows. Otherwise a console that
+#: asks every few seconds would take most of the node's time.
+MANY_ROWS: Final = 1000
+#: Tasks in a report for another member.
+TASKS_MAX: Final = 256
+
+
+class _Sums(NamedTuple):
+    """What a report has of the rows of routes."""
+
+    totals: FlowTotals
+    backlogs: list[Problem]
+    #: until when they are used again, by the node's monotonic clock
+    until_ms: int
+
+
+class Reporter:
+    """Collects the state of one node from its parts."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        opener: Opener,
+        connection: BrokerConnection,
+        records: Records,
+        tables: RouteTables,
+        bridges: Bridges,
+        heartbeats: Heartbeats,
+        receiver: HeartbeatReceiver,
+        clock_check: ClockCheck,
+        voter: VoterRole,
+        failover: Failover,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._opener = opener
+        self._connection = connection
+        self._records = records
+        self._tables = tables
+        self._bridges = bridges
+        self._heartbeats = heartbeats
+        self._receiver = receiver
+        self._clock_check = clock_check
+        self._voter = voter
+        self._failover = failover
+        #: by the asker's tag, and the state of its grants
+        self._sums: dict[object, _Sums] = {}
+        self._host = socket.gethostname()
+        self._links: Callable[[Identity], list[LinkSummary]] = lambda sender: []
+        #: None until the node has a source or a sink
+        self.connectors: ConnectorRuns | None = None
+
+    def show_links(self, section: Callable[[Identity], list[LinkSummary]]) -> None:
+        """Add the links that this node runs to its reports. `section` gets the asker."""
+        self._links = section
+
+    async def own(self, sections: tuple[str, ...]) -> Report:
+        """Return the whole report with some sections of rows, for this process. It does not wait for other nodes."""
+        identity = self._me.identity
+        rows = await self._tables.whole(GrantedSight(self._me, self._trust, identity), AskRows(sections))
+        report = await self.report(identity, AskReport(elections=False, members=True))
+        return structs.replace(report, rows=rows)
+
+    async def report(self, sender: Identity, asked: AskReport) -> Report:
+        """Answer `REPORT`.
+
+        :raises GrantDenied: if the sender holds no grant
+        """
+        me = self._me
+        connection = self._connection
+        records = self._records
+        sight = GrantedSight(me, self._trust, sender)
+        sight.require_member()
+        sums = await self._sums_for(sender, sight)
+        voter = await self._voter_report(sight, elections=asked.elections)
+        files = list(own_files(me.context))
+        echo_age_s = self._receiver.echo_age_s()
+        grant_ends = (link.not_after_ms for grant in me.grants.values() for link in grant.links)
+        connectors = [] if self.connectors is None else self.connectors.rows()
+        return Report(
+            name=me.name,
+            id=me.identity.tag.hex(),
+            incarnation=me.graph.incarnation.hex(),
+            mesh=me.context.mesh,
+            site=connection.subjects.site,
+            host=self._host,
+            pid=os.getpid(),
+            started_ms=me.started_ms,
+            now_ms=me.clock.now_ms(),
+            version=VERSION,
+            app=as_version_text(me.context.app),
+            app_version=as_version_text(me.context.app_version),
+            server=str(connection.transport.server.get("server_name") or "")[:256],
+            connected=connection.transport.connected,
+            echo_age_s=None if echo_age_s is None else round(echo_age_s, 3),
+            delay_ms=max(self._heartbeats.delays_ms),
+            disk=self._disk(),
+            grants=len(me.grants),
+            grants_expire_ms=min(grant_ends, default=None),
+            expires_ms={"identity": me.identity.not_after_ms, **self._voter.expires_ms},
+            connection_ends_ms=self._connection_ends_ms(files),
+            problems=self._problems(
+                sight, [*sums.backlogs, *self._endings(sender, files), *_late_events(me)]
+            ),
+            # Those of consumers are problems while they are retried, and then dead letters.
+            failures=me.graph.failures()[0],
+            exceptions=records.exceptions.count,
+            denials=records.refusals.denials,
+            rejected=dict(records.refusals.rejected),
+            transport=dict(connection.transport.counters()),
+            spans=records.recorder.counters(),
+            shared=sum(
+                sight.may_read_address(bridge.route.addr) for bridge in self._bridges.outgoing.values()
+            ),
+            totals=sums.totals,
+            work=self._task_rows(sender, sight),
+            connectors=[row for row in connectors if sight.may_read(row.route)],
+            declares=self._failover.declared(),
+            campaigns=self._failover.electorate.campaigns(),
+            leads=self._failover.electorate.leads(),
+            members=list(self._members()) if asked.members else [],
+            voter=voter,
+            links=self._links(sender),
+        )
+
+    def _task_rows(self, sender: Identity, sight: GrantedSight) -> list[TaskRow]:
+        rows = [row for row in self._failover.task_rows() if sight.may_read(row.route)]
+        if len(rows) <= TASKS_MAX or self._me.is_ours(sender):
+            return rows
+        rows.sort(key=lambda row: (not row.gauges.get("dead_letters"), not row.counters.get("missed")))
+        return rows[:TASKS_MAX]
+
+    async def _sums_for(self, sender: Identity, sight: GrantedSight) -> _Sums:
+        me = self._me
+        now_ms = me.clock.mono_ms()
+        self._sums = {key: sums for key, sums in self._sums.items() if now_ms < sums.until_ms}
+        key = (sender.tag, self._trust.book.standing_of(sender.tag))
+        if key in self._sums:
+            return self._sums[key]
+        rows = await self._tables.whole(sight, AskRows(ACCOUNTING))
+        count = len(rows.flow) + len(rows.queues)
+        until_ms = me.clock.mono_ms() + 1000 * (count // MANY_ROWS)
+        sums = _Sums(totals_of(rows.flow, rows.queues), backlog_problems(me.name, rows), until_ms)
+        if count >= MANY_ROWS:
+            self._sums[key] = sums
+        return sums
+
+    def _connection_ends_ms(self, files: list[OwnFile]) -> dict[str, int]:
+        ends_ms = {file.kind: file.ends_ms for file in files}
+        expires_s = self._connection.transport.login_expires_s
+        if expires_s is not None and self._me.context.login is None:
+            ends_ms["login"] = expires_s * 1000
+        return ends_ms
+
+    def _endings(self, sender: Identity, files: list[OwnFile]) -> Iterator[Problem]:
+        """Only administrators learn which grants others hold."""
+        now_ms = self._me.clock.now_ms()
+        for file in files:
+            yield from file.problems(self._me.name, now_ms)
+        control = self._voter.control
+        if control is not None and control.leads and administers(self._trust.book, sender):
+            yield from ending_rights(control, now_ms)
+
+    def _disk(self) -> DiskSpace | None:
+        try:
+            usage = shutil.disk_usage(self._me.context.state_dir)
+        except OSError:
+            return None
+        return DiskSpace(usage.free, usage.total)
+
+    async def _voter_report(self, sight: GrantedSight, *, elections: bool) -> VoterReport | None:
+        control = self._voter.control
+        if control is None:
+            return None
+        led = await control.elections() if elections else None
+        if led is None:
+            return VoterReport([control.status()])
+        saved = [
+            SavedTask(task.text, task.election, journal)
+            for journal in self._voter.journals()
+            if (task := TaskName.of_journal(journal)) is not None and sight.may_read(journal)
+        ]
+        return VoterReport([control.status(), *led], True, saved)
+
+    def _members(self) -> Iterator[MemberRow]:
+        trust = self._trust
+        for member in trust.directory.members():
+            identity = trust.directory.lookup(bytes.fromhex(member.id))
+            if identity and not (member.left or self._me.is_ours(identity) or trust.is_retired(identity)):
+                yield MemberRow(member.name, member.alive, member.age_ms / 1000)
+        if (expected := self._voter.expected) is not None:
+            for unheard in expected.unheard():
+                yield MemberRow(unheard.name, False, expected.listened_s)
+
+    def _problems(self, sight: GrantedSight, further: list[Problem]) -> list[Problem]:
+        graphs = self._failover.graphs()
+        sources = [(ProblemKind.NODE, self._records.problems)]
+        sources += ((ProblemKind.APP, graph.problems) for graph in graphs)
+        problems = [
+            *(problem for kind, source in sources for problem in self._reported(kind, source)),
+            *self._clock_check.problems(),
+            *self._control_log_problems(),
+            *self._member_problems(),
+            *self._bridge_problems(sight),
+            *further,
+        ]
+        forgotten = Counter[tuple[str, Severity]]()
+        for kind, source in sources:
+            for severity, count in source.forgotten.items():
+                forgotten[kind, severity] += count
+        listed = shortlist(self._me.name, problems, forgotten)
+        return listed if sight.may_read_free_text() else without_free_text(self._me.name, listed)
+
+    def _reported(self, kind: ProblemKind, problems: Problems) -> Iterator[Problem]:
+        """The oldest come first: they are more likely to be the cause of the others."""
+        name = self._me.name
+        for subject, text, fix, severity in problems.open():
+            yield Problem(kind, name, subject, f"{name}: {text}", fix, severity)
+
+    def _control_log_problems(self) -> Iterator[Problem]:
+        """Without this, the mesh could lose its majority unnoticed."""
+        name = self._me.name
+        control = self._voter.control
+        if control is not None and (trouble := control.log.trouble()) is not None:
+            fix = "make room, or replace the disk" if control.log.disk_trouble() else ""
+            yield Problem(ProblemKind.CONTROL_LOG, name, "", f"voter {name} takes no part: {trouble}", fix)
+
+    def _member_problems(self) -> Iterator[Problem]:
+        trust = self._trust
+        for name in self._voter.silent_members():
+            if failure := trust.directory.failure(name):
+                text = f"{name} has failed and ended: {failure}"
+                yield Problem(ProblemKind.SILENT, name, FAILED, text, "see its log, and start it again")
+                continue
+            votes = any(voter.name == name for voter in trust.voters)
+            command = f"voter replace {name} NEW --key-file FILE" if votes else f"node retire {name}"
+            text = f"{name} is silent: check its process and its network"
+            yield Problem(ProblemKind.SILENT, name, "", text, f"if it is gone for good: `meshfold {command}`")
+        if self._voter.services is not None:
+            yield from self._voter.services.restores.problems()
+            yield from self._voter.services.control.dormancy.problems()
+        for tag, why in self._opener.starts.fenced.items():
+            name = trust.directory.name_of(tag)
+            text = f"ALARM: two copies of {name}, both refused: {why}"
+            fix = f"choose the one that goes on: meshfold node decide {name} INCARNATION"
+            yield Problem(ProblemKind.CLONE, name, "", text, fix)
+
+    def _bridge_problems(self, sight: GrantedSight) -> Iterator[Problem]:
+        name = self._me.name
+        bridges = [
+            *(
+                (bridge.route.text, "out", bridge.state, bridge.stalled_s())
+                for bridge in self._bridges.outgoing.values()
+            ),
+            *((bridge.route.text, "in", bridge.state, 0.0) for bridge in self._bridges.readers()),
+        ]
+        for route, direction, state, stalled_s in bridges:
+            problem = bridge_problem(name, f"bridge {direction} {route}", state, stalled_s)
+            if problem is not None and sight.may_read(route):
+                yield problem
+
+
+def _late_events(me: ThisNode) -> list[Problem]:
+    """The count never falls, so it gives a warning."""
+    late = sum(operator.dropped.get("late", 0) for operator in me.graph.operators())
+    text = f"{me.name}: events that its operators have dropped as late since the start: {late}"
+    fix = "see `meshfold audit flow`; to take such events, allow more `disorder` or `grace`"
+    return [Problem(ProblemKind.NODE, me.name, "late events", text, fix, "warning")] if late else []

@@ -1,0 +1,625 @@
+"""`Session`: the parts of a node between connect and close. It creates them, and orders their start and end.
+
+Start: restore the state on disk, connect, open the control log of a voter, answer queries, get keys, send heartbeats. A node
+that has joined once does not wait for what needs the mesh (`arrival.py`).
+End: flush the bridges, send a last heartbeat, drain the transport, save the state, close the control log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+
+from meshfold_core.concurrency.scope import Scope, error_text
+from meshfold_core.errors import ConfigError, MeshfoldError
+from meshfold_core.graph import Graph
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_mesh.live import Bridge
+from meshfold_mesh.live.bridges import Bridges
+from meshfold_mesh.live.factory import BridgeFactory
+from meshfold_mesh.live.missed_frames import MissedFrames
+from meshfold_mesh.live.payloads.client import PayloadClient
+from meshfold_mesh.live.payloads.server import PayloadServer
+from meshfold_mesh.live.resumption import Resumption
+from meshfold_mesh.live.retained_client import RetainedClient
+from meshfold_mesh.live.retained_server import RetainedServer
+from meshfold_mesh.live.sealing_rule import SealingRule
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.enrolment import Enrolment
+from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
+from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.node.arrival import Step, arrive, arrive_within
+from meshfold_mesh.node.durability_check import DurabilityCheck
+from meshfold_mesh.node.failover import Failover
+from meshfold_mesh.node.failure_log import FailureLog
+from meshfold_mesh.node.graph_queries import answer_graph_queries
+from meshfold_mesh.node.handlers import NodeHandlers
+from meshfold_mesh.node.hints import Hints
+from meshfold_mesh.node.inspector import Inspector
+from meshfold_mesh.node.producers import Producers
+from meshfold_mesh.node.reporter import Reporter
+from meshfold_mesh.node.retained_search import answer_event_search
+from meshfold_mesh.node.route_tables import RouteTables
+from meshfold_mesh.node.span_attributes import span_attributes
+from meshfold_mesh.presence.contacts import Contacts
+from meshfold_mesh.presence.credentials import Credentials
+from meshfold_mesh.presence.discovery import Discovery
+from meshfold_mesh.presence.heartbeat_receiver import HeartbeatReceiver
+from meshfold_mesh.presence.heartbeats import Heartbeats
+from meshfold_mesh.presence.key_relay import KeyRelay
+from meshfold_mesh.presence.voter_watch import VoterWatch
+from meshfold_mesh.protocol.invocations import INVOKE
+from meshfold_mesh.protocol.report import REPORT
+from meshfold_mesh.protocol.route_rows import ROWS
+from meshfold_mesh.rpc.clock_check import ClockCheck
+from meshfold_mesh.rpc.link_runner import LinkRunner
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_mesh.rpc.write_client import WriteClient
+from meshfold_mesh.store.lazy_store import LazyStore
+from meshfold_mesh.telemetry import TelemetrySettings
+from meshfold_mesh.transport.connect import connect_within
+from meshfold_mesh.voter.voter_role import VoterRole
+from meshfold_mesh.voter.voter_services import VoterParts
+
+if TYPE_CHECKING:
+    from datetime import datetime
+
+    from meshfold_consensus import Fence
+    from meshfold_core.model.policy import FlowPolicy
+    from meshfold_mesh.consumers.consumer import Consumer
+    from meshfold_mesh.consumers.handlers.handler_runner import HandlerDefinition
+    from meshfold_mesh.consumers.options import ConsumerOptions
+    from meshfold_mesh.live.handler_spec import HandlerSpec
+    from meshfold_mesh.node.calls import Calls
+    from meshfold_mesh.node.network_host import NetworkHost
+    from meshfold_mesh.sites.parts import Parts
+    from meshfold_mesh.store.options import ReadOptions
+
+__all__ = ("Session",)
+
+
+#: Seconds that the program of a failed node has to leave its block. After that the node closes by itself.
+LEAVE_S: Final = 5.0
+
+
+class _Stages(NamedTuple):
+    """The scopes of a node. They close from the last to the first."""
+
+    control_log: Scope
+    #: keys, policy and audit log on the disk
+    state: Scope
+    connection: Scope
+    #: answers and heartbeats
+    presence: Scope
+    #: what a voter does, renewals, and checks
+    services: Scope
+    live: Scope
+    durable: Scope
+    work: Scope
+    #: they outlive the handlers, which may call this node
+    calls: Scope
+    handlers: Scope
+    #: the rest of a start without the mesh
+    arrival: Scope
+
+
+class _Presence(NamedTuple):
+    """The parts by which a node stays a member, and knows the others."""
+
+    clock_check: ClockCheck
+    credentials: Credentials
+    contacts: Contacts
+    key_relay: KeyRelay
+    heartbeats: Heartbeats
+    receiver: HeartbeatReceiver
+    discovery: Discovery
+    hints: Hints
+    durability: DurabilityCheck
+
+
+class _Clients(NamedTuple):
+    """What asks the owners of routes."""
+
+    writes: WriteClient
+    payloads: PayloadClient
+
+
+class Session:
+    """The running parts of one node. Only `Node` knows it; a part gets the objects that it uses.
+
+    :param fail: ends the block of the node with the error of a part that has failed
+    """
+
+    def __init__(
+        self,
+        name: str,
+        context: Context,
+        enrolment: Enrolment,
+        graph: Graph,
+        telemetry: TelemetrySettings,
+        *,
+        quiet: bool = False,
+        fail: Callable[[BaseException], None],
+    ) -> None:
+        me = self.me = ThisNode(name, context, enrolment, graph, quiet=quiet)
+        directory = Directory(enrolment.trust, me.clock)
+        records = self.records = Records(me, directory, telemetry)
+        trust = self.trust = MeshTrust(me, enrolment, directory, records)
+        sealing = self.sealing = Sealing(me, trust)
+        connection = self.connection = BrokerConnection(me, trust.known_voters)
+        connection.transport.on_event(records.refusals.on_transport_event)
+
+        #: owns all tasks and cleanups of the node
+        self.scope = Scope(
+            name, records.problems, exceptions=records.exceptions, on_failure=partial(self._on_failure, fail)
+        )
+        self.scope.defer(lambda: asyncio.to_thread(records.recorder.close))
+        stages = self._stages = _Stages(*map(self.scope.child, _Stages._fields))
+        bridges = self.bridges = Bridges()
+        records.recorder.attributes = span_attributes(
+            context, directory, trust.book, connection.subjects, bridges
+        )
+
+        requester = self.requester = Requester(me, trust, sealing, connection)
+        responder = self.responder = Responder(
+            me, trust, sealing, connection, records.refusals, stages.presence.child("queries")
+        )
+        self.policy_sync = PolicySync(me, trust, sealing, connection, records, stages.state.child("policy"))
+        self.voter_client = VoterClient(
+            me, trust.known_voters, directory, requester, responder, self.policy_sync.voter_list
+        )
+        clock_check = ClockCheck(me, trust, requester, responder)
+        self.voter = self._create_voter_role(clock_check)
+        # The live parts end in reverse order, so the bridges are flushed when the others have delivered what they still had.
+        bridge_scope = stages.live.child("bridges")
+        stages.live.defer(partial(_close_bridges, bridge_scope))
+        self.presence = self._create_presence(clock_check)
+        self.policy_sync.on_policy(lambda record: bridges.wake())
+        writes = self._create_live_parts(bridge_scope)
+        self.store = self._create_store()
+        payloads = PayloadClient(
+            name, graph, trust, requester, self.presence.discovery, self.store, writes.link_runner
+        )
+        stages.work.defer(payloads.close)
+        self.clients = _Clients(writes, payloads)
+        self.failover = self._create_failover()
+        stages.handlers.defer(self.failover.close_handlers)
+        bridges.on_producer_ended(self.failover.producer_ended)
+        self._answer_queries()
+
+    def _create_voter_role(self, clock_check: ClockCheck) -> VoterRole:
+        parts = VoterParts(
+            self.me,
+            self.trust,
+            self.sealing,
+            self.connection,
+            self.records,
+            self.requester,
+            self.responder,
+            self.voter_client,
+            self.policy_sync,
+            clock_check,
+            self.bridges,
+        )
+        return VoterRole(parts, self._stages.services.child("role"), self._stages.control_log)
+
+    def _create_presence(self, clock_check: ClockCheck) -> _Presence:
+        me = self.me
+        trust = self.trust
+        connection = self.connection
+        refusals = self.records.refusals
+        responder = self.responder
+        voters = self.voter_client
+        bridges = self.bridges
+        stages = self._stages
+        credentials = Credentials(
+            me,
+            trust,
+            self.sealing.keyring,
+            connection,
+            self.records.problems,
+            stages.services.child("credentials"),
+            responder,
+            voters,
+            self.policy_sync,
+            self._take_part,
+        )
+        contacts = Contacts(me, trust, connection.subjects, bridges)
+        key_relay = KeyRelay(
+            me, trust, refusals, self.requester, responder, voters, self.policy_sync, contacts
+        )
+        scope = stages.presence.child("heartbeats")
+        heartbeats = Heartbeats(
+            me, trust, self.sealing.sealer, connection, scope, responder, bridges, contacts, self.voter.status
+        )
+        receiver = HeartbeatReceiver(
+            me,
+            trust,
+            self.sealing.opener,
+            connection,
+            self.records,
+            stages.presence.child("receiver"),
+            bridges,
+            clock_check,
+            heartbeats,
+            self.policy_sync.keys_wanted,
+        )
+        scope = stages.live.child("discovery")
+        discovery = Discovery(
+            me, trust, refusals, scope, self.requester, voters, bridges, contacts, heartbeats, receiver
+        )
+        hints = Hints(me, trust, stages.handlers.child("hints"), voters, bridges)
+        durability = DurabilityCheck(stages.handlers.child("durability"), voters)
+        return _Presence(
+            clock_check, credentials, contacts, key_relay, heartbeats, receiver, discovery, hints, durability
+        )
+
+    def _create_live_parts(self, bridge_scope: Scope) -> WriteClient:
+        me = self.me
+        trust = self.trust
+        connection = self.connection
+        requester = self.requester
+        responder = self.responder
+        bridges = self.bridges
+        discovery = self.presence.discovery
+        scope = self._stages.live
+        scope.defer(bridges.freeze_uses)
+        MissedFrames(me, trust, connection, scope.child("missed frames"), requester, responder, bridges)
+        Resumption(me, trust.directory, connection, scope, requester, responder, bridges)
+        writes = WriteClient(
+            me,
+            trust,
+            connection,
+            scope.child("writes"),
+            requester,
+            bridges.write_servers,
+            discovery.seek_owner,
+            LinkRunner(self.voter_client, discovery.find),
+        )
+        retained = RetainedClient(scope.child("retained values"), requester, trust.directory)
+        RetainedServer(me, trust, responder, bridges)
+        rule = SealingRule(self.sealing.keyring, self.policy_sync, self.voter_client)
+        self.bridge_factory = BridgeFactory(
+            me,
+            trust,
+            self.sealing,
+            connection,
+            self.records,
+            bridge_scope,
+            bridges,
+            self.policy_sync,
+            rule,
+            retained,
+            self.presence.contacts.audience,
+            discovery,
+        )
+        return writes
+
+    def _create_store(self) -> LazyStore:
+        return LazyStore(
+            self.me,
+            self.trust,
+            self.sealing,
+            self.connection,
+            self.records,
+            self.requester,
+            self.responder,
+            self.voter_client,
+            self.policy_sync,
+            self.bridges,
+            self.bridge_factory,
+            self._stages.durable,
+        )
+
+    def _create_failover(self) -> Failover:
+        return Failover(
+            self.me,
+            self.trust,
+            self.sealing.keyring,
+            self.records,
+            self._stages.work,
+            self.requester,
+            self.responder,
+            self.voter_client,
+            self.presence.discovery,
+            self.store,
+        )
+
+    def _answer_queries(self) -> None:
+        me = self.me
+        trust = self.trust
+        records = self.records
+        responder = self.responder
+        bridges = self.bridges
+        receiver = self.presence.receiver
+        tables = RouteTables(
+            me, trust, records.recorder, bridges, receiver, self.failover, self.store.outbox_rows
+        )
+        self.reporter = Reporter(
+            me,
+            trust,
+            self.sealing.opener,
+            self.connection,
+            records,
+            tables,
+            bridges,
+            self.presence.heartbeats,
+            receiver,
+            self.presence.clock_check,
+            self.voter,
+            self.failover,
+        )
+        responder.serve(REPORT, self.reporter.report)
+        responder.serve(ROWS, tables.page)
+        responder.serve(INVOKE, lambda caller, invocation: self.calls.answer(caller, invocation))
+        producers = Producers(me, trust.directory, self.requester, self.presence.discovery, self.failover)
+        NodeHandlers(me, trust, records, responder, self.failover, producers)
+        self.inspector = Inspector(
+            me,
+            trust,
+            self.connection,
+            self.requester,
+            responder,
+            self.presence.discovery,
+            self.presence.clock_check,
+            producers,
+            self.store,
+        )
+        answer_graph_queries(me, trust, responder, self.failover.graph)
+        answer_event_search(me, trust, responder, self.failover)
+        PayloadServer(
+            me,
+            trust,
+            records.audit,
+            responder,
+            self.policy_sync,
+            bridges,
+            self.bridge_factory.rule,
+        )
+
+    @property
+    def handler_scope(self) -> Scope:
+        """The scope of the handlers. It closes before the routes that they publish on."""
+        return self._stages.handlers
+
+    @cached_property
+    def calls(self) -> Calls:
+        """The calls that this node serves and makes."""
+        from meshfold_mesh.node.calls import Calls
+        from meshfold_mesh.rpc.call_client import CallClient
+
+        recorder = self.records.recorder
+        make_client = partial(
+            CallClient,
+            self.me,
+            self.trust,
+            self.connection,
+            recorder,
+            self.requester,
+            self.responder,
+            seek_owner=self.presence.discovery.seek_owner,
+            link_runner=self.clients.writes.link_runner,
+        )
+        made = Calls(self.me, self.trust, recorder, self.bridge_factory, self._stages.calls, make_client)
+        # Two threads may be the first to ask.
+        calls: Calls = vars(self).setdefault("calls", made)
+        return calls
+
+    def shared(self, route: Route[Any]) -> Bridge | None:
+        """Return the open bridge that shares a route. For a route that is declared as durable, only one that stores it."""
+        live = None if route.is_durable else self.bridges.outgoing.get(route.address)
+        return self.store.shared(route.address) or (None if live is None or live.state == "closed" else live)
+
+    def share_live(
+        self, route: Route[Any], express: bool, fence: Fence | None, flow: FlowPolicy | None
+    ) -> Bridge:
+        """Share a live route. See `Node.share`."""
+        return self._checked("publishes", self.bridge_factory.share(route, express, fence, flow))
+
+    def read(self, route: Route[Any], options: ReadOptions | None) -> Bridge:
+        """Read a route into the graph: from the store with these options, else live. See `Node.read`."""
+        self.presence.hints.look_soon()
+        bridge = (
+            self.bridge_factory.read(route) if options is None else self.store.routes.read(route, options)
+        )
+        return self._checked("reads", bridge)
+
+    def tail(self, route: Route[Any], graph: Graph, since: datetime) -> None:
+        """See `DurableRoutes.tail`."""
+        if (bridge := self.store.routes.tail(route, graph, since)) is not None:
+            self._checked("reads", bridge)
+
+    def _checked(self, use: Literal["reads", "publishes"], bridge: Bridge) -> Bridge:
+        self.check_durability(use, bridge.route, lambda: bridge.state == "closed")
+        return bridge
+
+    def check_durability(
+        self, use: Literal["reads", "publishes"], route: Route[Any], is_closed: Callable[[], bool]
+    ) -> None:
+        """See `DurabilityCheck.add`."""
+        if not self.me.quiet:
+            self.presence.durability.add(use, route, is_closed)
+
+    def run_handler(
+        self, route: Route[Any], spec: HandlerSpec, options: ConsumerOptions | None
+    ) -> Bridge | Consumer:
+        """Start a handler. See `Node.on`.
+
+        :param options: None for a live route, and for latest values
+        """
+        if options is not None:
+            from meshfold_mesh.consumers.handlers.handler_runner import handler_tasks
+
+            return self.start_handler(*handler_tasks(options, route, spec))
+
+        from meshfold_mesh.node.live_handler import LiveHandler
+        from meshfold_mesh.store.options import ReadOptions
+
+        def read() -> Bridge | None:
+            latest = ReadOptions("latest", None) if route.latest else None
+            return None if self.bridges.reading_the_store(route) else self.read(route, latest)
+
+        self.presence.hints.look_soon()
+        self.trust.require(Action.META_READ, route)
+        return LiveHandler(self.me.graph, self.records.recorder, self._stages.handlers, route, spec, read)
+
+    def start_handler(self, task: HandlerDefinition, *others: HandlerDefinition) -> Consumer:
+        """Start a handler of a durable route, or a sink. Raises as `Node.on`."""
+        consumer = self.failover.consumers.start(task.options, [task, *others])
+        self.presence.hints.consuming(task.route)
+        self.check_durability("reads", task.route, lambda: consumer.state == "closed")
+        return consumer
+
+    def site_parts(self) -> Parts:
+        """Return the parts that links between sites need."""
+        from meshfold_mesh.sites.parts import Parts
+
+        return Parts(
+            self.me,
+            self.trust,
+            self.sealing,
+            self.records,
+            self.policy_sync,
+            self.voter_client,
+            self.responder,
+            self.store.routes,
+            lambda: self.calls.client,
+            self.clients.writes,
+            self.clients.payloads,
+            self.reporter.show_links,
+        )
+
+    def network_host(self) -> NetworkHost:
+        """Return what a network of actors needs."""
+        from meshfold_mesh.node.network_host import NetworkHost
+
+        return NetworkHost(self.scope.loop, self.trust.require)
+
+    async def start(self, wait_s: float | None, *, needs_keys: bool, is_command: bool) -> None:
+        """Connect and take part, or start alone. After an error, `close` ends what was started.
+
+        :param wait_s: seconds that a node which cannot start alone waits for a server that cannot be reached. None: a voter waits
+            until it can, others do not wait.
+        :param needs_keys: False for a node that only sends queries; it also starts if no voter answers
+        :param is_command: whether the node is of no use without its mesh
+        :raises TransportClosed: if the broker cannot be reached
+        :raises TransportTimeout: if no voter answers
+        :raises MeshfoldError: as the parts raise
+        """
+        me = self.me
+        records = self.records
+        stages = self._stages
+        persistent = self._is_persistent()
+        await self.policy_sync.restore(persistent=persistent)
+        if persistent:
+            await asyncio.to_thread(records.audit.open, me.store.restart_state.folder)
+            records.audit.note(me.name, "start", "", True, f"life {me.graph.incarnation.hex()}")
+            records.audit.start(stages.state.child("audit log"))
+        records.recorder.start()
+        if not me.quiet:
+            FailureLog(me.name, me.graph).start(stages.services)
+        if not is_command and self._can_start_alone():
+            await arrive(me.name, stages.arrival, self._steps(0.0, needs_keys))
+        else:
+            if wait_s is None:
+                wait_s = math.inf if self.trust.is_voter else 0.0
+            await arrive_within(me.name, self._steps(wait_s, needs_keys), wait_s)
+        if persistent:
+            self.store.resume()
+
+    def _can_start_alone(self) -> bool:
+        """Whether this node has joined its mesh, or has run in it. A voter is a part of what the others wait for."""
+        me = self.me
+        has_joined = bool(me.context.member or self.trust.policy.record.signatures)
+        return has_joined and me.identity.tag not in self.trust.known_voters.replicas
+
+    def _steps(self, wait_s: float, needs_keys: bool) -> list[Step]:
+        """The part of the start that needs the mesh."""
+        return [
+            partial(self._connect, wait_s),
+            self._trace_hops,
+            self.voter.open,
+            self.policy_sync.voter_list.start,
+            self._answer,
+            partial(self.presence.credentials.begin, needs_keys=needs_keys),
+            self.policy_sync.start,
+            self._start_services,
+            self._start_voter,
+        ]
+
+    async def _trace_hops(self) -> None:
+        connection = self.connection
+        recorder = self.records.recorder
+        if recorder.settings.endpoint is not None:
+            await recorder.hops.start(connection.transport, connection.subjects.inbox(self.me.identity.tag))
+
+    async def _answer(self) -> None:
+        # Another process may run as a quiet node. Queries for it are not ours to answer.
+        if not self.me.quiet:
+            await self.responder.start()
+
+    async def _start_services(self) -> None:
+        me = self.me
+        services = self._stages.services
+        self.presence.credentials.start()
+        if not me.quiet:
+            self.presence.clock_check.start(services)
+            VoterWatch(me, self.trust, self.connection.transport, self.records.problems).start(services)
+            self.presence.key_relay.start(services)
+
+    async def _start_voter(self) -> None:
+        await self.voter.start()
+        self.presence.hints.look_soon()
+
+    def _is_persistent(self) -> bool:
+        """Whether this node keeps state on disk. The operator may run many times at once; only one of them does."""
+        me = self.me
+        if me.quiet or me.identity.name != OPERATOR:
+            return not me.quiet
+        try:
+            me.store.restart_state.acquire()
+        except ConfigError:
+            return False
+        return True
+
+    async def _connect(self, wait_s: float) -> None:
+        await connect_within(self.connection.transport, self.me.name, wait_s, self._stages.connection)
+        self._stages.connection.defer(self.connection.transport.close)
+
+    async def _take_part(self) -> None:
+        """Exchange heartbeats, once this node has keys and a grant."""
+        await self.presence.receiver.start()
+        if not self.me.quiet:
+            self.presence.heartbeats.start()
+        self.presence.discovery.start()
+
+    def _on_failure(self, fail: Callable[[BaseException], None], name: str, error: BaseException) -> None:
+        if self.presence.heartbeats.failure:
+            return
+        self.presence.heartbeats.failure = f"{name}: {error_text(error)}"
+        self.scope.report("failure", f"it has failed, and ends: {self.presence.heartbeats.failure}")
+        self.scope.call_later(LEAVE_S, self.scope.close_soon)
+        fail(error)
+
+    async def close(self) -> None:
+        """Flush, say goodbye and stop. Idempotent. Raises as `Scope.close`."""
+        await self.scope.close()
+
+
+async def _close_bridges(scope: Scope) -> None:
+    """A bridge that cannot be flushed has logged that, and has counted its events as lost."""
+    with contextlib.suppress(MeshfoldError):
+        await scope.close()

@@ -1,0 +1,49 @@
+"""Shortens values to a few characters, for tables of routes."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.event import Event
+
+__all__ = ("short_event", "short_value")
+
+CHARS_MAX: Final = 80
+#: Items of a list or fields of an object that are shown.
+ITEMS_MAX: Final = 6
+#: A larger payload is not decoded: a table may have thousands of routes.
+PAYLOAD_BYTES_MAX: Final = 16 * 1024
+
+
+def short_value(value: Any) -> str:
+    """Return a value as text: numbers with four digits, objects as `name value, name value`, the first items of lists."""
+    return _text(value)[:CHARS_MAX]
+
+
+def short_event(event: Event[Any] | None) -> str:
+    """Return the value of an event as text, or its size if it is large. Empty without an event, or if its payload is not here."""
+    if event is None:
+        return ""
+    size_bytes = event.payload_size
+    if size_bytes > PAYLOAD_BYTES_MAX:
+        return f"({size_bytes} bytes)"
+    try:
+        return short_value(event.route.schema.plain(event.value))
+    except MeshfoldError:
+        return ""
+
+
+def _text(value: Any) -> str:
+    if isinstance(value, float):
+        return f"{value:.4g}" if abs(value) < 1e4 else f"{value:,.0f}"
+    if isinstance(value, dict):
+        return ", ".join(_field(name, item) for name, item in list(value.items())[:ITEMS_MAX])
+    if isinstance(value, (list, tuple)):
+        return " ".join(_text(item) for item in value[:ITEMS_MAX])
+    return str(value)
+
+
+def _field(name: Any, item: Any) -> str:
+    # The name of a nested object is left out: `values percent 3` becomes `percent 3`.
+    return _text(item) if isinstance(item, dict) else f"{name} {_text(item)}"

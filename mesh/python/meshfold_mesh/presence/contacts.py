@@ -1,0 +1,196 @@
+"""The nodes with which this one exchanges heartbeats: owners of what it reads or writes, and users of what it owns.
+
+The voters receive the heartbeats of all nodes, and introduce contacts to each other (`Discovery`). After that two contacts stay
+in touch by themselves. Each gets only the counters and grants that concern it, so traffic grows with the use of routes, and not
+with the number of nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from msgspec import structs
+
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_mesh.live.audience import Audience
+from meshfold_mesh.live.bridges import Bridges
+from meshfold_mesh.member.authorization import grants_about
+from meshfold_mesh.member.pattern_uses import is_pattern, uses_among
+from meshfold_mesh.member.route_claims import RouteUse, parse_address
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.records import Heartbeat, Tally
+from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_security.capability import pattern_overlap
+
+__all__ = ("Addressed", "Contacts")
+
+#: Heartbeats go on to a silent contact for this time, because only the network may be down.
+SILENT_S: Final = 60.0
+#: Contacts that share one sealed heartbeat, if they use the same routes.
+RECIPIENTS_MAX: Final = 32
+#: Who gets what is worked out again after this time, because grants expire and contacts fall silent.
+PLAN_MS: Final = 30_000
+
+
+class Addressed(NamedTuple):
+    """A heartbeat and the subjects on which it is sent."""
+
+    heartbeat: Heartbeat
+    subjects: tuple[str, ...]
+
+
+class _Part(NamedTuple):
+    """What concerns some contacts."""
+
+    #: where their routes are in the whole heartbeat
+    places: list[int]
+    routes: list[Tally]
+    reads: list[str]
+    grants: list[bytes]
+    heard: dict[str, bytes]
+    subjects: tuple[str, ...]
+
+
+class Contacts:
+    """The contacts of one node."""
+
+    def __init__(self, me: ThisNode, trust: MeshTrust, subjects: Subjects, bridges: Bridges) -> None:
+        self._me = me
+        self._trust = trust
+        self._subjects = subjects
+        self._bridges = bridges
+        self.audience = Audience(trust.directory, me.clock)
+        #: the routes of our last heartbeat, and their addresses
+        self._routes: list[Tally] = []
+        self._addresses: list[str] = []
+        #: recipients of the last heartbeat
+        self._addressed: set[bytes] = set()
+        self._parts: list[_Part] = []
+        #: everything that the parts depend on, and when they were worked out
+        self._planned_for: tuple[object, ...] = ()
+        self._planned_ms = 0
+
+    def tags(self) -> frozenset[bytes]:
+        """The contacts that got the last heartbeat, without voters."""
+        return frozenset(self._addressed)
+
+    def address(self, heartbeat: Heartbeat) -> Iterator[Addressed]:
+        """Cut our heartbeat down to what concerns each recipient."""
+        own = self._me.identity.tag
+        voters = [voter.tag for voter in self._trust.voters]
+        for _, routes, reads, grants, heard, subjects in self._current_parts(heartbeat, voters):
+            part = structs.replace(heartbeat, routes=routes, reads=reads, grants=grants, heard=heard)
+            yield Addressed(part, subjects)
+        whole = structs.replace(heartbeat, heard=self._trust.directory.heard_incarnations(voters))
+        yield Addressed(whole, (self._subjects.node("h", own),))
+        if own in voters:
+            brief = structs.replace(heartbeat, grants=[], routes=[], reads=[], brief=True)
+            yield Addressed(brief, (self._subjects.voter_beat(own),))
+
+    def _current_parts(self, heartbeat: Heartbeat, voters: list[bytes]) -> list[_Part]:
+        trust = self._trust
+        now_ms = self._me.clock.mono_ms()
+        counted = heartbeat.routes is not self._routes
+        if counted:
+            self._routes = heartbeat.routes
+            self._addresses = [route.address for route in heartbeat.routes]
+        ours = self._addresses, heartbeat.reads, heartbeat.grants
+        theirs = trust.directory.revision, dict(self.audience.introduced), voters
+        basis = ours, theirs, trust.book.verifications, trust.policy_epoch
+        if basis == self._planned_for and now_ms - self._planned_ms < PLAN_MS:
+            self._planned_for = basis
+            if counted:
+                self._parts = [
+                    part._replace(routes=[heartbeat.routes[place] for place in part.places])
+                    for part in self._parts
+                ]
+            return self._parts
+        before = self._addressed
+        self._parts = self._plan(heartbeat, voters)
+        self._planned_for = basis
+        self._planned_ms = now_ms
+        former = sorted(before - self._addressed - set(voters))
+        # Without this last heartbeat, former contacts would count us as silent.
+        return [*self._parts, *self._split([], self._cut(heartbeat, [], []), former)]
+
+    def _plan(self, heartbeat: Heartbeat, voters: list[bytes]) -> list[_Part]:
+        """Work out who gets what."""
+        places = {tally.address: place for place, tally in enumerate(heartbeat.routes)}
+        uses = [(text, parse_address(RouteUse.parse(text).address)) for text in heartbeat.reads]
+        groups: dict[tuple[tuple[int, ...], tuple[str, ...]], list[bytes]] = {}
+        for tag, their_uses in list(self._contacts()):
+            if tag in voters:
+                continue
+            shared = sorted({places[use.address] for use in uses_among(their_uses, places)})
+            used = [text for text, address in uses if self._may_own(tag, address)]
+            if shared or used:
+                groups.setdefault((tuple(shared), tuple(used)), []).append(tag)
+            elif not self._trust.is_voter:
+                # It is no contact any more. A voter keeps the heartbeats of all nodes.
+                self._forget(tag)
+        self._addressed = {tag for tags in groups.values() for tag in tags}
+        parts: list[_Part] = []
+        for (routes, reads), tags in groups.items():
+            cut = self._cut(heartbeat, [heartbeat.routes[place] for place in routes], list(reads))
+            parts += self._split(list(routes), cut, tags)
+        return parts
+
+    def _may_own(self, tag: bytes, address: Address) -> bool:
+        """Whether a node may share a route, or one that matches it."""
+        book = self._trust.book
+        if not address.placeholders:
+            return book.probe(tag, Action.OWN, address).allowed
+        return any(
+            capability.actions & Action.OWN and pattern_overlap(capability.pattern, address.pattern)
+            for grant in book.grants_of(tag)
+            for capability in grant.capabilities
+        )
+
+    def _forget(self, tag: bytes) -> None:
+        """Drop the heartbeat of a former contact. If it is silent or retired, nobody will tell how far it got."""
+        directory = self._trust.directory
+        identity = directory.lookup(tag)
+        incarnation = directory.incarnation(tag)
+        last = directory.last(tag)
+        if identity and incarnation and last and (directory.silent(tag) or self._trust.is_retired(identity)):
+            self._bridges.producer_ended(tag, incarnation, clean=last.closing)
+        directory.forget(tag)
+
+    def _split(self, places: list[int], cut: Heartbeat, tags: list[bytes]) -> Iterator[_Part]:
+        for at in range(0, len(tags), RECIPIENTS_MAX):
+            some = tags[at : at + RECIPIENTS_MAX]
+            subjects = tuple(self._subjects.beat(self._me.identity.tag, tag) for tag in some)
+            heard = self._trust.directory.heard_incarnations(some)
+            yield _Part(places, cut.routes, cut.reads, cut.grants, heard, subjects)
+
+    def _cut(self, heartbeat: Heartbeat, routes: list[Tally], reads: list[str]) -> Heartbeat:
+        """The heartbeat with these routes and uses only, and the grants for them."""
+        addresses = [parse_address(tally.address) for tally in routes]
+        addresses += [parse_address(RouteUse.parse(text).address) for text in reads]
+        grants = grants_about(self._me.grants.values(), addresses)
+        return structs.replace(heartbeat, routes=routes, reads=reads, grants=grants)
+
+    def _contacts(self) -> Iterator[tuple[bytes, list[RouteUse]]]:
+        """Nodes that may be alive, with the routes they use."""
+        directory = self._trust.directory
+        for tag in directory.tags():
+            last = directory.last(tag)
+            if last is not None and not directory.gone(tag, SILENT_S):
+                # Until it has seen our grant, it does not know that its placeholders concern us.
+                patterns = sorted(filter(is_pattern, self.audience.introduced.get(tag, ())))
+                yield tag, [*map(RouteUse.parse, last.reads), *patterns]
+        for tag, uses in self.audience.introduced.items():
+            if directory.last(tag) is None or directory.gone(tag, SILENT_S):
+                yield tag, sorted(use for use in uses if use.form)
+
+    def follow(self, uses: list[RouteUse], heartbeat: Heartbeat) -> Heartbeat:
+        """Note that a node uses our routes without sending heartbeats. Return the part of ours that concerns it."""
+        uses = list(uses_among(uses, self._bridges.outgoing))
+        for use in uses:
+            if use.form == "m":
+                self.audience.metadata_asked(use.address)
+        addresses = {use.address for use in uses}
+        return self._cut(heartbeat, [tally for tally in heartbeat.routes if tally.address in addresses], [])

@@ -1,0 +1,378 @@
+"""Receives the heartbeats of other nodes, and applies what their senders are entitled to say.
+
+What a sender may say is checked for each whole heartbeat, and again when its grants or the policy change. Of changes, only the
+routes that are new are checked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from msgspec import structs
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import FrameRejected, KeyMissing, TransportClosed
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import FrameKind
+from meshfold_core.ports.transport import Message, Subscribed, TransportEvent
+from meshfold_mesh.live.bridges import Bridges
+from meshfold_mesh.live.catch_up import Producer
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.introduced import Introduced
+from meshfold_mesh.member.pattern_uses import uses_among
+from meshfold_mesh.member.policy_sync import OTHER_LIFE
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.route_claims import RouteUse, parse_address
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.presence.heartbeat_stream import PULSE, RESYNC, HeartbeatReader
+from meshfold_mesh.presence.heartbeats import Heartbeats
+from meshfold_mesh.protocol.records import CONTROL_BYTES_MAX, Difference, Heartbeat, Tally, decode
+from meshfold_mesh.rpc.clock_check import ClockCheck
+from meshfold_security import Header, Identity, Opener, StartRecord
+from meshfold_security.allowance import Allowance
+
+__all__ = ("HeartbeatReceiver",)
+
+#: Reasons for which a frame is refused whose stamp is too far from our clock.
+WRONG_TIME: Final = frozenset(("clock", "age"))
+#: Bytes of heartbeats that are decoded of one node: at once, and again each second. Decoding takes longer than sending a copy. The
+#: counters of 20,000 routes may change twice a second.
+READ_BYTES_MAX: Final = 32 * 1024 * 1024
+READ_BYTES_PER_S: Final = 4 * CONTROL_BYTES_MAX
+#: Checking a route of a heartbeat again counts as so many bytes.
+RECHECK_BYTES: Final = 32
+#: A heartbeat is checked again after this time, because grants expire.
+RECHECK_MS: Final = 60_000
+
+
+@dataclass(slots=True)
+class _Followed:
+    """The heartbeats on one subject."""
+
+    sender: Identity
+    incarnation: bytes
+    stream: HeartbeatReader
+    #: bytes of its first message, which has the grants
+    size: int
+    #: the sender's standing when it was entitled to all of the heartbeat, and until when that counts; None if it was not
+    standing: object = None
+    until_ms: int = 0
+
+
+class HeartbeatReceiver:
+    """Receives the heartbeats of one node."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        opener: Opener,
+        connection: BrokerConnection,
+        records: Records,
+        scope: Scope,
+        bridges: Bridges,
+        clock_check: ClockCheck,
+        heartbeats: Heartbeats,
+        keys_wanted: asyncio.Event,
+    ) -> None:
+        self._keys_wanted = keys_wanted
+        self._me = me
+        self._trust = trust
+        self._opener = opener
+        self._connection = connection
+        self._records = records
+        self._bridges = bridges
+        self._clock_check = clock_check
+        self._heartbeats = heartbeats
+        self._subscriptions: dict[str, Subscribed] = {}
+        self._subscribing = asyncio.Lock()
+        self._scope = scope
+        #: by subject: at most three for each member of the directory
+        self._followed: dict[str, _Followed] = {}
+        self._read_bytes = Allowance(READ_BYTES_MAX, READ_BYTES_PER_S)
+        self._echo_ns: int | None = None
+        connection.transport.on_event(self._on_transport_event)
+        trust.known_voters.on_change(self._follow_role)
+
+    async def start(self) -> None:
+        """Subscribe to what a node of this role receives, and to nothing else. Idempotent."""
+        async with self._subscribing:
+            wanted = self._subjects()
+            for subject in sorted(wanted - self._subscriptions.keys()):
+                self._subscriptions[subject] = await self._connection.transport.subscribe(
+                    subject, self._on_message
+                )
+            for subject in sorted(self._subscriptions.keys() - wanted):
+                await self._subscriptions.pop(subject).close()
+
+    def _on_transport_event(self, event: TransportEvent) -> None:
+        # A node logs in again when it becomes a voter, or stops being one.
+        if event.kind == "connected":
+            self._follow_role()
+
+    def _follow_role(self) -> None:
+        if self._subscriptions and self._subscriptions.keys() != self._subjects():
+            self._scope.isolate("subscribing to heartbeats", self.start())
+
+    def _subjects(self) -> set[str]:
+        """A voter receives all heartbeats. Other nodes receive those of the voters, those sent to them, and their own."""
+        subjects = self._connection.subjects
+        own = self._me.identity.tag
+        if self._me.quiet:
+            return {subjects.voter_beats}
+        if self._trust.is_voter:
+            return {subjects.beats, subjects.beats_to(own)}
+        return {subjects.voter_beats, subjects.node("h", own), subjects.beats_to(own)}
+
+    def echo_age_s(self) -> float | None:
+        """Seconds since one of our own heartbeats came back, which proves that our messages arrive. None if none did yet."""
+        return None if self._echo_ns is None else (self._me.clock.mono_ns() - self._echo_ns) / 1e9
+
+    def _on_message(self, message: Message) -> None:
+        try:
+            if message.data.startswith(PULSE):
+                self._on_pulse(message)
+            elif message.data.startswith(RESYNC):
+                self._heartbeats.resync(message.data[len(RESYNC) :].decode(errors="replace"))
+            else:
+                self._on_signed(message)
+        except FrameRejected as error:
+            self._records.refusals.reject(error.reason, message.subject)
+        except KeyMissing:
+            self._records.refusals.reject("epoch", message.subject)
+            self._keys_wanted.set()
+
+    def _on_pulse(self, message: Message) -> None:
+        followed = self._followed.get(message.subject)
+        now_ms = self._me.clock.now_ms()
+        mono_ms = self._me.clock.mono_ms()
+        if followed is None or not followed.stream.take_pulse(message.data, now_ms):
+            self._ask_for_whole(message.subject)
+            return
+        if self._trust.is_retired(followed.sender):
+            raise FrameRejected("revoked", f"{followed.sender.name} was retired")
+        try:
+            self._opener.starts.check(
+                followed.sender.tag, followed.incarnation, now_ms << 16, now_ms, mono_ms
+            )
+        except FrameRejected:
+            # Only a signed stamp shows whether the pulse was late, or a clone runs.
+            self._ask_for_whole(message.subject)
+        else:
+            self._advance(followed, mono_ms)
+
+    def _on_signed(self, message: Message) -> None:
+        sender, header, heartbeat = self._open(message)
+        followed = self._followed.get(message.subject)
+        signed_ms = header.hlc >> 16
+        if followed is not None and followed.incarnation != header.incarnation:
+            followed = None
+        if not heartbeat.base:
+            stream = HeartbeatReader(heartbeat, signed_ms)
+            followed = _Followed(sender, header.incarnation, stream, len(message.data))
+            self._followed[message.subject] = followed
+        elif followed is None or not followed.stream.take_changes(heartbeat, signed_ms):
+            # Once for each heartbeat, however many messages it has.
+            if not heartbeat.more:
+                self._ask_for_whole(message.subject)
+            return
+        self._advance(followed, self._me.clock.mono_ms(), paid=not heartbeat.base)
+        if followed.stream.heartbeat.closing and not heartbeat.more:
+            del self._followed[message.subject]
+
+    def _ask_for_whole(self, subject: str) -> None:
+        """Ask the sender on a subject for a whole heartbeat. That needs no signature: it changes nothing but the size."""
+        subjects = self._connection.subjects
+        with contextlib.suppress(TransportClosed):
+            to = subjects.beat(self._me.identity.tag, subjects.sender_of_beat(subject))
+            self._connection.transport.send(to, RESYNC + subject.encode())
+
+    def _advance(self, followed: _Followed, mono_ms: int, *, paid: bool = False) -> None:
+        """Apply the newest heartbeat of a stream, if it is complete.
+
+        :param paid: whether all of it came in one message, which was taken off the sender's allowance
+        """
+        difference = followed.stream.difference
+        if difference is None:
+            return
+        me = self._me
+        sender = followed.sender
+        incarnation = followed.incarnation
+        heartbeat = followed.stream.heartbeat
+        if incarnation == me.graph.incarnation and me.is_ours(sender):
+            self._echo_ns = mono_ms * 1_000_000
+            return
+        if self._is_still_entitled(followed, difference, mono_ms):
+            self._opener.note_tallies(sender.tag, incarnation, _floors(difference.routes))
+            if self._uses_ours(difference.reads):
+                self._heartbeats.beat_soon()
+            self._take(sender, incarnation, heartbeat, difference)
+            return
+        followed.standing = None
+        if not paid:
+            # The checks take as long as for the whole heartbeat, however short this message was.
+            size = followed.size + RECHECK_BYTES * (len(heartbeat.routes) + len(heartbeat.reads))
+            self._read_bytes.spend(sender.tag, size, me.clock.mono_ns())
+        if self.apply(sender, incarnation, heartbeat):
+            followed.standing = self._trust.book.standing_of(sender.tag)
+            followed.until_ms = mono_ms + RECHECK_MS
+
+    def _is_still_entitled(self, followed: _Followed, difference: Difference, mono_ms: int) -> bool:
+        """Whether the sender was entitled to all of its last heartbeat, and is to what this one adds."""
+        trust = self._trust
+        sender = followed.sender
+        if mono_ms >= followed.until_ms or followed.standing != trust.book.standing_of(sender.tag):
+            return False
+        if followed.stream.heartbeat.groups and sender.tag not in trust.voters_by_tag:
+            return False
+        if not difference.shared and not difference.reads:
+            return True
+        try:
+            owned = trust.claims.owned(sender, difference.shared)
+            used = trust.claims.used(sender, difference.reads)
+        except FrameRejected:
+            # The check of the whole heartbeat refuses it, and counts that.
+            return False
+        return len(owned) == len(difference.shared) and len(used) == len(difference.reads)
+
+    def _open(self, message: Message) -> tuple[Identity, Header, Heartbeat]:
+        me = self._me
+        subjects = self._connection.subjects
+        introduced = Introduced.parse(message.data)
+        sender = self._trust.directory.admit(introduced.identity)
+        if self._trust.is_retired(sender):
+            raise FrameRejected("revoked", f"{sender.name} was retired")
+        theirs = subjects.node("h", sender.tag)
+        to_us = subjects.beat(sender.tag, me.identity.tag)
+        if message.subject not in (theirs, to_us, subjects.voter_beat(sender.tag)):
+            raise FrameRejected("role", "a heartbeat on another node's subject")
+        try:
+            opened = self._opener.open_members(introduced.sealed, theirs)
+        except FrameRejected as error:
+            if error.reason in WRONG_TIME:
+                self._clock_check.suspect(sender)
+            raise
+        if opened.header.kind != FrameKind.HEARTBEAT or opened.sender.tag != sender.tag:
+            raise FrameRejected("kind", "not this node's heartbeat")
+        self._read_bytes.spend(sender.tag, len(introduced.sealed), me.clock.mono_ns())
+        me.clock.witness(opened.header.hlc)
+        heartbeat = decode(opened.body, Heartbeat)
+        if heartbeat.name != sender.name:
+            raise FrameRejected("member", f"{sender.name} calls itself {heartbeat.name[:60]!r}")
+        return sender, opened.header, heartbeat
+
+    def apply(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> bool:
+        """Check and apply the heartbeat of another incarnation than ours. Return whether all of it was accepted."""
+        self._trust.add_grants(sender, heartbeat.grants)
+        try:
+            entitled = self._entitled(sender, heartbeat)
+            self._apply_security(sender, incarnation, entitled)
+        except FrameRejected as error:
+            self._records.refusals.reject(error.reason, f"heartbeat of {sender.name}")
+            return False
+        if self._me.is_ours(sender) and not self._me.quiet:
+            return False
+        if self._is_new_user(sender, incarnation, entitled):
+            self._heartbeats.beat_soon()
+        self._take(sender, incarnation, entitled)
+        return entitled is heartbeat and all(
+            self._trust.book.has(sender.tag, raw) for raw in heartbeat.grants
+        )
+
+    def _is_new_user(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> bool:
+        """Whether the sender has begun to use one of our routes, and so waits for our heartbeat."""
+        directory = self._trust.directory
+        last = directory.last(sender.tag) if directory.incarnation(sender.tag) == incarnation else None
+        return self._uses_ours(set(heartbeat.reads).difference(last.reads if last is not None else ()))
+
+    def _uses_ours(self, uses: Iterable[str]) -> bool:
+        return any(uses_among(list(map(RouteUse.parse, uses)), self._bridges.outgoing))
+
+    def _take(
+        self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat, difference: Difference | None = None
+    ) -> None:
+        """Pass a checked heartbeat to the directory and the bridges."""
+        directory = self._trust.directory
+        former = directory.incarnation(sender.tag)
+        last = directory.last(sender.tag)
+        if directory.heard(sender.tag, incarnation, heartbeat, difference) and former is not None:
+            self._bridges.producer_ended(sender.tag, former, clean=last is not None and last.closing)
+        self._bridges.on_tallies(Producer(sender.tag, incarnation), heartbeat.routes, difference)
+        if heartbeat.closing:
+            self._bridges.producer_ended(sender.tag, incarnation, clean=True)
+
+    def _entitled(self, sender: Identity, heartbeat: Heartbeat) -> Heartbeat:
+        """The heartbeat without what only others may say: the same object if it has nothing of that.
+
+        Only the owner of a route has its counters and schema, only a node that may use a route is its user, and only a voter
+        knows the state of the control log.
+
+        :raises FrameRejected: with reason `route` if it names something else than a route
+        """
+        claims = self._trust.claims
+        owned = set(claims.owned(sender, (route.address for route in heartbeat.routes)))
+        entitled = structs.replace(
+            heartbeat,
+            routes=[route for route in heartbeat.routes if route.address in owned],
+            reads=[str(use) for use in claims.used(sender, heartbeat.reads)],
+            groups=heartbeat.groups if sender.tag in self._trust.voters_by_tag else [],
+        )
+        return heartbeat if entitled == heartbeat else entitled
+
+    def _apply_security(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> None:
+        """Apply what a heartbeat says of its sender's incarnation, wrapping key and frame counters.
+
+        :raises FrameRejected: if a record in it does not verify
+        """
+        me = self._me
+        opener = self._opener
+        if heartbeat.start:
+            self._note_start(sender, incarnation, heartbeat.start)
+            is_twin = me.is_ours(sender) and me.start_record is not None
+            if is_twin and not opener.starts.is_refused(sender.tag, incarnation):
+                alarm = f"ALARM: another process is this node, in its life {incarnation.hex()}"
+                self._records.problems.report(OTHER_LIFE, alarm)
+        if sender.tag in self._trust.voters_by_tag:
+            self._trust.sees_us_twice[sender.tag] = me.identity.tag in heartbeat.clones
+        if heartbeat.wrap:
+            self._trust.directory.take_wrap(sender.tag, heartbeat.wrap)
+        floors = _floors(heartbeat.routes)
+        opener.note_tallies(sender.tag, incarnation, floors)
+        hears_us = heartbeat.heard.get(me.identity.tag.hex()) == me.graph.incarnation
+        if hears_us and opener.replay.guarded:
+            opener.replay.prove(
+                sender.tag, incarnation, {address.digest: floor for address, floor in floors.items()}
+            )
+
+    def _note_start(self, sender: Identity, incarnation: bytes, raw: bytes) -> None:
+        starts = self._opener.starts
+        newest = starts.newest(sender.tag)
+        if newest is not None and newest.raw == raw:
+            return
+        record = StartRecord.parse(raw, cluster=self._me.context.cluster)
+        if record.node_pub != sender.node_pub or record.incarnation != incarnation:
+            raise FrameRejected("incarnation", "the start record of another incarnation")
+        clock = self._me.clock
+        may_restore = sender.tag not in self._trust.known_voters.replicas
+        starts.note(record, clock.mono_ms(), wall_ms=clock.now_ms(), may_restore=may_restore)
+
+    def note_silent(self) -> None:
+        """Note that producers which fell silent have ended without a clean stop."""
+        directory = self._trust.directory
+        for tag in directory.tags():
+            heartbeat = directory.last(tag)
+            incarnation = directory.incarnation(tag)
+            silent = heartbeat is not None and not heartbeat.closing and not directory.alive(tag)
+            if silent and incarnation is not None:
+                self._bridges.producer_ended(tag, incarnation, clean=False)
+
+
+def _floors(routes: list[Tally]) -> dict[Address, tuple[int, int]]:
+    """The frame counters of the routes on which something was sent."""
+    sent = (route for route in routes if route.generation or route.frame_ctr)
+    return {parse_address(route.address): (route.generation, route.frame_ctr) for route in sent}

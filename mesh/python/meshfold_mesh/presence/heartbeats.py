@@ -1,0 +1,218 @@
+"""Heartbeats: twice a second a node says that it is alive, which grants it holds, and how far each shared route got.
+
+The voters receive whole heartbeats, contacts only what concerns them (`Contacts`). The permissions of the broker let nobody else
+subscribe. They are sealed under a key that all members have, and carry only what has changed (`heartbeat_stream`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from msgspec import structs
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import FrameRejected, KeyMissing, TransportClosed
+from meshfold_core.model.registry import FrameKind
+from meshfold_core.ports.transport import TransportEvent
+from meshfold_mesh.live.bridges import Bridges
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.directory import HEARTBEAT_S
+from meshfold_mesh.member.introduced import introduce
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.presence.contacts import Contacts
+from meshfold_mesh.presence.heartbeat_stream import NAMES_MAX, HeartbeatWriter
+from meshfold_mesh.protocol.contacts import HEARTBEAT, Followed, FollowOwner
+from meshfold_mesh.protocol.elections import GroupRow
+from meshfold_mesh.protocol.records import FAILURE_CHARS_MAX, Heartbeat, encode
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_security import Identity, Sealer
+from meshfold_security.allowance import Allowance
+
+__all__ = ("Heartbeats",)
+
+#: Heartbeats before their time that other nodes can cause: at once, and again each second.
+EARLY_MAX: Final = 16
+EARLY_PER_S: Final = 2
+#: Routes in the whole heartbeats that the recipients on a subject can ask for. Half of what they read, so they still hear us.
+RESYNC_NAMES_MAX: Final = 4 * NAMES_MAX
+RESYNC_NAMES_PER_S: Final = 8192
+DELAYS_MAX: Final = 30
+#: Members that a voter names as clones. The others follow when an operator has decided on these.
+CLONES_MAX: Final = 256
+
+
+class Heartbeats:
+    """Sends the heartbeats of one node."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealer: Sealer,
+        connection: BrokerConnection,
+        scope: Scope,
+        responder: Responder,
+        bridges: Bridges,
+        contacts: Contacts,
+        groups: Callable[[], list[GroupRow]],
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._sealer = sealer
+        self._connection = connection
+        self._scope = scope
+        self._bridges = bridges
+        self._contacts = contacts
+        self._groups = groups
+        self._counter = 0
+        #: how many ms late the event loop was at the last heartbeats
+        self.delays_ms: deque[int] = deque([0], DELAYS_MAX)
+        #: why the node ends, if it has failed. It then reports no clean stop, so that the voters miss it
+        self.failure = ""
+        self._last: Heartbeat | None = None
+        self._beating: asyncio.Task[object] | None = None
+        #: by the subjects that they are sent on
+        self._streams: dict[tuple[str, ...], HeartbeatWriter] = {}
+        self._early = Allowance(EARLY_MAX, EARLY_PER_S)
+        self._resyncs = Allowance(RESYNC_NAMES_MAX, RESYNC_NAMES_PER_S)
+        self._soon: asyncio.Handle | None = None
+        connection.transport.on_event(self._on_transport_event)
+        responder.serve(HEARTBEAT, self.answer)
+
+    @property
+    def running(self) -> bool:
+        """Whether heartbeats are sent."""
+        return self._beating is not None and not self._beating.done()
+
+    def start(self) -> None:
+        """Send a heartbeat every `HEARTBEAT_S` from now on, and a last one when the scope closes."""
+        self._scope.defer(self._send_failure)
+        self._scope.defer(self._send_last)
+        self._beating = self._scope.spawn("sending", self._run())
+
+    async def _run(self) -> None:
+        while True:
+            if self._connection.transport.connected:
+                self._bridges.heartbeat_sent()
+                self._try_beat()
+            due = self._scope.loop.time() + HEARTBEAT_S
+            await asyncio.sleep(HEARTBEAT_S)
+            self.delays_ms.append(int(1000 * (self._scope.loop.time() - due)))
+
+    def _try_beat(self) -> None:
+        self._soon = None
+        if self.running:
+            with contextlib.suppress(TransportClosed, KeyMissing):
+                self._beat(closing=False)
+
+    def _on_transport_event(self, event: TransportEvent) -> None:
+        if event.kind == "connected":
+            self.beat_soon()
+
+    def beat_soon(self) -> None:
+        """Send a heartbeat before its time, because a node waits for it. Does nothing if that happened too often."""
+        if self._soon is None:
+            with contextlib.suppress(FrameRejected):
+                self._early.spend(b"", 1, self._me.clock.mono_ns())
+                self._soon = self._scope.call_soon(self._try_beat)
+
+    def resync(self, subject: str) -> None:
+        """Send the next heartbeat on a subject whole, because a recipient cannot follow. Does nothing if that happened too often."""
+        for subjects in [subjects for subjects in self._streams if subject in subjects]:
+            with contextlib.suppress(FrameRejected):
+                names = self._streams[subjects].names
+                self._resyncs.spend(subjects[0].encode(), names, self._me.clock.mono_ns())
+                del self._streams[subjects]
+                self.beat_soon()
+
+    async def beat(self, *, closing: bool = False) -> None:
+        """Send a heartbeat now."""
+        self._beat(closing=closing)
+
+    def _beat(self, *, closing: bool) -> None:
+        self._counter += 1
+        self._last = self._compose(self._counter, closing)
+        # A stream is kept only if its heartbeat was sent.
+        streams = self._streams
+        self._streams = {}
+        for heartbeat, subjects in self._contacts.address(self._last):
+            stream = streams.get(subjects) or HeartbeatWriter()
+            short = stream.shorten(heartbeat, self._me.clock.now_ms(), self._trust.policy_epoch)
+            for message in [short] if isinstance(short, bytes) else short:
+                self._send(message, subjects)
+            self._streams[subjects] = stream
+
+    def _compose(self, counter: int, closing: bool) -> Heartbeat:
+        """The whole heartbeat. `Contacts` cuts it down for each recipient."""
+        me = self._me
+        return Heartbeat(
+            name=me.identity.name,
+            grants=[grant.raw for grant in me.grants.values()],
+            pid=os.getpid(),
+            counter=counter,
+            heard={},
+            routes=self._bridges.tallies(),
+            reads=self._bridges.reads(),
+            groups=self._groups(),
+            clones=list(self._trust.starts.fenced)[:CLONES_MAX] if self._trust.is_voter else [],
+            start=me.start_record.raw if me.start_record is not None else b"",
+            wrap=me.wrap_record,
+            closing=closing,
+        )
+
+    def _send(self, short: Heartbeat | bytes, subjects: tuple[str, ...]) -> None:
+        data = short if isinstance(short, bytes) else self._seal(short)
+        for subject in subjects:
+            self._connection.transport.send(subject, data)
+
+    def _seal(self, heartbeat: Heartbeat) -> bytes:
+        own = self._me.identity.tag
+        subject = self._connection.subjects.node("h", own)
+        # Sealed for the sender's own subject, so that all recipients get the same bytes.
+        frame = self._sealer.seal_members(
+            FrameKind.HEARTBEAT,
+            encode(heartbeat),
+            hlc=self._me.clock.stamp(),
+            policy_epoch=self._trust.policy_epoch,
+            subject=subject,
+        )
+        return introduce(self._me.identity, frame)
+
+    async def answer(self, sender: Identity, request: FollowOwner) -> Followed:
+        """Answer `heartbeat`: our last one, as far as it concerns a node that uses our routes and sends none itself.
+
+        :raises FrameRejected: with reason `route` if it names something else than a route
+        """
+        uses = self._trust.claims.used(sender, request.uses)
+        part = self._contacts.follow(uses, self._last or self._compose(0, False))
+        heard = {sender.tag.hex(): request.incarnation}
+        return Followed(structs.replace(part, heard=heard), self._me.graph.incarnation)
+
+    def _send_last(self) -> None:
+        """Send the final counters, if the transport still works."""
+        if self._connection.transport.connected:
+            with contextlib.suppress(TransportClosed, KeyMissing):
+                self._beat(closing=not self.failure)
+
+    def _send_failure(self) -> None:
+        """Tell the voters, and nobody else, why this node ends. It has no routes, because they may be the cause."""
+        if not self.failure or not self._connection.transport.connected:
+            return
+        heartbeat = Heartbeat(
+            name=self._me.identity.name,
+            grants=[],
+            pid=os.getpid(),
+            counter=self._counter + 1,
+            heard={},
+            routes=[],
+            reads=[],
+            failure=self.failure[:FAILURE_CHARS_MAX].encode(errors="replace").decode(),
+        )
+        with contextlib.suppress(TransportClosed, KeyMissing):
+            self._send(heartbeat, (self._connection.subjects.node("h", self._me.identity.tag),))

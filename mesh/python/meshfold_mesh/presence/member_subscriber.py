@@ -1,0 +1,109 @@
+"""This node's copy of the member list. It is fetched whole when it is first needed; after that only changes are sent."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import MeshfoldError, TransportTimeout
+from meshfold_mesh.member.directory import HEARTBEAT_S, MEMBERS_MAX, Directory
+from meshfold_mesh.member.known_voters import KnownVoters
+from meshfold_mesh.member.member_list import PAGE_MAX, WAIT_S, Changes, MemberList
+from meshfold_mesh.protocol.discovery import ALIVE, ListPosition, MemberChanges
+from meshfold_security import Identity
+
+__all__ = ("Everyone", "MemberSubscriber")
+
+#: A subscription ends if it was not renewed for this time.
+SUBSCRIBED_S: Final = 30.0
+#: Queries until the copy is complete. They begin anew if another voter answers.
+PAGES_MAX: Final = 4 * MEMBERS_MAX // PAGE_MAX
+
+
+class Everyone(NamedTuple):
+    """The members of the mesh."""
+
+    living: list[Identity]
+    #: names of those that are not heard any more, and did not close
+    silent: list[str]
+    #: False if no voter answered, so that members may be missing
+    complete: bool = True
+
+
+class MemberSubscriber:
+    """Keeps the copy up to date.
+
+    :param ask: sends the query `alive` to a voter, with a timeout in seconds
+    """
+
+    def __init__(
+        self,
+        known_voters: KnownVoters,
+        directory: Directory,
+        scope: Scope,
+        ask: Callable[[ListPosition, float], Awaitable[MemberChanges]],
+    ) -> None:
+        self._known_voters = known_voters
+        self._directory = directory
+        self._ask = ask
+        self._list = MemberList()
+        #: the voter with which the copy has caught up
+        self._voter = b""
+        #: the list whose next change is awaited
+        self._awaited = ""
+        self._until_s = 0.0
+        self._scope = scope
+        self._following: asyncio.Task[object] | None = None
+
+    def subscribe(self) -> None:
+        """Have changes sent for the next `SUBSCRIBED_S`. Meanwhile `everyone` sends no query, and may be a second behind."""
+        self._until_s = self._scope.loop.time() + SUBSCRIBED_S
+        if self._following is None or self._following.done():
+            self._following = self._scope.spawn("following the member list", self._follow())
+
+    async def _follow(self) -> None:
+        while self._scope.loop.time() < self._until_s:
+            await asyncio.sleep(HEARTBEAT_S)
+            if self._voter:
+                self._awaited = self._list.id
+                try:
+                    self._take(await self._ask(self._position(wait=True), WAIT_S + ALIVE.timeout_s))
+                except MeshfoldError:
+                    # `everyone` asks again, and raises the error if it lasts.
+                    self._voter = b""
+                    self._awaited = ""
+        self._awaited = ""
+
+    def _position(self, *, wait: bool = False) -> ListPosition:
+        return ListPosition(self._list.id, self._list.version, wait)
+
+    def _take(self, answer: MemberChanges) -> bool:
+        """Apply an answer. Return whether the copy has caught up."""
+        record = answer.changes
+        voters = self._known_voters.by_tag
+        # The voter may have been removed while it answered.
+        complete = record[:8] in voters and self._list.apply(Changes.verified(record, voters))
+        self._voter = record[:8] if complete else b""
+        return complete
+
+    async def everyone(self) -> Everyone:
+        """Return the members.
+
+        :raises TransportTimeout: if no voter answers
+        :raises GrantDenied: if this node holds no grant
+        :raises FrameRejected: if the list or an identity is not authentic
+        """
+        if self._awaited == self._list.id and self._directory.alive(self._voter):
+            return self._copied()
+        for _ in range(PAGES_MAX):
+            if self._take(await self._ask(self._position(), ALIVE.timeout_s)):
+                return self._copied()
+        raise TransportTimeout("no voter has sent all of its member list", fix="try again")
+
+    def _copied(self) -> Everyone:
+        entries = self._list.entries.values()
+        admit = self._directory.admit
+        living = [admit(entry.identity) for entry in entries if entry.state == "alive"]
+        return Everyone(living, sorted(entry.name for entry in entries if entry.state == "silent"))

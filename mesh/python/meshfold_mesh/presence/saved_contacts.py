@@ -1,0 +1,65 @@
+"""The contacts that the voters introduced, in the file `contacts`. With it, nodes find each other while no voter answers.
+
+Of two contacts, at least the one that started later was told of the other. Its heartbeat introduces it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from meshfold_core.errors import FrameRejected
+from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.contacts import Contact
+from meshfold_security import Identity
+
+__all__ = ("SavedContacts",)
+
+FILE: Final = "contacts"
+#: Contacts that are saved. Beyond that, those that were introduced longest ago are dropped.
+CONTACTS_MAX: Final = 256
+
+
+def _read(path: Path) -> dict[str, Contact]:
+    """The rows of a file by tag. A missing or damaged file has none: the voters introduce the contacts again."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=dict[str, Contact])
+    except (OSError, msgspec.MsgspecError):
+        return {}
+
+
+class SavedContacts:
+    """The saved contacts of one node."""
+
+    def __init__(self, me: ThisNode, trust: MeshTrust) -> None:
+        self._me = me
+        self._trust = trust
+        self._files = me.store.restart_state
+        self.rows = _read(self._files.folder / FILE)
+
+    def add(self, rows: dict[str, Contact]) -> None:
+        """Save rows soon, if they say something new. Contacts that are away stay."""
+        if any(self.rows.get(tag) != row for tag, row in rows.items()):
+            older = [item for item in self.rows.items() if item[0] not in rows]
+            self.rows = dict([*older, *rows.items()][-CONTACTS_MAX:])
+            if self._files.writer is not None:
+                self._files.writer.put(self._files.folder / FILE, msgspec.json.encode(self.rows))
+
+    def nearby(self) -> list[Identity]:
+        """The nodes of this state folder and their contacts, which can be asked while no voter says who is alive."""
+        identities = list[Identity]()
+        for folder in (self._me.context.state_dir, *self._me.context.state_dir.glob("nodes/*")):
+            own = [path.read_bytes() for path in folder.glob("identity")]
+            for raw in (*own, *(row.identity for row in _read(folder / FILE).values())):
+                with contextlib.suppress(FrameRejected):
+                    identities.append(self._trust.directory.admit(raw))
+        return [
+            identity
+            for identity in identities
+            if not identity.name.startswith(OPERATOR) and not self._trust.is_retired(identity)
+        ]

@@ -1,0 +1,149 @@
+"""Calls that read and change the keys of applications in the control log."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
+
+__all__ = (
+    "LOG_GET",
+    "LOG_SNAPSHOT",
+    "LOG_SUBMIT",
+    "LOG_USAGE",
+    "LOG_WATCH",
+    "ChangePage",
+    "Committed",
+    "LogChange",
+    "LogCommand",
+    "LogItem",
+    "LogKey",
+    "LogUsage",
+    "LogValue",
+    "OwnerUsage",
+    "ReadSnapshot",
+    "SnapshotPage",
+    "WatchLog",
+)
+
+
+class LogKey(Record, frozen=True):
+    """Names a key."""
+
+    key: str
+
+
+class LogValue(Record, frozen=True):
+    """The value of a key. The version is 0 if the key is absent."""
+
+    value: bytes
+    version: Count
+
+
+class LogCommand(ChangeRequest, frozen=True):
+    """A change of one key."""
+
+    #: the name of an `Op`
+    op: str
+    key: str
+    #: makes a repetition harmless
+    id: Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+    value: bytes = b""
+    #: that the key must have, for `COMPARE_AND_SET`
+    version: Count = 0
+
+
+class Committed(Record, frozen=True):
+    """The index of a change; None if the key had another version."""
+
+    index: Count | None
+
+
+class WatchLog(Record, frozen=True):
+    """Asks for the changes after an index, of the keys that begin with a prefix."""
+
+    prefix: str
+    after: Count
+
+
+class LogChange(Record, frozen=True, array_like=True):
+    """A committed change. The value is None if the key was deleted."""
+
+    index: Count
+    key: str
+    value: bytes | None
+
+
+class ChangePage(Record, frozen=True):
+    """All changes that were asked for, up to an index."""
+
+    changes: list[LogChange]
+    upto: Count
+
+
+class ReadSnapshot(Record, frozen=True):
+    """Asks for the keys that begin with a prefix: for the first page, or the one that follows a cursor."""
+
+    prefix: str
+    cursor: str = ""
+
+
+class LogItem(Record, frozen=True, array_like=True):
+    """A key in a snapshot."""
+
+    key: str
+    version: Count
+    value: bytes
+
+
+class SnapshotPage(Record, frozen=True):
+    """Keys with their values at one index. The cursor is empty on the last page."""
+
+    index: Count
+    items: list[LogItem]
+    cursor: str
+
+
+class OwnerUsage(Record, frozen=True):
+    """What the keys of one owner take up."""
+
+    owner: str
+    size_bytes: Count = msgspec.field(name="bytes")
+    keys: Count
+
+
+class LogUsage(Record, frozen=True):
+    """What applications keep in the log."""
+
+    owners: list[OwnerUsage]
+
+
+LOG_GET: Final = Call(
+    "log_get", LogKey, LogValue, answered_by="leader", timeout_s=2.0, repeatable=True, changes_mesh=False
+)
+LOG_SUBMIT: Final = Call(
+    "log_submit",
+    LogCommand,
+    Committed,
+    answered_by="leader",
+    timeout_s=2.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+LOG_WATCH: Final = Call(
+    "log_watch", WatchLog, ChangePage, answered_by="voter", timeout_s=2.0, repeatable=True, changes_mesh=False
+)
+LOG_SNAPSHOT: Final = Call(
+    "log_snapshot",
+    ReadSnapshot,
+    SnapshotPage,
+    answered_by="leader",
+    timeout_s=2.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+LOG_USAGE: Final = Call(
+    "log_usage", Nothing, LogUsage, answered_by="voter", timeout_s=5.0, repeatable=True, changes_mesh=False
+)

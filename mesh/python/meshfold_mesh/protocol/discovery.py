@@ -1,0 +1,118 @@
+"""Calls that tell who is alive, find a member, and compare clocks."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from meshfold_mesh.protocol.call import Call, Count, Nothing, Record
+
+__all__ = (
+    "ALIVE",
+    "CLOCK",
+    "FIND_MEMBER",
+    "FIND_ROUTE",
+    "SIMILAR_MAX",
+    "ClockReading",
+    "FindMember",
+    "FindRoute",
+    "FoundMember",
+    "FoundRoute",
+    "ListPosition",
+    "MemberChanges",
+)
+
+
+#: Routes in a `FoundRoute`.
+SIMILAR_MAX: Final = 64
+
+_Ms = Annotated[int, msgspec.Meta(ge=-(2**62), le=2**62)]
+
+
+class ListPosition(Record, frozen=True):
+    """The version of a member list that the sender has."""
+
+    list_id: str
+    version: Count
+    #: answer only when there are changes, or after some seconds
+    wait: bool = False
+
+
+class MemberChanges(Record, frozen=True):
+    """The signed changes of the member list since a position."""
+
+    changes: bytes
+    #: then the voter may refuse all heartbeats, and another one knows more
+    wrong_clock: bool
+
+
+class FindMember(Record, frozen=True):
+    """Names a member, or a living one by its id in hex."""
+
+    name: str = ""
+    id: str = ""
+
+
+class FoundMember(Record, frozen=True):
+    """An identity record, which the asker has to verify; empty if there is no such member."""
+
+    identity: bytes
+    #: as in `MemberChanges`
+    wrong_clock: bool
+
+
+class FindRoute(Record, frozen=True):
+    """Names a route that the sender may read."""
+
+    address: Annotated[str, msgspec.Meta(max_length=1024)]
+
+
+class FoundRoute(Record, frozen=True):
+    """Whether a living node shares the route. If not, shared ones that differ in one part, and that the sender may read."""
+
+    is_shared: bool
+    similar: Annotated[
+        list[Annotated[str, msgspec.Meta(max_length=1024)]], msgspec.Meta(max_length=SIMILAR_MAX)
+    ]
+
+
+class ClockReading(Record, frozen=True):
+    """The wall clock of a node."""
+
+    now_ms: _Ms
+    #: how far it is ahead of most others; None if it was set since the last comparison
+    ahead_ms: _Ms | None = 0
+
+
+#: A voter that has just started first waits for heartbeats.
+ALIVE: Final = Call(
+    "alive",
+    ListPosition,
+    MemberChanges,
+    answered_by="voter",
+    timeout_s=3.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+FIND_MEMBER: Final = Call(
+    "find_member",
+    FindMember,
+    FoundMember,
+    answered_by="voter",
+    timeout_s=3.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+FIND_ROUTE: Final = Call(
+    "find_route",
+    FindRoute,
+    FoundRoute,
+    answered_by="voter",
+    timeout_s=3.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+CLOCK: Final = Call(
+    "clock", Nothing, ClockReading, answered_by="node", timeout_s=2.0, repeatable=True, changes_mesh=False
+)

@@ -1,0 +1,195 @@
+"""Calls about elections, about who leads a group, and about the candidates of a consumer."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
+
+__all__ = (
+    "ELECTION_CAMPAIGN",
+    "ELECTION_CURRENT",
+    "ELECTION_KEEP",
+    "ELECTION_RESIGN",
+    "GROUP_LEADER",
+    "GROUP_STEP_DOWN",
+    "REPORT_BYTES_MAX",
+    "WORK_ROSTER",
+    "Campaign",
+    "CampaignResult",
+    "CandidateReport",
+    "CandidateReports",
+    "GroupName",
+    "GroupRow",
+    "HeldLease",
+    "Leader",
+    "Resigned",
+    "StepDown",
+    "WonLease",
+)
+
+
+REPORT_BYTES_MAX: Final = 10 * 1024
+
+_Token = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
+_Ms = Annotated[int, msgspec.Meta(ge=0, le=2**32)]
+
+
+class Campaign(ChangeRequest, frozen=True):
+    """Asks for the lease of an election."""
+
+    name: str
+    #: the same in each request of one candidate, so that a repetition wins the same lease
+    claim: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{16}\Z")]
+    lease_s: float
+
+
+class WonLease(Record, frozen=True):
+    """A lease, with the times of a `LeaseTiming`."""
+
+    token: _Token
+    #: the voter's signature that the candidate won this token
+    proof: bytes
+    lease_ms: _Ms
+    keep_alive_ms: _Ms
+    election_ms: _Ms
+
+
+class CampaignResult(Record, frozen=True):
+    """The lease that the candidate won. Otherwise who leads, and when to ask again."""
+
+    lease: WonLease | None = None
+    leader: str = ""
+    retry_ms: _Ms = 0
+
+
+class HeldLease(ChangeRequest, frozen=True):
+    """Names a lease of the sender."""
+
+    name: str
+    token: _Token
+    #: tag of the voter that signed the token; if that one was removed, the lease is not extended
+    signer: bytes = b""
+
+
+class Resigned(Record, frozen=True):
+    """Whether the lease was still held."""
+
+    held: bool
+
+
+class GroupName(Record, frozen=True):
+    """Names an election. `GROUP_LEADER` also takes `control`, the group of the voters."""
+
+    name: str
+
+
+class StepDown(ChangeRequest, frozen=True):
+    """Names an election, or `control`."""
+
+    name: str
+
+
+class Leader(Record, frozen=True):
+    """The leader of an election, with its id in hex. The name is None if nobody leads."""
+
+    name: str | None = None
+    id: str = ""
+    token: Count = 0
+
+
+class GroupRow(Record, frozen=True, omit_defaults=True):
+    """Who leads the control log or an election."""
+
+    group: str
+    kind: Literal["log", "election"]
+    leader: str | None
+    term: Count
+    commit: Count
+    token: str | None
+    voters: tuple[str, ...] = ()
+
+
+class CandidateReport(ChangeRequest, frozen=True):
+    """Says that the sender is a candidate for a consumer."""
+
+    work: str
+    #: how long the sender counts as a candidate; 0 when it leaves
+    ttl_ms: Annotated[int, msgspec.Meta(ge=0, le=60_000)]
+    report: Annotated[bytes, msgspec.Meta(max_length=REPORT_BYTES_MAX)]
+
+
+class CandidateReports(Record, frozen=True):
+    """The last report of each candidate of a consumer, by name of its node."""
+
+    reports: dict[str, bytes]
+
+
+ELECTION_CAMPAIGN: Final = Call(
+    "election_campaign",
+    Campaign,
+    CampaignResult,
+    answered_by="leader",
+    timeout_s=1.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+ELECTION_KEEP: Final = Call(
+    "election_keep",
+    HeldLease,
+    Nothing,
+    answered_by="leader",
+    timeout_s=1.0,
+    repeatable=True,
+    changes_mesh=True,
+    is_frequent=True,
+)
+ELECTION_RESIGN: Final = Call(
+    "election_resign",
+    HeldLease,
+    Resigned,
+    answered_by="leader",
+    timeout_s=1.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+ELECTION_CURRENT: Final = Call(
+    "election_current",
+    GroupName,
+    Leader,
+    answered_by="leader",
+    timeout_s=1.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+GROUP_LEADER: Final = Call(
+    "group_leader",
+    GroupName,
+    GroupRow,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+#: The answer has the leader that stepped down. A repetition would make its successor step down, too.
+GROUP_STEP_DOWN: Final = Call(
+    "group_step_down",
+    StepDown,
+    GroupRow,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=False,
+    changes_mesh=True,
+)
+WORK_ROSTER: Final = Call(
+    "work_roster",
+    CandidateReport,
+    CandidateReports,
+    answered_by="leader",
+    timeout_s=1.0,
+    repeatable=True,
+    changes_mesh=True,
+    is_frequent=True,
+)

@@ -1,0 +1,350 @@
+"""`findings`: from the reports of nodes to their problems. Nothing else decides what a problem is."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Final
+
+from msgspec import structs
+
+from meshfold_mesh.base.durations import duration_text
+from meshfold_mesh.protocol.consumers import task_label
+from meshfold_mesh.protocol.figures import TEXT_CHARS_MAX
+from meshfold_mesh.protocol.flow_totals import backlogs_of, behind_text, reader_of
+from meshfold_mesh.protocol.leaders import answering_voters, control_of, groups_of
+from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.protocol.problem import Problem, ProblemKind
+from meshfold_mesh.protocol.report import Report, SavedTask
+from meshfold_mesh.protocol.route_rows import Rows
+from meshfold_mesh.protocol.subjects import GROUP
+
+__all__ = ("DISK_BYTES_MIN", "backlog_problems", "bridge_problem", "findings")
+
+DISK_BYTES_MIN: Final = 256 * 1024 * 1024
+#: Heartbeats are sent every half second, so this allows for five lost ones.
+ECHO_S_MAX: Final = 3.0
+#: An event loop that is later than this endangers leases.
+DELAY_MS_MAX: Final = 500
+#: Seconds after which an election with candidates and no leader is a problem.
+LEADERLESS_S: Final = 5.0
+#: A bridge is stuck if it has pending events and sent none for this long.
+STALL_S_MAX: Final = 5.0
+#: A reader is behind if its waiting events would take longer than this at its rate.
+BACKLOG_S_MAX: Final = 10
+#: A queue inside a node is a backlog if it has more events than this, and more than arrive in a second.
+WAITING_MAX: Final = 10
+DAY_MS: Final = 86_400_000
+#: For each kind in `Report.expires_ms`: its name, so many days before its end it should have been renewed, and what to do then.
+_OVERDUE: Final = {
+    "issuer": ("the term of the issuers", 45, "start the voters that are away, and check their clocks"),
+    "identity": ("its identity", 45, "check that it reaches a voter"),
+    "join_token": ("the last token of a fleet", 7, "if more nodes are to join, run `meshfold invite` again"),
+}
+#: Nodes that a problem names for each version.
+NAMES_MAX: Final = 5
+#: The kinds that a node may list. It must not pass its words off as a conclusion of the asker.
+_LISTED_KINDS: Final = frozenset(
+    (
+        ProblemKind.NODE,
+        ProblemKind.APP,
+        ProblemKind.SILENT,
+        ProblemKind.CLOCK,
+        ProblemKind.CLONE,
+        ProblemKind.RESTORED,
+        ProblemKind.DORMANT,
+        ProblemKind.ENDING,
+        ProblemKind.CONTROL_LOG,
+        ProblemKind.BRIDGE,
+        ProblemKind.BACKLOG,
+    )
+)
+
+
+def findings(
+    reports: Mapping[str, Report], silent: Iterable[str] = (), voters: Collection[str] | None = None
+) -> list[Problem]:
+    """Return the problems that some reports show, each once: errors first, and then in the order of their texts.
+
+    :param reports: by the name of their node
+    :param silent: the nodes that did not answer, each as its name, a colon and the reason
+    :param voters: the names of the voters, from their signed identities. Only they may speak of other nodes. None if these are
+        the reports of one's own nodes: then they are believed, and nothing is concluded about the rest of the mesh
+    """
+    problems = [
+        Problem(ProblemKind.UNANSWERED, text.partition(":")[0], "", f"no answer from {text}")
+        for text in silent
+    ]
+    all_answered = not problems
+    for name, report in reports.items():
+        believed = voters is None or name in voters
+        problems += (_listed(problem, name, reports, believed=believed) for problem in report.problems)
+        problems += _of_connection(report)
+        problems += _of_machine(report)
+        problems += _of_credentials(report)
+        problems += _of_losses(report)
+        problems += _of_dead_letters(report)
+        for link in report.links:
+            problems += _of_link(name, link)
+    if voters is not None:
+        problems += _of_voters(reports, voters)
+        problems += _of_versions(reports)
+        problems += _of_elections(reports, voters, all_answered=all_answered)
+    return sorted(_distinct(problems), key=lambda problem: (problem.severity != "error", problem.line))
+
+
+def _distinct(problems: list[Problem]) -> Iterator[Problem]:
+    """Yield each problem once, as an error if any report says so. Those that would read the same get their subjects."""
+    unique: dict[tuple[str, str], Problem] = {}
+    for problem in problems:
+        key = (problem.subject, problem.line)
+        if key not in unique or problem.severity == "error":
+            unique[key] = problem
+    alike = Counter(line for _, line in unique)
+    for problem in unique.values():
+        if problem.subject and alike[problem.line] > 1:
+            yield structs.replace(problem, text=f"{problem.text} ({problem.subject})")
+        else:
+            yield problem
+
+
+def _listed(problem: Problem, sender: str, answering: Collection[str], *, believed: bool) -> Problem:
+    """Return a problem of a report as the asker should see it."""
+    if problem.kind not in _LISTED_KINDS:
+        problem = structs.replace(problem, kind=ProblemKind.NODE)
+    if not believed:
+        # It may be false, so it stands under the name of its sender.
+        text = f"{sender}: {problem.text.removeprefix(f'{sender}: ')}"
+        return structs.replace(problem, node=sender, text=text)
+    if problem.kind == ProblemKind.SILENT and problem.node != sender and problem.node in answering:
+        text = f"{sender} gets no heartbeats from {problem.node}, although {problem.node} answers"
+        return structs.replace(
+            problem, text=text, fix="unless it has just started, check the network between them"
+        )
+    return problem
+
+
+def _of_connection(report: Report) -> Iterator[Problem]:
+    """A connection alone is not enough: the node's own heartbeats must come back through the broker."""
+    name = report.name
+    if not report.grants:
+        yield Problem(
+            ProblemKind.GRANTS, name, "", f"{name}: it holds no grant", "see `meshfold grant issue`"
+        )
+    if not report.connected:
+        yield Problem(ProblemKind.BROKER, name, "", f"{name}: not connected to the broker")
+    if report.echo_age_s is None:
+        yield Problem(ProblemKind.PROGRESS, name, "", f"{name}: none of its heartbeats came back yet")
+    elif report.echo_age_s > ECHO_S_MAX:
+        text = f"{name}: its last heartbeat came back {report.echo_age_s:.1f} s ago"
+        yield Problem(ProblemKind.PROGRESS, name, "", text, "check the broker, and the load of the node")
+
+
+def _of_machine(report: Report) -> Iterator[Problem]:
+    name = report.name
+    if report.disk is not None and report.disk.free < DISK_BYTES_MIN:
+        text = f"{name} has {report.disk.free // 2**20} MiB left for its state"
+        yield Problem(ProblemKind.DISK, name, "", text, "free some space")
+    if report.delay_ms > DELAY_MS_MAX:
+        text = f"the event loop of {name} was {report.delay_ms} ms late"
+        fix = "move calls that block to a thread, run apps outside the voters, or relieve the machine"
+        yield Problem(ProblemKind.LOAD, name, "", text, fix, "warning")
+
+
+def _of_credentials(report: Report) -> Iterator[Problem]:
+    name = report.name
+    for kind, (what, days, fix) in _OVERDUE.items():
+        if kind not in report.expires_ms:
+            continue
+        left_ms = report.expires_ms[kind] - report.now_ms
+        if left_ms < days * DAY_MS:
+            when = f"ends in less than {left_ms // DAY_MS + 1} days" if left_ms >= 0 else "has ended"
+            yield Problem(ProblemKind.ENDING, name, kind, f"{name}: {what} {when}", fix, "warning")
+
+
+def _of_link(name: str, link: LinkSummary) -> Iterator[Problem]:
+    """A site may be away for as long as the rules say: its events wait."""
+    start = f"{name}: the link to {link.site}"
+    fix = f"see `meshfold link show {link.site}`"
+    waiting = link.outgoing.backlog + link.incoming.backlog
+    if link.state in ("waiting", "away"):
+        if link.state == "waiting" and link.reason:
+            yield Problem(ProblemKind.LINK, name, link.site, f"{start} has never worked: {link.reason}", fix)
+        elif link.overdue_s:
+            text = f"{start} has heard nothing for {duration_text(int(link.silent_s) * 1000)}"
+            text += f", and {waiting} events wait" if waiting else ""
+            text += f" ({link.reason})" if link.reason else ""
+            fix = "check that site and its line, or raise `may_be_away` in rules.toml"
+            yield Problem(ProblemKind.LINK, name, link.site, text, fix)
+    elif link.state == "behind":
+        text = f"{start} is behind: {waiting} events wait"
+        yield Problem(ProblemKind.LINK, name, link.site, text, fix, "warning")
+    elif link.state != "current":
+        text = f"{start} is {link.state}" + (f": {link.reason}" if link.reason else "")
+        yield Problem(ProblemKind.LINK, name, link.site, text, fix)
+    if missed := link.outgoing.missed + link.incoming.missed:
+        text = f"{start} has given up {missed} events"
+        yield Problem(ProblemKind.LINK, name, f"{link.site} missed", text, fix, "warning")
+
+
+def _of_dead_letters(report: Report) -> Iterator[Problem]:
+    for row in report.work:
+        if count := row.gauges.get("dead_letters"):
+            label = task_label(row.work, row.task)
+            text = f"{report.name}: the consumer {label} has dead letters: {count}"
+            node = "" if row.failover else f" --node {report.name}"
+            fix = f"see `meshfold consumer show {row.work}{node}`, then use `consumer redrive` or `consumer discard`"
+            if row.gauges.get("dead_letters_full"):
+                text += "; its dead-letter store is full, so it waits until some are redriven or discarded"
+            yield Problem(ProblemKind.DEAD_LETTERS, report.name, label, text, fix)
+
+
+def _of_losses(report: Report) -> Iterator[Problem]:
+    """These counters never fall, so they give warnings."""
+    name = report.name
+    if report.failures:
+        text = f"exceptions in observers or operators since the start: {report.failures} at {name}"
+        yield Problem(ProblemKind.FAILURES, name, "", text, "see `meshfold exceptions`", "warning")
+    if report.totals.unexplained:
+        text = f"{name}: {report.totals.unexplained} events are unexplained"
+        yield Problem(ProblemKind.UNEXPLAINED, name, "", text, "see `meshfold audit flow`", "warning")
+    for row in report.work:
+        counters = Counter(row.counters)
+        task = f"{row.work}/{row.task}"
+        losses = {
+            "events missed in the store": counters["missed"] - counters["recovered"],
+            "commits lost": counters["lost_commits"],
+        }
+        if lost := ", ".join(f"{count} {what}" for what, count in losses.items() if count > 0):
+            text = f"{name}: {task}: {lost} since the consumer was first declared"
+            yield Problem(
+                ProblemKind.TASKS, name, task, text, "read the logs of the nodes that ran it", "warning"
+            )
+        if late := counters["late"]:
+            text = f"{name}: {task}: events dropped as late since the consumer was first declared: {late}"
+            fix = "to take such events, allow more `idle`, `disorder` or `grace`"
+            yield Problem(ProblemKind.TASKS, name, f"{task} late", text, fix, "warning")
+    spans = Counter(report.spans)
+    fates = {"not taken by the receiver": spans["failed"], "dropped": spans["dropped"]}
+    if lost := ", ".join(f"{count} {fate}" for fate, count in fates.items() if count):
+        fix = "sample less with OTEL_TRACES_SAMPLER"
+        # A node that exported nothing and failed at nothing may have no receiver: its own buffer was full.
+        if spans["failed"] or spans["exported"]:
+            fix = f"check the receiver of traces, or {fix}"
+        yield Problem(ProblemKind.SPANS, name, "", f"{name}: spans were lost: {lost}", fix, "warning")
+
+
+def _of_versions(reports: Mapping[str, Report]) -> Iterator[Problem]:
+    """Differences are warnings, because every upgrade has them for a while."""
+    programs: dict[str, dict[str, list[str]]] = {}
+    for name, report in sorted(reports.items()):
+        programs.setdefault("Meshfold", {}).setdefault(report.version, []).append(name)
+        if report.app:
+            programs.setdefault(f"the app {report.app}", {}).setdefault(report.app_version, []).append(name)
+    for program, versions in programs.items():
+        if len(versions) > 1:
+            places = (f"{version or 'unknown'} at {_some(names)}" for version, names in versions.items())
+            text = f"nodes run different versions of {program}: {'; '.join(places)}"[:TEXT_CHARS_MAX]
+            yield Problem(ProblemKind.VERSIONS, "", program, text, "finish the upgrade", "warning")
+
+
+def _some(names: list[str]) -> str:
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return ", ".join(names[:NAMES_MAX]) + more
+
+
+def _of_voters(reports: Mapping[str, Report], voters: Collection[str]) -> Iterator[Problem]:
+    answering = answering_voters(reports, voters)
+    if not answering:
+        yield Problem(ProblemKind.VOTERS, "", GROUP, "no voter of the control log answers")
+        return
+    for name in sorted(set(voters) - set(answering)):
+        yield Problem(ProblemKind.VOTERS, name, GROUP, f"voter {name} does not answer")
+    leader = control_of(groups_of(reports, voters)).leader
+    if leader is None:
+        text = f"{GROUP} has no leader: {len(answering)} of {len(voters)} voters answer"
+        yield Problem(ProblemKind.VOTERS, "", GROUP, text)
+    elif not any(voter.has_elections for voter in answering.values()):
+        text = f"the leaders of elections are unknown: no majority answered {leader} in time"
+        yield Problem(ProblemKind.VOTERS, leader, "elections", text, "try again")
+
+
+def _of_elections(
+    reports: Mapping[str, Report], voters: Collection[str], *, all_answered: bool
+) -> Iterator[Problem]:
+    groups = groups_of(reports, voters)
+    for group in groups:
+        for name in group.candidates:
+            wait_s = reports[name].campaigns[group.group]
+            if wait_s >= LEADERLESS_S:
+                text = f"{name}: has waited {wait_s:.0f} s for a leader of {group.group}"
+                yield Problem(
+                    ProblemKind.VOTERS,
+                    name,
+                    group.group,
+                    text,
+                    "check that the voters run and are not overloaded",
+                )
+    taken = {group.group for group in groups}
+    for voter in answering_voters(reports, voters).values():
+        for saved in voter.saved_tasks:
+            if voter.has_elections and saved.election not in taken:
+                yield _idle_task(saved, reports, all_answered=all_answered)
+
+
+def _idle_task(saved: SavedTask, reports: Mapping[str, Report], *, all_answered: bool) -> Problem:
+    """Removing the state is advised only if no node can still want it."""
+    work = saved.task.rpartition("/")[0]
+    if declaring := ", ".join(name for name, report in reports.items() if work in report.declares):
+        text = f"no node is known to run {saved.task}, which is declared by {declaring}"
+        return Problem(
+            ProblemKind.IDLE_TASK,
+            "",
+            saved.task,
+            text,
+            "unless it is starting, see the problems of these nodes",
+        )
+    text = f"no node is known to run {saved.task}: unless one is starting, start a node that declares the consumer"
+    fix = f"only if the consumer has ended for good, remove its state: `meshfold route purge {saved.journal} --yes`"
+    return Problem(ProblemKind.IDLE_TASK, "", saved.task, text, fix if all_answered else "")
+
+
+# The rows of routes do not fit a report. So their node applies the following to them, and lists the result.
+
+
+def bridge_problem(node: str, subject: str, state: str, stalled_s: float) -> Problem | None:
+    """Return the problem of a bridge that has failed, or is stuck.
+
+    :param subject: its name, such as `bridge out edge/host/cpu`
+    """
+    if state == "failed":
+        return Problem(
+            ProblemKind.BRIDGE, node, subject, f"{node}: {subject}: failed", "read the log of the node"
+        )
+    if state != "closed" and stalled_s > STALL_S_MAX:
+        return Problem(
+            ProblemKind.BRIDGE,
+            node,
+            subject,
+            f"{node}: {subject}: events wait, none left for {stalled_s:.1f} s",
+        )
+    return None
+
+
+def backlog_problems(node: str, rows: Rows) -> list[Problem]:
+    """Return warnings for the routes of a node whose events wait, and move slowly or not at all."""
+    texts: dict[str, str] = {}
+    for row in rows.flow:
+        if not row.ended and row.pending > BACKLOG_S_MAX * max(1, row.rate_hz):
+            texts[f"{row.pending} events of {row.route} wait for {node}, which gets {row.rate_hz:.1f}/s"] = (
+                row.route
+            )
+        if row.behind_s > BACKLOG_S_MAX or row.behind_unknown:
+            texts[f"{reader_of(row)} reads {row.route} {behind_text(row)}"] = row.route
+    texts |= {backlog.text: backlog.route for backlog in backlogs_of({node: rows})}
+    rates = {row.route: row.rate_hz for row in rows.flow}
+    for queue in rows.queues:
+        if queue.waiting > max(WAITING_MAX, rates.get(queue.route, 0)):
+            texts[f"{queue.waiting} events of {queue.route} wait in a {queue.kind} of {node}"] = queue.route
+    fix = "see `meshfold top --sort lag`"
+    return [Problem(ProblemKind.BACKLOG, node, route, text, fix, "warning") for text, route in texts.items()]

@@ -1,0 +1,165 @@
+"""Calls that list, show, issue and revoke grants. The id of a grant is its hash in hex."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Nothing, Record
+from meshfold_mesh.protocol.policy import SignedChange
+
+__all__ = (
+    "GRANT_ISSUE",
+    "GRANT_LIST",
+    "GRANT_REVOKE",
+    "GRANT_SHOW",
+    "CapabilityRow",
+    "GrantDetails",
+    "GrantIssued",
+    "GrantLink",
+    "GrantList",
+    "GrantRevocation",
+    "GrantRow",
+    "GrantSource",
+    "IssueGrant",
+    "LinkCapability",
+    "Opens",
+    "RevokeGrant",
+    "ShowGrant",
+)
+
+#: Why a node has a grant.
+GrantSource = Literal["invitation", "rules", "temporary"]
+
+
+class CapabilityRow(Record, frozen=True):
+    """Actions on the routes that match a pattern."""
+
+    #: joined by `|`
+    actions: str
+    pattern: str
+
+
+class GrantRow(Record, frozen=True):
+    """A grant in a listing."""
+
+    id: str
+    #: name of its holder, or the beginning of its key
+    subject: str
+    capabilities: Annotated[list[CapabilityRow], msgspec.Meta(min_length=1)]
+    not_before_ms: int
+    not_after_ms: int
+    revoked: bool
+    source: GrantSource
+    #: when the right ends; None if it has no end. The voters renew the grant until then
+    ends_ms: int | None
+
+
+class GrantList(Record, frozen=True):
+    """The grants that the asker holds or administers."""
+
+    grants: list[GrantRow]
+
+
+class ShowGrant(Record, frozen=True):
+    """Names a grant by its id, or the beginning of it."""
+
+    id: str
+
+
+class LinkCapability(CapabilityRow, frozen=True):
+    """A capability with its limits, such as `EVENTS_PER_S 100`."""
+
+    caveats: list[str]
+
+
+class GrantLink(Record, frozen=True):
+    """One signature in the chain of a grant."""
+
+    issuer: str
+    subject: str
+    not_before_ms: int
+    not_after_ms: int
+    policy_epoch: int
+    #: links that may follow
+    depth_left: int
+    capabilities: list[LinkCapability]
+
+
+class GrantDetails(Record, frozen=True):
+    """A grant link by link."""
+
+    id: str
+    revoked: bool
+    links: list[GrantLink]
+
+
+class IssueGrant(ChangeRequest, frozen=True):
+    """A grant that an issuer has signed."""
+
+    grant: bytes
+    #: begin a new key epoch first, so that it opens nothing that was published before
+    fresh: bool = False
+
+
+class Opens(Record, frozen=True):
+    """Since when the keys of a pattern open events; 0 is from the beginning."""
+
+    pattern: str
+    since_ms: int
+    epochs: list[int]
+
+
+class GrantIssued(Record, frozen=True):
+    """A grant that is in the control log."""
+
+    id: str
+    policy_epoch: int
+    opens: list[Opens]
+    not_after_ms: int
+
+
+class RevokeGrant(ChangeRequest, frozen=True):
+    """Names a grant by its whole id."""
+
+    id: str
+
+
+class GrantRevocation(Record, frozen=True):
+    """A grant that is revoked from this policy epoch on."""
+
+    id: str
+    policy_epoch: int
+
+
+GRANT_LIST: Final = Call(
+    "grants", Nothing, GrantList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
+)
+GRANT_SHOW: Final = Call(
+    "grant_show",
+    ShowGrant,
+    GrantDetails,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+GRANT_ISSUE: Final = Call(
+    "grant_issue",
+    IssueGrant,
+    SignedChange[GrantIssued],
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+GRANT_REVOKE: Final = Call(
+    "grant_revoke",
+    RevokeGrant,
+    SignedChange[GrantRevocation],
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=True,
+)

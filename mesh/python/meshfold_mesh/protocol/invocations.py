@@ -1,0 +1,61 @@
+"""The command that carries the calls of applications (`Node.call`). Their values travel in it, encoded by their schemas."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
+from meshfold_mesh.protocol.call import Call, Record
+from meshfold_mesh.protocol.paging import RouteName
+from meshfold_mesh.protocol.raised_errors import RaisedError
+
+__all__ = ("INVOKE", "TIMEOUT_S_MAX", "InvocationOutcome", "InvocationRequest", "TypedValue")
+
+#: The longest time that a call may take.
+TIMEOUT_S_MAX: Final = 3600.0
+
+_Milliseconds = Annotated[int, msgspec.Meta(ge=-(2**62), le=2**62)]
+
+
+class TypedValue(Record, frozen=True, omit_defaults=True):
+    """An encoded value, with the id and the description of its schema."""
+
+    data: bytes
+    schema_id: Annotated[bytes, msgspec.Meta(max_length=8)]
+    description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)] = b""
+
+
+class InvocationRequest(Record, frozen=True, omit_defaults=True):
+    """Asks a node to run the function that serves an address."""
+
+    address: RouteName
+    request: TypedValue
+    #: how long the caller still waits, and until when by the server's wall clock, as far as the caller knows that
+    left_s: Annotated[float, msgspec.Meta(ge=0, le=TIMEOUT_S_MAX)]
+    deadline_ms: _Milliseconds
+    #: the caller's span, as in the W3C header
+    traceparent: Annotated[str, msgspec.Meta(max_length=55)] = ""
+
+
+class InvocationOutcome(Record, frozen=True, omit_defaults=True):
+    """What became of a call. Only after `not_served`, `busy` and `late` may it be sent again: the function has not run."""
+
+    state: Literal["answered", "raised", "cancelled", "not_served", "busy", "late"]
+    #: the server's wall clock
+    now_ms: _Milliseconds
+    answer: TypedValue | None = None
+    error: RaisedError | None = None
+
+
+INVOKE: Final = Call(
+    "invoke",
+    InvocationRequest,
+    InvocationOutcome,
+    answered_by="node",
+    timeout_s=10.0,
+    repeatable=False,
+    changes_mesh=False,
+    has_own_limits=True,
+)

@@ -1,0 +1,153 @@
+"""Calls that list, rotate and shred key epochs, and fetch the keys of earlier ones."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta
+
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Nothing, Record
+from meshfold_mesh.protocol.policy import SignedChange
+
+__all__ = (
+    "EARLIER_KEY",
+    "KEY_DECLARE",
+    "KEY_LIST",
+    "KEY_ROTATE",
+    "KEY_SHRED",
+    "DeclareShreddable",
+    "EarlierKey",
+    "EpochList",
+    "EpochRow",
+    "FetchEarlierKey",
+    "RotateKey",
+    "Rotation",
+    "ShredKey",
+    "Shredding",
+)
+
+
+class EpochRow(Record, frozen=True):
+    """An epoch of one node of the key tree."""
+
+    #: an address, or a prefix that ends in `>`
+    node: str
+    epoch: int
+    #: of the nodes from the root down to this one
+    epochs: list[int]
+    since_ms: int
+    policy_epoch: int
+    shreddable: bool
+    shredded: bool
+
+
+class EpochList(Record, frozen=True):
+    """The nodes of the key tree whose epoch was ever raised; of shreddable routes also the former epochs."""
+
+    epochs: list[EpochRow]
+    policy_epoch: int
+    suite: int
+    #: when the root of the key tree is rotated for its age, in ms since 1970
+    next_rotation_ms: int
+
+
+class RotateKey(ChangeRequest, frozen=True):
+    """Names an address, or a prefix that ends in `>`."""
+
+    route: str
+
+
+class Rotation(Record, frozen=True):
+    """A new epoch."""
+
+    node: str
+    epoch: int
+    since_ms: int
+    #: key packets that were sent for it
+    packets: int
+
+
+class DeclareShreddable(ChangeRequest, frozen=True):
+    """Names the address of a route that the sender owns."""
+
+    route: str
+
+
+class ShredKey(ChangeRequest, frozen=True):
+    """Names an epoch of a shreddable route."""
+
+    route: str
+    epoch: int
+
+
+class Shredding(Record, frozen=True):
+    """A shredded epoch, with the names of the grantees that have erased it, and of those that have not said so."""
+
+    route: str
+    epoch: int
+    confirmed: list[str]
+    unconfirmed: list[str]
+
+
+class FetchEarlierKey(Record, frozen=True):
+    """Names the address of a route, and the key epochs that a frame of it has."""
+
+    route: str
+    epochs: Annotated[tuple[Annotated[int, Meta(ge=0, le=65_535)], ...], Meta(min_length=7, max_length=7)]
+    #: whether the key of the payloads is needed besides that of the metadata
+    payloads: bool
+
+
+class EarlierKey(Record, frozen=True):
+    """The keys of a route for an epoch that has ended, or why there are none.
+
+    `before_right`: it ended before the sender got its right. `gone`: the key was shredded, or the voters have never had it.
+    `not_ended`: the key comes in a key packet, if it exists.
+    """
+
+    result: Literal["given", "before_right", "gone", "not_ended"]
+    #: by class
+    keys: dict[str, Annotated[bytes, Meta(min_length=32, max_length=32)]] = {}
+
+
+EARLIER_KEY: Final = Call(
+    "earlier_key",
+    FetchEarlierKey,
+    EarlierKey,
+    answered_by="leader",
+    timeout_s=3.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+KEY_LIST: Final = Call(
+    "key_ls", Nothing, EpochList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
+)
+#: A repetition begins one more epoch, which loses nothing.
+KEY_ROTATE: Final = Call(
+    "key_rotate",
+    RotateKey,
+    SignedChange[Rotation],
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+KEY_DECLARE: Final = Call(
+    "key_declare",
+    DeclareShreddable,
+    Nothing,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+#: The voter waits for a confirmation of every grantee that runs.
+KEY_SHRED: Final = Call(
+    "key_shred",
+    ShredKey,
+    SignedChange[Shredding],
+    answered_by="leader",
+    timeout_s=60.0,
+    repeatable=True,
+    changes_mesh=True,
+)

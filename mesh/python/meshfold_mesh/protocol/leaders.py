@@ -1,0 +1,81 @@
+"""Who leads the control log and each election, from the reports of the voters. Other nodes only speak for themselves."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Literal
+
+from msgspec import structs
+
+from meshfold_mesh.protocol.call import Record
+from meshfold_mesh.protocol.elections import GroupRow
+from meshfold_mesh.protocol.report import Report, VoterReport
+from meshfold_mesh.protocol.subjects import GROUP
+
+__all__ = ("GroupState", "answering_voters", "control_of", "groups_of")
+
+
+class GroupState(Record, frozen=True, omit_defaults=True):
+    """A `GroupRow` as the voters know it together, or an election that has only `candidates`."""
+
+    group: str
+    kind: Literal["log", "election"]
+    leader: str | None
+    term: int
+    commit: int
+    token: str | None
+    voters: tuple[str, ...] = ()
+    candidates: tuple[str, ...] = ()
+
+
+def answering_voters(reports: Mapping[str, Report], voters: Collection[str]) -> dict[str, VoterReport]:
+    """Return what the voters that keep the control log have reported, by name.
+
+    :param voters: their names, from their signed identities
+    """
+    return {
+        name: report.voter
+        for name, report in sorted(reports.items())
+        if name in voters and report.voter is not None
+        if any(row.group == GROUP for row in report.voter.groups)
+    }
+
+
+def groups_of(reports: Mapping[str, Report], voters: Collection[str]) -> list[GroupState]:
+    """Return the state of the control log, and then of each election."""
+    answering = answering_voters(reports, voters)
+    rows: dict[str, list[GroupRow]] = {}
+    for voter in answering.values():
+        for row in voter.groups:
+            rows.setdefault(row.group, []).append(row)
+    groups = {group: _newest(of_group) for group, of_group in rows.items()}
+    control = groups.pop(GROUP, GroupState(GROUP, "log", None, 0, 0, None))
+    if 2 * len(answering) <= len(voters) or control.leader not in answering:
+        # The others may name a leader that has stopped.
+        control = structs.replace(control, leader=None, token=None)
+    led = {name: group for name, group in groups.items() if not _has_ended(group, reports)}
+    candidates: dict[str, list[str]] = {}
+    for name, report in sorted(reports.items()):
+        for election in sorted(report.campaigns.keys() - led.keys() - {GROUP}):
+            candidates.setdefault(election, []).append(name)
+    leaderless = [
+        GroupState(election, "election", None, 0, 0, None, candidates=tuple(names))
+        for election, names in sorted(candidates.items())
+    ]
+    return [control, *led.values(), *leaderless]
+
+
+def control_of(groups: list[GroupState]) -> GroupState:
+    """Return the control log among the result of `groups_of`."""
+    return groups[0]
+
+
+def _newest(rows: list[GroupRow]) -> GroupState:
+    row = max(rows, key=lambda row: (row.term, row.leader is not None, row.commit))
+    return GroupState(row.group, row.kind, row.leader, row.term, row.commit, row.token, row.voters)
+
+
+def _has_ended(group: GroupState, reports: Mapping[str, Report]) -> bool:
+    """Whether the leader of an election says that it does not lead, as after a restart. The voters learn that later."""
+    report = reports.get(group.leader or "")
+    return report is not None and group.group not in report.leads

@@ -1,0 +1,84 @@
+"""`LinkSummary`: one link in the report of the node that runs it. Its size does not depend on the number of routes."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from meshfold_mesh.protocol.call import Record
+from meshfold_mesh.protocol.figures import Figure, Measure, Name, Text, clamp
+from meshfold_mesh.protocol.link_report import LaneRow, LinkReport, LinkState
+
+__all__ = ("LinkSummary", "LinkTraffic", "summary_of")
+
+#: Characters of the reason for which a link is blocked.
+REASON_CHARS_MAX = 300
+
+
+class LinkTraffic(Record, frozen=True):
+    """The sums of the routes of one direction. All but `routes` and `lag_s` count events."""
+
+    routes: Figure = 0
+    delivered: Figure = 0
+    backlog: Figure = 0
+    missed: Figure = 0
+    lag_s: Measure = 0.0
+
+
+class LinkSummary(Record, frozen=True, kw_only=True):
+    """The state of the link to one site. `LinkReport` has the details."""
+
+    site: Name
+    state: LinkState
+    #: for how long nothing has come, and for how long the rules allow that
+    silent_s: Measure = 0.0
+    may_be_away_s: Measure = 0.0
+    #: the first reason for which it is blocked or keeps less than it should, if the asker may see it
+    reason: Text = ""
+    outgoing: LinkTraffic = LinkTraffic()
+    incoming: LinkTraffic = LinkTraffic()
+    sent_bytes: Figure = 0
+    received_bytes: Figure = 0
+    #: of the present period
+    budget_bytes: Figure | None = None
+    spent_bytes: Figure = 0
+
+    @property
+    def overdue_s(self) -> float:
+        """For how much longer than the rules allow the site is away."""
+        return max(0.0, self.silent_s - self.may_be_away_s) if self.state in ("waiting", "away") else 0.0
+
+
+def summary_of(link: LinkReport, silent_s: float, may_be_away_s: float) -> LinkSummary:
+    """Return the summary of a report."""
+    reasons = [f"{subject}: {problem}" for subject, problem in link.problems.items()]
+    reasons += (f"at {link.site}, {subject}: {problem}" for subject, problem in link.their_problems.items())
+    reasons += (f"{lane.route}: {lane.refused}" for lane in link.routes if lane.refused)
+    reasons += (
+        f"{lane.route}: the space keeps events for only {lane.kept_s:,} s"
+        for lane in link.routes
+        if lane.kept_s is not None
+    )
+    return LinkSummary(
+        site=link.site,
+        state=link.state,
+        silent_s=round(max(0.0, silent_s), 1),
+        may_be_away_s=may_be_away_s,
+        reason=reasons[0][:REASON_CHARS_MAX] if reasons else "",
+        outgoing=_traffic(link.routes, "out"),
+        incoming=_traffic(link.routes, "in"),
+        sent_bytes=link.sent_bytes,
+        received_bytes=link.received_bytes,
+        budget_bytes=None if link.budget_bytes is None else clamp(link.budget_bytes),
+        spent_bytes=link.spent_bytes,
+    )
+
+
+def _traffic(lanes: list[LaneRow], direction: Literal["in", "out"]) -> LinkTraffic:
+    rows = [lane for lane in lanes if lane.direction == direction and not lane.metadata]
+    return LinkTraffic(
+        len(rows),
+        clamp(sum(row.delivered for row in rows)),
+        clamp(sum(row.backlog for row in rows)),
+        clamp(sum(row.missed + row.skipped for row in rows)),
+        max((row.lag_s for row in rows), default=0.0),
+    )

@@ -1,0 +1,207 @@
+"""Calls that list, approve, retire and remove members, and manage the tokens by which nodes join. Ids are in hex."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Nothing, Record
+from meshfold_mesh.protocol.policy import SignedChange
+
+__all__ = (
+    "INVITE_LIST",
+    "INVITE_PUT",
+    "INVITE_WITHDRAW",
+    "MEMBER",
+    "MEMBER_APPROVE",
+    "MEMBER_LIST",
+    "MEMBER_REMOVE",
+    "MEMBER_RETIRE",
+    "NODE_DECIDE",
+    "ChooseCopy",
+    "InviteList",
+    "InviteRow",
+    "MemberIdentity",
+    "MemberName",
+    "PutInvite",
+    "RecordedMember",
+    "RecordedMembers",
+    "RefusedCopies",
+    "RetiredMember",
+    "WhichMember",
+    "WithdrawInvite",
+)
+
+
+class MemberName(Record, frozen=True):
+    """Names a member."""
+
+    name: str
+
+
+class MemberIdentity(Record, frozen=True):
+    """The identity record of a member, which the asker has to verify; empty if there is no such member."""
+
+    identity: bytes
+
+
+class RecordedMember(Record, frozen=True):
+    """A member as the control log and the answering voter know it."""
+
+    name: str
+    id: str
+    roles: list[str]
+    alive: bool
+    retired: bool
+    #: whether it was away for so long that it needs an approval
+    dormant: bool
+    voter: bool
+    incarnation: str | None
+    #: the end of its identity
+    not_after_ms: int
+
+
+class RecordedMembers(Record, frozen=True):
+    """Every member in the control log, by name."""
+
+    nodes: list[RecordedMember]
+
+
+class WhichMember(ChangeRequest, frozen=True):
+    """Names a member by its name, its id, or the beginning of its id."""
+
+    node: str
+
+
+class RetiredMember(RecordedMember, frozen=True):
+    """A member that is revoked from this policy epoch on."""
+
+    policy_epoch: int
+    #: ids of the open tokens that admitted it, or would admit a node of its name
+    tokens: list[str]
+
+
+class ChooseCopy(ChangeRequest, frozen=True):
+    """Names the incarnation that goes on, of a member of which several copies were seen."""
+
+    node: str
+    incarnation: str
+
+
+class RefusedCopies(Record, frozen=True):
+    """The incarnations that are refused from this policy epoch on."""
+
+    refused: list[str]
+    policy_epoch: int
+
+
+class PutInvite(ChangeRequest, frozen=True):
+    """A token that was made or withdrawn in the folder of a voter."""
+
+    #: an encoded `Invite`
+    invite: bytes
+    withdrawn: bool = False
+    #: that it comes from such a folder; a voter needs none
+    proof: bytes = b""
+
+
+class InviteRow(Record, frozen=True):
+    """A token without its secret."""
+
+    id: str
+    mesh: str
+    cluster: str
+    name: str
+    roles: list[str]
+    expires_ms: int
+    state: Literal["open", "used", "expired"]
+    uses: int
+    used: int
+
+
+class InviteList(Record, frozen=True):
+    """The tokens that are not withdrawn, in the order of expiry."""
+
+    invites: list[InviteRow]
+
+
+class WithdrawInvite(ChangeRequest, frozen=True):
+    """Names a token by its id, or the beginning of it."""
+
+    id: str
+
+
+MEMBER: Final = Call(
+    "member",
+    MemberName,
+    MemberIdentity,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+MEMBER_LIST: Final = Call(
+    "members",
+    Nothing,
+    RecordedMembers,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+MEMBER_APPROVE: Final = Call(
+    "member_approve",
+    WhichMember,
+    RecordedMember,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+MEMBER_RETIRE: Final = Call(
+    "member_retire",
+    WhichMember,
+    SignedChange[RetiredMember],
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+MEMBER_REMOVE: Final = Call(
+    "member_rm",
+    WhichMember,
+    RecordedMember,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=False,
+    changes_mesh=True,
+)
+NODE_DECIDE: Final = Call(
+    "node_decide",
+    ChooseCopy,
+    SignedChange[RefusedCopies],
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=False,
+    changes_mesh=True,
+)
+INVITE_PUT: Final = Call(
+    "invite_put", PutInvite, Nothing, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=True
+)
+INVITE_LIST: Final = Call(
+    "invite_ls",
+    Nothing,
+    InviteList,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+INVITE_WITHDRAW: Final = Call(
+    "invite_withdraw",
+    WithdrawInvite,
+    InviteRow,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=False,
+    changes_mesh=True,
+)

@@ -1,0 +1,51 @@
+"""Queries by name, for people: `meshfold query`, and `Node.query` in a notebook."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from meshfold_core.errors import WiringError
+from meshfold_core.query.commands import Audit, Catalog, Latest, Trace, command_of
+from meshfold_mesh.protocol.call import Call
+from meshfold_mesh.protocol.node_queries import AUDIT, GRAPH, LATEST, AskAudit, AskGraph, AskLatest
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.traces import TRACE, AskTrace
+
+__all__ = ("named_query",)
+
+#: The fields of `AskGraph` that do not belong to its command.
+_OPTIONS = ("limit", "after", "deadline_ms", "task")
+
+
+def named_query(name: str, fields: Mapping[str, str | int | None]) -> tuple[Call[Any, Any], object]:
+    """Return the call and the request for `status`, or for a command of `meshfold.core.query`.
+
+    For four of these commands the mesh has calls that know more than a graph does.
+
+    :param fields: those of the command, and `limit`, `after`, `deadline_ms` and `task`
+    :raises WiringError: for an unknown name or field, or a missing one
+    """
+    if name == REPORT.name and not fields:
+        return REPORT, AskReport()
+    own = {key: value for key, value in fields.items() if key not in _OPTIONS}
+    options = {key: value for key, value in fields.items() if key in _OPTIONS}
+    command = command_of(name, own)
+    try:
+        asked = msgspec.convert({"command": name, "fields": own, **options}, AskGraph)
+    except msgspec.ValidationError as error:
+        raise WiringError(f"query {name}: {error}", item="query") from None
+    match command:
+        case Catalog():
+            return ROWS, AskRows(("routes",), after=asked.after)
+        case Latest():
+            return LATEST, AskLatest(command.route)
+        case Trace():
+            return TRACE, AskTrace(event=command.event)
+        case Audit():
+            return AUDIT, AskAudit()
+        case _:
+            return GRAPH, asked

@@ -1,0 +1,65 @@
+"""How many routes a node may have, and how many of them one message may name.
+
+No message grows with the number of routes: each list of routes is sent in pages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+
+from meshfold_core.errors import TransportTimeout
+
+__all__ = ("PAGE_ROUTES_MAX", "ROUTES_MAX", "WRITTEN_MAX", "ListingDeadline", "Page", "RouteName", "pages")
+
+T = TypeVar("T")
+
+#: Routes that one node may share. It may read as many live.
+ROUTES_MAX: Final = 16_384
+#: Routes of other nodes that a node remembers to have written to.
+WRITTEN_MAX: Final = 1024
+#: Entries of one list in one message. With the longest addresses and all grants of a node, they fit a control message.
+PAGE_ROUTES_MAX: Final = 256
+
+#: Seconds that each row adds to the time for a listing, and the most that all rows add.
+ROW_S: Final = 0.005
+ROWS_S_MAX: Final = 120.0
+
+#: An address, or a use as `FORM ADDRESS`.
+RouteName = Annotated[str, msgspec.Meta(max_length=300)]
+Page = Annotated[list[T], msgspec.Meta(max_length=PAGE_ROUTES_MAX)]
+
+
+def pages(entries: list[T]) -> Iterator[list[T]]:
+    """Cut a list into pages. An empty list has none."""
+    for start in range(0, len(entries), PAGE_ROUTES_MAX):
+        yield entries[start : start + PAGE_ROUTES_MAX]
+
+
+class ListingDeadline:
+    """The time that a node has for all pages of one listing: that of two pages, and more for each row that it has sent.
+
+    :param now_s: a monotonic clock
+    :param page_s: the timeout of one page
+    """
+
+    def __init__(self, now_s: Callable[[], float], page_s: float) -> None:
+        self._now_s = now_s
+        self._page_s = page_s
+        self._began_s = now_s()
+        self._rows = 0
+
+    def check(self, rows: int) -> None:
+        """Count the rows of a page that is not the last.
+
+        :raises TransportTimeout: if no time is left to ask for the next
+        """
+        self._rows += rows
+        allowed_s = 2 * self._page_s + min(ROW_S * self._rows, ROWS_S_MAX)
+        if self._now_s() - self._began_s > allowed_s:
+            raise TransportTimeout(
+                f"it has sent {self._rows} rows in {allowed_s:.0f} s, and its pages do not end",
+                timeout_s=allowed_s,
+            )

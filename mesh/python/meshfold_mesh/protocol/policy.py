@@ -1,0 +1,81 @@
+"""Calls between voters that sign the policy and share its keys, and `SignedChange`, the answer to a change of the policy."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Generic, TypeVar
+
+import msgspec
+
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Record
+
+__all__ = (
+    "KEYS_PAGE_MAX",
+    "NEW_KEYS_MAX",
+    "POLICY_SIGN",
+    "VOTER_KEYS",
+    "KeyNames",
+    "PolicySignature",
+    "SignPolicy",
+    "SignedChange",
+    "VoterKeys",
+)
+
+
+ChangeT = TypeVar("ChangeT")
+
+#: Keys that one request names. They fit one message, and are written without delaying an election.
+KEYS_PAGE_MAX: Final = 32
+#: New keys of one policy record.
+NEW_KEYS_MAX: Final = 8192
+
+
+class SignedChange(Record, Generic[ChangeT], frozen=True):
+    """What a voter says that it has changed, and the policy record in which the asker verifies that."""
+
+    change: ChangeT
+    #: signed by a majority of the voters
+    policy: bytes
+
+
+class SignPolicy(ChangeRequest, frozen=True):
+    """The leader's proposal of a policy record."""
+
+    record: bytes
+    voter_state: bytes
+    #: digests of the keys that the log does not list yet, by name
+    keys: Annotated[dict[str, bytes], msgspec.Meta(max_length=NEW_KEYS_MAX)]
+
+
+class PolicySignature(Record, frozen=True):
+    """A voter's signature, or the rank that it has signed already."""
+
+    signature: bytes = b""
+    #: policy epoch and log index
+    signed: tuple[Count, Count] | None = None
+
+
+class KeyNames(Record, frozen=True):
+    """The keys that a voter misses."""
+
+    names: Annotated[list[str], msgspec.Meta(max_length=KEYS_PAGE_MAX)]
+
+
+class VoterKeys(Record, frozen=True):
+    """Secret keys by name, as far as the voter has them."""
+
+    keys: Annotated[dict[str, bytes], msgspec.Meta(max_length=KEYS_PAGE_MAX)]
+
+
+#: The voter may fetch keys before it answers.
+POLICY_SIGN: Final = Call(
+    "policy_sign",
+    SignPolicy,
+    PolicySignature,
+    answered_by="voter",
+    timeout_s=3.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+VOTER_KEYS: Final = Call(
+    "voter_keys", KeyNames, VoterKeys, answered_by="voter", timeout_s=3.0, repeatable=True, changes_mesh=False
+)

@@ -1,0 +1,177 @@
+"""`Problem`: something that is wrong in a mesh, in the form in which everything shows it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from enum import StrEnum
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from meshfold_mesh.protocol.call import Record
+from meshfold_mesh.protocol.figures import FIGURE_MAX, TEXT_CHARS_MAX, Name, Text
+
+__all__ = ("FAILED", "Problem", "ProblemKind", "Severity", "lines_of", "shortlist", "without_free_text")
+
+Severity = Literal["error", "warning"]
+
+
+class ProblemKind(StrEnum):
+    """What a problem is about. A node of a later version may send other kinds."""
+
+    # A node lists these in its report.
+    #: reported by a part of the node, or by its application
+    NODE = "node"
+    APP = "app"
+    #: a voter hears no heartbeats of a member
+    SILENT = "silent"
+    CLOCK = "clock"
+    #: two processes run as one node
+    CLONE = "clone"
+    #: a member runs from an older image of its folder
+    RESTORED = "restored"
+    #: a member is back after too long, and waits for an approval
+    DORMANT = "dormant"
+    #: a right or a credential ends soon, and nobody renews it
+    ENDING = "ending"
+    CONTROL_LOG = "control_log"
+    BRIDGE = "bridge"
+    BACKLOG = "backlog"
+
+    # These follow from the figures in a report.
+    GRANTS = "grants"
+    BROKER = "broker"
+    PROGRESS = "progress"
+    DISK = "disk"
+    LOAD = "load"
+    FAILURES = "failures"
+    TASKS = "tasks"
+    DEAD_LETTERS = "dead_letters"
+    SPANS = "spans"
+    UNEXPLAINED = "unexplained"
+    LINK = "link"
+
+    # These follow from the reports of all nodes.
+    UNANSWERED = "unanswered"
+    VOTERS = "voters"
+    IDLE_TASK = "idle_task"
+    VERSIONS = "versions"
+
+    # This follows from the voters' records of consumers.
+    CONSUMERS = "consumers"
+
+
+#: Problems of one kind that a report lists. Those of routes tend to come by the thousand, and to have one cause.
+LISTED_MAX: Final = 64
+ROUTES_LISTED_MAX: Final = 8
+#: Characters of the texts of one kind in a report.
+LISTED_CHARS_MAX: Final = 16 * 1024
+#: The subject of a `SILENT` problem whose text has the failure with which the member has ended.
+FAILED: Final = "failure"
+#: The kinds whose texts have no words of an application, and name only routes that the asker may see.
+_FIXED_TEXT_KINDS: Final = frozenset(
+    (
+        ProblemKind.SILENT,
+        ProblemKind.CLOCK,
+        ProblemKind.CLONE,
+        ProblemKind.RESTORED,
+        ProblemKind.DORMANT,
+        ProblemKind.ENDING,
+        ProblemKind.CONTROL_LOG,
+        ProblemKind.BRIDGE,
+        ProblemKind.BACKLOG,
+    )
+)
+_NOUNS: Final = {"error": "problems", "warning": "warnings"}
+
+
+class Problem(Record, frozen=True):
+    """One thing that is wrong. An `error` needs somebody to act. A `warning` may pass, or has passed."""
+
+    #: a `ProblemKind`
+    kind: Name
+    #: the node that it concerns; empty if it concerns the whole mesh
+    node: Name
+    #: which of the node's problems of this kind it is, such as a route
+    subject: Text
+    #: a sentence that can stand alone
+    text: Text
+    fix: Text = ""
+    severity: Severity = "error"
+    #: above 1 if it stands for problems that were left out
+    count: Annotated[int, msgspec.Meta(ge=1, le=FIGURE_MAX)] = 1
+
+    @property
+    def line(self) -> str:
+        """The text with its fix."""
+        return f"{self.text}; {self.fix}" if self.fix else self.text
+
+
+def lines_of(problems: Iterable[Problem], severity: Severity) -> list[str]:
+    """Return the lines of the problems with a severity. Nodes that did not answer are left out: every command lists them."""
+    return [
+        problem.line
+        for problem in problems
+        if problem.severity == severity and problem.kind != ProblemKind.UNANSWERED
+    ]
+
+
+def shortlist(
+    node: str, problems: Iterable[Problem], forgotten: Mapping[tuple[str, Severity], int]
+) -> list[Problem]:
+    """Return as many problems as fit a report, errors first. Further ones count those that are left out.
+
+    :param forgotten: by kind and severity, how many reports of problems the node has dropped
+    """
+    kinds: dict[str, list[Problem]] = {}
+    for problem in sorted(problems, key=lambda problem: problem.severity != "error"):
+        kinds.setdefault(problem.kind, []).append(problem)
+    listed: list[Problem] = []
+    for kind, of_kind in kinds.items():
+        fitting = _fitting(
+            of_kind[: ROUTES_LISTED_MAX if kind in (ProblemKind.BRIDGE, ProblemKind.BACKLOG) else LISTED_MAX]
+        )
+        listed += fitting
+        left_out = Counter[Severity](problem.severity for problem in of_kind[len(fitting) :])
+        for severity, count in left_out.items():
+            text = f"{node}: {count} more {_NOUNS[severity]} of the kind `{kind}` are not listed"
+            listed.append(Problem(kind, node, "", text, "", severity, count))
+    for (kind, severity), count in forgotten.items():
+        text = (
+            f"{node}: {count} reports of {_NOUNS[severity]} of the kind `{kind}` were dropped, because too many were"
+            " open. It is not known whether they still hold"
+        )
+        listed.append(Problem(kind, node, "", text, "", severity))
+    return listed
+
+
+def without_free_text(node: str, problems: Iterable[Problem]) -> list[Problem]:
+    """Return the problems of a report for somebody who may not read everything.
+
+    A free text, such as that of an exception, can name any route and hold any value. Such problems are only counted.
+    """
+    shown: list[Problem] = []
+    withheld = Counter[tuple[str, Severity]]()
+    for problem in problems:
+        if problem.kind not in _FIXED_TEXT_KINDS:
+            withheld[problem.kind, problem.severity] += problem.count
+        elif (problem.kind, problem.subject) == (ProblemKind.SILENT, FAILED):
+            shown.append(msgspec.structs.replace(problem, text=f"{problem.node} has failed and ended"))
+        else:
+            shown.append(problem)
+    for (kind, severity), count in withheld.items():
+        text = f"{node}: {_NOUNS[severity]} of the kind `{kind}` whose texts are withheld: {count}"
+        shown.append(Problem(kind, node, "", text, "run `meshfold status` as the operator", severity, count))
+    return shown
+
+
+def _fitting(problems: list[Problem]) -> list[Problem]:
+    fitting: list[Problem] = []
+    chars = 0
+    for problem in problems:
+        if chars > LISTED_CHARS_MAX:
+            break
+        fitting.append(msgspec.structs.replace(problem, text=problem.text[:TEXT_CHARS_MAX]))
+        chars += len(problem.subject) + len(fitting[-1].line)
+    return fitting

@@ -1,0 +1,221 @@
+"""The queries between a consumer and the host of its queue, and their answers. Each can be repeated without harm."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from meshfold_core.flow.mailbox import GroupSnapshot
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
+from meshfold_mesh.protocol.consumers import LetterRow
+
+__all__ = (
+    "DELAY_S_MAX",
+    "JOBS_MAX",
+    "JOB_BYTES_MAX",
+    "QUEUE_CANCEL",
+    "QUEUE_LEASE",
+    "QUEUE_LEAVE",
+    "QUEUE_PURGE",
+    "QUEUE_SETTLE",
+    "REASON_CHARS_MAX",
+    "SILENT_S",
+    "TASK",
+    "Cancel",
+    "Cancelled",
+    "JobLease",
+    "LeaseQuery",
+    "Leased",
+    "LeaveQuery",
+    "MemberQuery",
+    "Outcome",
+    "PurgeQueue",
+    "QueuePurged",
+    "QueueSnapshot",
+    "SettleQuery",
+    "Settled",
+)
+
+#: The name of a queue's only task.
+TASK: Final = "queue"
+#: Jobs in one query or answer.
+JOBS_MAX: Final = 1024
+#: The largest job with its metadata, and the largest result.
+JOB_BYTES_MAX: Final = 256 * 1024
+REASON_CHARS_MAX: Final = 500
+DELAY_S_MAX: Final = 366 * 86_400.0
+#: Seconds without a query after which a consumer loses its leases.
+SILENT_S: Final = 6.0
+
+_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
+#: A `Schema.description`.
+_Description = Annotated[bytes, msgspec.Meta(max_length=JOB_BYTES_MAX)]
+#: More than a queue can hold.
+_Tickets = Annotated[list[Count], msgspec.Meta(max_length=65_536)]
+
+
+class MemberQuery(ChangeRequest, frozen=True):
+    """A query of a consumer."""
+
+    queue: str
+    group: _Name
+    member: _Name
+
+
+class LeaseQuery(MemberQuery, frozen=True):
+    """`queue_lease`: join the group, show that the consumer is alive, and lease up to `count` jobs."""
+
+    count: Annotated[int, msgspec.Meta(ge=0, le=JOBS_MAX)]
+    #: the id of the schema in which the consumer expects jobs. It gets none from a host with another one
+    reads: Annotated[bytes, msgspec.Meta(max_length=8)]
+    #: the schema of its results, if it has any
+    results: _Description = b""
+    #: of the queue that gave the following tickets
+    incarnation: bytes = b""
+    #: the leases that the consumer knows: of jobs that it has not handed to the user's code, and of those that it has
+    waiting: _Tickets = []
+    running: _Tickets = []
+
+
+class LeaveQuery(MemberQuery, frozen=True):
+    """`queue_leave`: return the consumer's jobs. Only those that are `running` use up an attempt."""
+
+    running: _Tickets = []
+
+
+class JobLease(Record, array_like=True, frozen=True):
+    """The right to process one job. It lasts as long as the consumer keeps asking."""
+
+    ticket: int
+    attempt: int
+    #: whether the consumer must have the outcome `start` committed before it hands the job to the user's code
+    doubtful: bool
+
+
+class Leased(Record, frozen=True):
+    """The consumer's leases that it did not know."""
+
+    incarnation: bytes
+    leases: list[JobLease]
+    #: their packed events
+    jobs: bytes
+    #: the tickets that it knew, but no longer holds
+    ended: list[int]
+    #: the description of the schema of the jobs, if that is not the expected one
+    schema: bytes = b""
+    #: why the host does not take the consumer's results, so that it gets no jobs
+    mismatch: str = ""
+
+
+class Outcome(ChangeRequest, array_like=True, frozen=True):
+    """What a consumer does with a lease. All but `start` end it. `release` uses up no attempt."""
+
+    ticket: Count
+    how: Literal["ack", "retry", "poison", "release", "start"]
+    result: Annotated[bytes, msgspec.Meta(max_length=JOB_BYTES_MAX)] | None = None
+    reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)] = ""
+    #: until the next delivery; None: the queue's backoff for `retry`, and no time for `release`
+    delay_s: Annotated[float, msgspec.Meta(ge=0, le=DELAY_S_MAX)] | None = None
+
+
+class SettleQuery(MemberQuery, frozen=True):
+    """`queue_settle`: end leases. A consumer numbers these queries, and repeats each until it is answered."""
+
+    incarnation: bytes
+    number: Count
+    outcomes: Annotated[list[Outcome], msgspec.Meta(max_length=JOBS_MAX)]
+    #: the schema of the results
+    results: _Description = b""
+
+
+class Settled(Record, frozen=True):
+    """The tickets whose leases had ended, and those whose results were refused. All other outcomes are committed."""
+
+    expired: list[int]
+    refused: list[int] = []
+
+
+class QueueSnapshot(Record, frozen=True):
+    """The present state of a queue.
+
+    :param node: the node that runs it
+    :param route: the route of its jobs
+    :param depth: jobs that wait or are leased. If it is `capacity` or more, further jobs may wait in the route
+    :param delayed: how many of them wait for their time, or behind a backoff. With several groups, the highest such number
+    :param oldest_age: seconds since the oldest of them entered the queue
+    :param dead: the number of dead letters
+    :param dead_letters: the newest 100 of them, each with its `event` id, `group`, `reason`, `attempts` and `at_ms`
+    :param counters: those of `TaskStatus`, jobs that `expired` or were `redriven`, `cancelled` or `purged`, and
+        `cancellations_dropped`: those that had to make room for newer ones
+    """
+
+    name: str
+    node: str
+    route: str
+    depth: int
+    delayed: int
+    capacity: int
+    oldest_age: float
+    groups: tuple[GroupSnapshot, ...]
+    dead: int
+    dead_letters: tuple[LetterRow, ...]
+    counters: dict[str, int]
+
+
+class Cancel(ChangeRequest, frozen=True):
+    """`queue_cancel`: remove jobs, wherever they are."""
+
+    queue: str
+    #: identifies the request, so that it happens once
+    request: Annotated[str, msgspec.Meta(max_length=32)]
+    jobs: Annotated[list[_Name], msgspec.Meta(max_length=JOBS_MAX)]
+
+
+class Cancelled(Record, frozen=True):
+    """How many of the jobs were in the queue, or dead letters."""
+
+    cancelled: int
+
+
+class PurgeQueue(ChangeRequest, frozen=True):
+    """`queue_purge`: remove jobs and dead letters for a moment. Repeat it until it has `finished`."""
+
+    queue: str
+
+
+class QueuePurged(Record, frozen=True):
+    """The counter `purged` before and after a query, and whether the route has no further jobs."""
+
+    before: int
+    after: int
+    finished: bool
+
+
+QUEUE_LEASE: Final = Call(
+    "queue_lease", LeaseQuery, Leased, answered_by="node", timeout_s=4.0, repeatable=True, changes_mesh=True
+)
+QUEUE_SETTLE: Final = Call(
+    "queue_settle",
+    SettleQuery,
+    Settled,
+    answered_by="node",
+    timeout_s=4.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+QUEUE_LEAVE: Final = Call(
+    "queue_leave", LeaveQuery, Nothing, answered_by="node", timeout_s=4.0, repeatable=True, changes_mesh=True
+)
+QUEUE_CANCEL: Final = Call(
+    "queue_cancel", Cancel, Cancelled, answered_by="node", timeout_s=4.0, repeatable=True, changes_mesh=True
+)
+QUEUE_PURGE: Final = Call(
+    "queue_purge",
+    PurgeQueue,
+    QueuePurged,
+    answered_by="node",
+    timeout_s=4.0,
+    repeatable=True,
+    changes_mesh=True,
+)

@@ -1,0 +1,60 @@
+"""Replicas: several processes under the name of one member.
+
+Nouns
+- A **replica** is a member of its own, with its own keys. Its name is that of **its member**, `~`, and eight hex digits of its tag.
+- A member and its replicas are a **family**.
+
+Invariants
+- Only the voters give such a name, and only when the member asks for it.
+- A replica has the rights of its member, uses its quota, and is retired with it.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
+
+__all__ = ("REPLICAS_MAX", "REPLICA_ADMIT", "AdmitReplica", "AdmittedReplica", "member_of", "replica_name")
+
+#: The replicas of one member that are not retired.
+REPLICAS_MAX: Final = 64
+_SUFFIX: Final = re.compile(r"~[0-9a-f]{8}\Z")
+
+
+def replica_name(member: str, tag: bytes) -> str:
+    """Return the name of the replica with a tag."""
+    return f"{member}~{tag.hex()[:8]}"
+
+
+def member_of(name: str) -> str:
+    """Return the name of the member of a replica, and any other name as it is."""
+    return _SUFFIX.sub("", name) if "~" in name else name
+
+
+class AdmitReplica(ChangeRequest, frozen=True):
+    """Asks for the identity of a new replica of the sender. The fields are those of `ReplicaKeys`."""
+
+    node_pub: bytes
+    wrap_pub: bytes
+    login_pub: bytes
+    node_signature: bytes
+    login_signature: bytes
+
+
+class AdmittedReplica(Record, frozen=True):
+    """What a joining node gets: an encoded `JoinDocument`."""
+
+    document: bytes
+
+
+REPLICA_ADMIT: Final = Call(
+    "replica_admit",
+    AdmitReplica,
+    AdmittedReplica,
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=True,
+)

@@ -1,0 +1,202 @@
+"""The rows of a node's report. There are some for each route, so they are asked for in pages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Any, Final, Literal, get_args
+
+import msgspec
+
+from meshfold_core.model.route import Secrecy
+from meshfold_mesh.protocol.call import Call, Record
+from meshfold_mesh.protocol.figures import Counts, Figure, Measure, Name
+
+__all__ = (
+    "ONLY_MAX",
+    "ROWS",
+    "SECTIONS",
+    "AskRows",
+    "BridgeRow",
+    "FlowRow",
+    "Latencies",
+    "OutboxRow",
+    "QueueRow",
+    "RouteRow",
+    "Rows",
+    "Section",
+    "join_rows",
+)
+
+#: The name of a list in `Rows`.
+Section = Literal["routes", "flow", "queues", "bridges", "outboxes"]
+SECTIONS: Final[tuple[Section, ...]] = get_args(Section)
+#: Routes that one request may name.
+ONLY_MAX: Final = 256
+
+
+class RouteRow(Record, frozen=True, kw_only=True):
+    """A route that a node knows."""
+
+    route: Name
+    address: Name
+    #: a key of `Rows.schemas`
+    schema_id: Name
+    secrecy: Secrecy
+    direction: Literal["local", "share", "read"]
+    #: whether the node sends it to plain readers
+    live: bool
+    published: Figure
+
+
+class FlowRow(Record, frozen=True, kw_only=True, omit_defaults=True):
+    """What one reader has got of one incarnation of a producer: `offered = delivered + dropped + pending + unexplained`.
+
+    A reader that has heard no producer has one row, in which `producer` and `incarnation` are empty. So has a consumer of a route with placeholders.
+    """
+
+    route: Name
+    #: the name of the reading node
+    reader: Name
+    #: the id in hex, and the name
+    producer: Name
+    producer_name: Name
+    incarnation: Name
+    #: whether the incarnation has ended. If it is only `silent`, it may still run
+    ended: bool
+    published: Figure
+    offered: Figure
+    delivered: Figure
+    #: latest values that were delivered when the reader attached
+    replayed: Figure
+    #: by reason
+    dropped: Counts
+    #: dropped events that a live reader got later, as latest values
+    refetched: Figure
+    pending: Figure
+    unexplained: Figure
+    #: how many more events a producer that did not stop cleanly may have published
+    unknown_tail: Figure
+    #: of the whole route. Each row of a reader repeats them
+    rate_hz: Measure
+    latency_ms: dict[Name, Measure]
+    #: for a reader of the store, the age of its next event; it is unknown while the store is silent
+    behind_s: Measure
+    behind_unknown: bool
+    silent: bool | None = None
+    #: for a reader of the store: the id of the node that stored the newest batch, and whether it heard of a clean stop
+    sender: Name | None = None
+    stopped_cleanly: bool | None = None
+    #: `WORK/TASK`, if a task reads the route
+    task: Name | None = None
+    #: further events that the reader accepts, if that is known
+    credit: Figure | None = None
+    #: the latest value as a short text, if it was asked for and may be opened
+    latest: Name | None = None
+
+
+class QueueRow(Record, frozen=True, kw_only=True, omit_defaults=True):
+    """The readers of one kind inside a node, such as streams or windows. They are summed, because there may be any number."""
+
+    route: Name
+    #: the name of the node
+    reader: Name
+    kind: Name
+    edges: Figure
+    offered: Figure
+    delivered: Figure
+    dropped: Counts
+    depth: Figure
+    #: the part of `depth` that is a backlog. An operator holds events on purpose
+    waiting: Figure
+    task: Name | None = None
+
+
+class Latencies(Record, frozen=True):
+    """All latencies since the start. `counts` has one more entry than `bounds_s`, for the rest."""
+
+    bounds_s: Annotated[list[Measure], msgspec.Meta(max_length=64)]
+    counts: Annotated[list[Figure], msgspec.Meta(max_length=65)]
+    sum_s: Measure
+
+
+class BridgeRow(Record, frozen=True, kw_only=True, omit_defaults=True):
+    """A bridge through which a route leaves or arrives."""
+
+    route: Name
+    direction: Literal["in", "out"]
+    state: Name
+    events: Figure
+    frames: Figure
+    pending: Figure
+    dropped: Counts
+    keys_evicted: Figure
+    #: how long events have been waiting without one leaving
+    stalled_s: Measure = 0.0
+    latency: Latencies | None = None
+    #: the id of the trace of a recent event
+    trace: Name | None = None
+
+
+class OutboxRow(Record, frozen=True, kw_only=True):
+    """The outboxes of a durable route at its producer. `backlog`, `unsent` and `unconfirmed` count batches."""
+
+    route: Name
+    events: Figure
+    backlog: Figure
+    unsent: Figure
+    unconfirmed: Figure
+    entries: Figure
+    #: events that were stored again, because the broker had lost them
+    refilled: Figure
+    outbox_bytes: Figure
+    outbox_limit_bytes: Figure
+
+
+class Rows(Record, frozen=True, omit_defaults=True):
+    """The rows of some routes, in the order of their names. All rows of a route are on the same page."""
+
+    routes: list[RouteRow] = []
+    flow: list[FlowRow] = []
+    queues: list[QueueRow] = []
+    bridges: list[BridgeRow] = []
+    outboxes: list[OutboxRow] = []
+    #: the `after` of the next page; None on the last one
+    next: Name | None = None
+    #: the `Schema.descriptor` for each id in `routes`. Most routes share theirs with others
+    schemas: dict[Name, dict[str, Any]] = {}
+
+
+class AskRows(Record, frozen=True, omit_defaults=True):
+    """Asks for one page. It has only routes whose metadata the sender may read."""
+
+    #: a node ignores those that it does not know
+    sections: Annotated[tuple[str, ...], msgspec.Meta(max_length=16)]
+    #: the routes, as `Route.text`; None for all
+    only: Annotated[list[Name], msgspec.Meta(max_length=ONLY_MAX)] | None = None
+    #: whether only routes that are not encrypted are wanted
+    only_plaintext: bool = False
+    #: whether `FlowRow.latest` is wanted
+    values: bool = False
+    after: Name = ""
+
+
+def join_rows(parts: Iterable[Rows], following: str | None = None) -> Rows:
+    """Return the rows of several pages as one, whose `next` is `following`."""
+    joined = Rows([], [], [], [], [], following, {})
+    for part in parts:
+        joined.schemas.update(part.schemas)
+        for section in SECTIONS:
+            getattr(joined, section).extend(getattr(part, section))
+    return joined
+
+
+ROWS: Final = Call(
+    "rows",
+    AskRows,
+    Rows,
+    answered_by="node",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+    about_routes=True,
+)

@@ -1,0 +1,672 @@
+"""What nodes and voters say to each other about durable routes."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+
+from meshfold_core.model.route import Route
+from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
+from meshfold_mesh.base.durations import duration_text
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
+from meshfold_mesh.protocol.live import ChunkQuery
+from meshfold_mesh.protocol.paging import ROUTES_MAX, Page, RouteName
+
+__all__ = (
+    "CHECKED_MAX",
+    "CREDIT_BYTES",
+    "DURABLE_ACKNOWLEDGE",
+    "DURABLE_CHECK",
+    "DURABLE_CHUNK",
+    "DURABLE_DECLARE",
+    "DURABLE_FOLLOW",
+    "DURABLE_GENERATION",
+    "DURABLE_KEEP",
+    "DURABLE_PROVE",
+    "DURABLE_PULL",
+    "DURABLE_PURGE",
+    "DURABLE_QUOTA",
+    "DURABLE_ROUTES",
+    "DURABLE_SCHEMA",
+    "DURABLE_SET_QUOTA",
+    "DURABLE_STATE",
+    "DURABLE_STORE",
+    "DURABLE_TRIM",
+    "DURABLE_USAGE",
+    "FOLLOWED_MAX",
+    "PULL_BYTES_MAX",
+    "PULL_ENTRIES_MAX",
+    "PULL_UNUSED_S",
+    "SIZE_BYTES",
+    "SIZE_BYTES_MIN",
+    "WRITERS_TOLD_MAX",
+    "Acknowledge",
+    "Acknowledged",
+    "AcknowledgingPartitions",
+    "Anchor",
+    "AskGeneration",
+    "AskSchema",
+    "AskState",
+    "CheckStream",
+    "Checked",
+    "ChunkWriter",
+    "Declare",
+    "Declared",
+    "Described",
+    "FetchChunk",
+    "FollowRoutes",
+    "Following",
+    "Generation",
+    "Keep",
+    "ListRoutes",
+    "ListedRoute",
+    "NodeUsage",
+    "Proof",
+    "Prove",
+    "PullEntries",
+    "Purge",
+    "Purged",
+    "Quota",
+    "Retention",
+    "RoutePage",
+    "RouteState",
+    "SetQuota",
+    "SoughtEntry",
+    "StateAnswer",
+    "StoreSummary",
+    "StoreUsage",
+    "Trim",
+    "Trimmed",
+    "WantedRetention",
+    "Writer",
+    "chunk_id",
+    "list_routes",
+)
+
+
+#: The limit of a route that names no size.
+SIZE_BYTES: Final = 256 * 1024 * 1024
+SIZE_BYTES_MIN: Final = 1024 * 1024
+#: What a node may store before it has heard of its quota.
+CREDIT_BYTES: Final = 4 * 1024 * 1024
+#: Routes that one consumer reads.
+FOLLOWED_MAX: Final = 64
+#: Writers that a new reader is told at once.
+WRITERS_TOLD_MAX: Final = 16
+#: The largest batch of a pull consumer, and the seconds without a request after which the server removes the consumer.
+PULL_ENTRIES_MAX: Final = 8192
+PULL_BYTES_MAX: Final = 64 * 1024 * 1024
+PULL_UNUSED_S: Final = 60
+#: Entries that one check of the stream looks for.
+CHECKED_MAX: Final = 1024
+
+_Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+
+
+class Retention(Record, frozen=True):
+    """How much of a route the store keeps. Beyond any limit the oldest entries are removed. None is no limit."""
+
+    age_s: Annotated[float, msgspec.Meta(gt=0, le=1e10)] | None = None
+    size_bytes: Annotated[int, msgspec.Meta(ge=SIZE_BYTES_MIN, le=2**50)] = SIZE_BYTES
+    events: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)] | None = None
+
+    def longest(self, other: Retention) -> Retention:
+        """Return the retention that has the higher of each limit."""
+        return Retention(
+            None if self.age_s is None or other.age_s is None else max(self.age_s, other.age_s),
+            max(self.size_bytes, other.size_bytes),
+            None if self.events is None or other.events is None else max(self.events, other.events),
+        )
+
+    @property
+    def text(self) -> str:
+        """The limits in words."""
+        age = "for ever" if self.age_s is None else f"for {duration_text(int(self.age_s * 1000))}"
+        events = "" if self.events is None else f" and {self.events} events"
+        return f"{age}, up to {self.size_bytes / 2**20:g} MiB{events}"
+
+
+class WantedRetention(Retention, frozen=True, forbid_unknown_fields=True):
+    """The retention that a writer asks for. A limit that the voters do not know is refused."""
+
+
+class Anchor(Record, frozen=True, array_like=True):
+    """A message of the stream. A broker that lost data uses a number again, but not with the same time."""
+
+    seq: Count = 0
+    time_ns: Count = 0
+
+
+class Writer(Record, frozen=True):
+    """A node that declared a route, and its grants for it."""
+
+    identity: bytes
+    grants: list[bytes]
+
+
+class Declare(ChangeRequest, frozen=True):
+    """The query `durable_declare`: the sender is going to store a route."""
+
+    route: RouteName
+    contract: Annotated[str, msgspec.Meta(pattern=r"\A(at_least_once|effectively_once|latest)\Z")]
+    retention: WantedRetention
+    #: of its schema; with `large_schema_id`, only of its kind, name and version
+    description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)]
+    secrecy: Literal["sealed", "group", "none"]
+    #: `election:number` of the sender's leadership, and a voter's signature of it
+    token: str = ""
+    proof: bytes = b""
+    #: the id of a schema whose description is too large to be sent
+    large_schema_id: _Tag | None = None
+
+
+class Quota(Record, frozen=True):
+    """What a node has in the store up to a message of one generation, and what it may have."""
+
+    generation: str
+    counted_seq: Count
+    used_bytes: Count
+    limit_bytes: Count
+    #: what it may store behind that message before it has to ask again
+    credit_bytes: Count
+
+
+class Declared(Record, frozen=True):
+    """What a writer needs to store entries."""
+
+    stream: str
+    #: changes whenever the voters find that the broker has lost data
+    generation: str
+    #: authenticates the labels of this writer
+    ticket: bytes
+    #: the schema that the voters have admitted
+    schema_id: bytes = b""
+    #: the retention that holds, and the quota of the writer
+    retention: Retention | None = None
+    quota: Quota | None = None
+    #: of the route's key, so that a writer that was away does not send under one that was replaced
+    key_epochs: tuple[int, ...] = ()
+    #: the highest run in the labels of this writer
+    last_run: int = 0
+
+
+class FollowRoutes(Record, frozen=True):
+    """The query `durable_follow`: deliver routes to a subject in the sender's inbox. They may have placeholders."""
+
+    routes: Annotated[list[str], msgspec.Meta(min_length=1, max_length=FOLLOWED_MAX)]
+    #: the last token of that subject
+    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+    after: Anchor
+    #: where to begin if `after` is not in the stream, by the broker's clock; 0 is the first entry, None the newest
+    since_ns: Count | None
+    #: a backlog of more entries gets a pull consumer; None always gets a push consumer
+    pushed_max: Count | None = None
+    #: the `inbox` of an earlier query of the sender, whose pull consumer is no longer needed
+    replaces: Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{32})?\Z")] = ""
+
+
+class PullEntries(Record, frozen=True):
+    """The query `durable_pull`: let the sender's pull consumer deliver a batch, to the subject `inbox.batch` in the sender's inbox."""
+
+    stream: Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_-]{1,255}\Z")]
+    #: as in the query that has created the consumer
+    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+    batch: Count
+    entries: Annotated[int, msgspec.Meta(ge=1, le=PULL_ENTRIES_MAX)]
+    size_bytes: Annotated[int, msgspec.Meta(ge=1, le=PULL_BYTES_MAX)]
+
+
+class RouteState(Record, frozen=True):
+    """A route as the voters know it."""
+
+    contract: str
+    retention: Retention
+    schema: dict[str, object]
+    secrecy: str
+    #: the highest fencing token that a writer has shown
+    token: int
+    events: int
+    size_bytes: int
+    #: the number of the newest entry that was removed because of the retention
+    expired_seq: int
+    #: the highest number that an owner has named when it trimmed the route; it stays when the broker loses data
+    mark: int = 0
+    #: the events that were removed in this generation of the stream, and the last entry that `events` includes
+    expired_events: Count = 0
+    newest: Anchor = Anchor()
+    generation: str = ""
+
+    def declare(self, route: Route[Any]) -> Route[Any]:
+        """Return a route with the options that a reader needs. A reader does not use the retention."""
+        return (
+            route.with_options(latest=True)
+            if self.contract == "latest"
+            else route.with_options(keep="forever")
+        )
+
+    def is_newer_than(self, version: int) -> bool:
+        """Return whether the schema that a producer has declared last has a higher version."""
+        declared = self.schema.get("version")
+        return isinstance(declared, int) and declared > version
+
+    def events_after(self, passed: int, generation: str) -> int | None:
+        """Return how many events follow the first `passed`, also expired ones. None if those were counted in another generation."""
+        if generation not in ("", self.generation):
+            return None
+        return max(0, self.expired_events + self.events - passed)
+
+
+class AskState(Record, frozen=True):
+    """The query `durable_state`."""
+
+    route: str
+    #: the sender misses events behind this entry, so the voters should check the route
+    gap_after: int | None = None
+
+
+class StateAnswer(Record, frozen=True):
+    """Contract, retention and usage of a route; None if it is not durable."""
+
+    state: RouteState | None
+
+
+class AskSchema(Record, frozen=True):
+    """The query `durable_schema`."""
+
+    route: str
+    schema_id: _Tag
+
+
+class Described(Record, frozen=True):
+    """The description of a schema that a route was declared with; empty if the voters have none."""
+
+    description: bytes
+
+
+class ListRoutes(Record, frozen=True):
+    """The query `durable_routes`: the durable routes that the sender may read, behind an address."""
+
+    after: str = ""
+    #: only those that it matches, as in a grant
+    pattern: RouteName = ">"
+    #: whether each is to have its `state`
+    states: bool = False
+
+
+class ListedRoute(Record, frozen=True):
+    """A durable route."""
+
+    address: str
+    contract: str
+    secrecy: Literal["sealed", "group", "none"]
+    state: RouteState | None = None
+
+
+class RoutePage(Record, frozen=True):
+    """Durable routes in the order of their addresses."""
+
+    routes: Page[ListedRoute]
+    #: whether further ones follow
+    more: bool
+
+
+class AskGeneration(Record, frozen=True):
+    """The queries `durable_generation` and `durable_quota`. They name a route that the sender owns, or for the first may read."""
+
+    route: str
+
+
+class Generation(Record, frozen=True):
+    """As in `Declared`."""
+
+    generation: str
+    quota: Quota | None = None
+
+
+class Following(Record, frozen=True):
+    """A new consumer."""
+
+    #: messages that it had to deliver when it was created
+    backlog: int
+    since_ns: int = 0
+    routes: dict[str, RouteState] = msgspec.field(default_factory=dict[str, RouteState])
+    #: some of the writers; `durable_prove` names the others
+    writers: list[Writer] = msgspec.field(default_factory=list[Writer])
+    #: the stream for `durable_pull`; empty for a push consumer
+    pull_from: str = ""
+
+
+class Prove(Record, frozen=True):
+    """The query `durable_prove`: the attestation of the entry `seq`, searched after the message `after`."""
+
+    route: str
+    producer: _Tag
+    seq: Count
+    after: Count
+    #: if given, the answer is `pending` only if the stream has an entry with this digest there
+    digest: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    #: whether the asker cannot go on until the proof `is_saved`, so that the voters should not wait for their next checkpoint
+    is_urgent: bool = False
+
+
+class Proof(Record, frozen=True):
+    """The result of that search.
+
+    `pending`: the voters have not come to the entry yet. `more`: ask again with `after`. `expired`: the retention has removed it.
+    """
+
+    result: Literal["found", "none", "pending", "more", "expired"]
+    writer: Writer | None = None
+    attestation: bytes = b""
+    after: int = 0
+    #: whether the control log has counted the attestation. Only then do the voters notice every loss of it, or of its entries
+    is_saved: bool = False
+
+
+class SoughtEntry(Record, frozen=True):
+    """An entry that should be in the stream."""
+
+    route: str
+    seq: Count
+    digest: bytes
+
+
+class CheckStream(Record, frozen=True):
+    """The query `durable_check`, of a link: check the stream now, and look for entries."""
+
+    entries: Annotated[list[SoughtEntry], msgspec.Meta(max_length=CHECKED_MAX)]
+
+
+class Checked(Record, frozen=True):
+    """The result of that check."""
+
+    generation: str
+    #: the routes that lack one of the entries
+    lost: list[str]
+    #: this leader notices the loss of an entry up to the first number, and any later leader up to the second
+    counted_seq: int
+    saved_seq: int
+
+
+class Trim(ChangeRequest, frozen=True):
+    """The query `durable_trim`: remove the entries of a state before a number, unless the generation has changed."""
+
+    route: str
+    before_seq: Count
+    generation: str
+    mark: Count = 0
+
+
+class Trimmed(Record, frozen=True):
+    """Whether the entries were removed."""
+
+    done: bool
+
+
+class Purge(ChangeRequest, frozen=True):
+    """The query `durable_purge`: remove everything of a route, and free its space."""
+
+    route: str
+
+
+class Purged(Record, frozen=True):
+    """What the route had in the stream when it was counted last."""
+
+    route: str
+    events: int
+    size_bytes: int
+
+
+class Keep(ChangeRequest, frozen=True):
+    """The query `durable_keep`: set the retention of a route, and pin it. None unpins it."""
+
+    route: str
+    retention: WantedRetention | None
+
+
+class SetQuota(ChangeRequest, frozen=True):
+    """The query `durable_set_quota`: fix the quota of a node. None gives it the shared one again."""
+
+    node: Annotated[str, msgspec.Meta(min_length=1, max_length=256)]
+    size_bytes: Count | None
+
+
+class NodeUsage(Record, frozen=True):
+    """What a node has in the store, and its quota."""
+
+    node: str
+    used_bytes: int
+    limit_bytes: int
+    #: whether an operator has set it
+    fixed: bool
+
+
+class StoreUsage(Record, frozen=True):
+    """The space for all quotas, what all nodes use, and the nodes that use most or have a fixed quota."""
+
+    pool_bytes: int
+    used_bytes: int
+    nodes: list[NodeUsage]
+
+
+class StoreSummary(Record, frozen=True):
+    """The settings and the size of the stream. All but the counts are missing while there is none."""
+
+    #: how many routes are durable, and how often the broker has lost data
+    routes: int
+    losses: int
+    #: its name
+    stream: str | None = None
+    replicas: int | None = None
+    max_bytes: int | None = None
+    size_bytes: int = 0
+    #: the servers with a replica that was not heard lately
+    away: tuple[str, ...] = ()
+
+
+class AcknowledgingPartitions(ChangeRequest, frozen=True):
+    """Some partitions of a consumer. It has an event only when all of its partitions have."""
+
+    consumer: Annotated[str, msgspec.Meta(max_length=128)]
+    total: Annotated[int, msgspec.Meta(ge=1, le=64)]
+    numbers: Annotated[list[Annotated[int, msgspec.Meta(ge=0, lt=64)]], msgspec.Meta(max_length=64)]
+
+
+class Acknowledge(ChangeRequest, frozen=True):
+    """The query `durable_acknowledge`, to a producer: the sender has its events up to a number."""
+
+    route: str
+    incarnation: _Tag
+    seq: Count
+    #: `read` only asks whether the producer waits for `stored`
+    level: Literal["read", "stored", "replicated"]
+    #: the timestamp of a snapshot, if `seq` counts its parts instead. A link cannot see which events they replace
+    snapshot: int = 0
+    #: those that have the events, if the sender's consumer has partitions
+    partitions: AcknowledgingPartitions | None = None
+
+
+class Acknowledged(Record, frozen=True):
+    """The answer of a producer."""
+
+    #: whether it waits until one of these events is `stored`
+    is_awaited: bool = False
+
+
+class FetchChunk(Record, frozen=True):
+    """The query `durable_chunk`: let the broker send the first message with a chunk, after a number, to the sender's inbox."""
+
+    chunk: ChunkQuery
+    producer: _Tag
+    after: Count
+    #: the last two tokens of the subject
+    inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\.[0-9a-f]{16}\Z")]
+
+
+class ChunkWriter(Record, frozen=True):
+    """The identity record of the producer of a chunk."""
+
+    identity: bytes
+
+
+async def list_routes(
+    ask: Callable[[ListRoutes], Awaitable[RoutePage]], pattern: str = ">", *, states: bool = False
+) -> list[ListedRoute]:
+    """Return the routes of all pages of `durable_routes`. Raises what `ask` does."""
+    listed: list[ListedRoute] = []
+    while len(listed) < ROUTES_MAX:
+        page = await ask(ListRoutes(listed[-1].address if listed else "", pattern, states))
+        listed += page.routes
+        if not page.more or not page.routes:
+            break
+    return listed
+
+
+def chunk_id(producer: bytes, chunk: ChunkQuery) -> bytes:
+    """Return the name of a chunk among the stored ones of its route."""
+    name = f"{chunk.reference} {chunk.number} {chunk.offset}"
+    return hashlib.sha256(producer + name.encode()).digest()[:16]
+
+
+DURABLE_DECLARE: Final = Call(
+    "durable_declare",
+    Declare,
+    Declared,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+DURABLE_FOLLOW: Final = Call(
+    "durable_follow",
+    FollowRoutes,
+    Following,
+    answered_by="voter",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_PULL: Final = Call(
+    "durable_pull",
+    PullEntries,
+    Nothing,
+    answered_by="voter",
+    timeout_s=5.0,
+    repeatable=False,
+    changes_mesh=False,
+    is_frequent=True,
+)
+DURABLE_CHUNK: Final = Call(
+    "durable_chunk",
+    FetchChunk,
+    ChunkWriter,
+    answered_by="voter",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_PROVE: Final = Call(
+    "durable_prove", Prove, Proof, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=False
+)
+DURABLE_STATE: Final = Call(
+    "durable_state",
+    AskState,
+    StateAnswer,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_SCHEMA: Final = Call(
+    "durable_schema",
+    AskSchema,
+    Described,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_ROUTES: Final = Call(
+    "durable_routes",
+    ListRoutes,
+    RoutePage,
+    answered_by="voter",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_GENERATION: Final = Call(
+    "durable_generation",
+    AskGeneration,
+    Generation,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_CHECK: Final = Call(
+    "durable_check",
+    CheckStream,
+    Checked,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_TRIM: Final = Call(
+    "durable_trim", Trim, Trimmed, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=True
+)
+DURABLE_PURGE: Final = Call(
+    "durable_purge", Purge, Purged, answered_by="leader", timeout_s=15.0, repeatable=False, changes_mesh=True
+)
+DURABLE_QUOTA: Final = Call(
+    "durable_quota",
+    AskGeneration,
+    Quota,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_USAGE: Final = Call(
+    "durable_usage",
+    Nothing,
+    StoreUsage,
+    answered_by="leader",
+    timeout_s=15.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_SET_QUOTA: Final = Call(
+    "durable_set_quota",
+    SetQuota,
+    NodeUsage,
+    answered_by="leader",
+    timeout_s=15.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+DURABLE_KEEP: Final = Call(
+    "durable_keep", Keep, Retention, answered_by="leader", timeout_s=15.0, repeatable=True, changes_mesh=True
+)
+DURABLE_STORE: Final = Call(
+    "durable_store",
+    Nothing,
+    StoreSummary,
+    answered_by="voter",
+    timeout_s=3.0,
+    repeatable=True,
+    changes_mesh=False,
+)
+DURABLE_ACKNOWLEDGE: Final = Call(
+    "durable_acknowledge",
+    Acknowledge,
+    Acknowledged,
+    answered_by="node",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
+)

@@ -1,0 +1,124 @@
+"""The spans of a trace, as the nodes keep them. They need no collector."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from meshfold_mesh.protocol.call import Call, Record
+from meshfold_mesh.protocol.figures import Figure, Name
+from meshfold_mesh.protocol.lineage import DEPTH_MAX
+
+__all__ = (
+    "NEW_SPANS",
+    "NO_TRACE",
+    "TRACE",
+    "AskNewSpans",
+    "AskTrace",
+    "NewSpans",
+    "Span",
+    "SpanKind",
+    "SpanLink",
+    "Trace",
+    "TracedSpan",
+    "merge_spans",
+)
+
+SpanKind = Literal["PRODUCER", "INTERNAL", "CLIENT", "SERVER", "CONSUMER"]
+#: The kind decides between equal times, so that a cause comes before its effect.
+_ORDER: Final = {"PRODUCER": 0, "INTERNAL": 0, "CLIENT": 1, "SERVER": 2, "CONSUMER": 3}
+
+
+class SpanLink(Record, frozen=True):
+    """A further cause of a span."""
+
+    trace_id: Name
+    span_id: Name
+
+
+class Span(Record, frozen=True, kw_only=True):
+    """One step of an event, at the node or server `service`. Ids are in hex."""
+
+    service: Name
+    name: str
+    kind: SpanKind
+    span_id: Name
+    parent: Name | None
+    links: list[SpanLink]
+    start_ns: Figure
+    end_ns: Figure
+    event: Name | None
+    route: Name
+    error: str | None
+    attributes: dict[Name, str | int | tuple[str, ...]]
+
+
+class Trace(Record, frozen=True):
+    """The spans of a trace, oldest first, and the event by which it was found. `trace_id` is None if it is unknown."""
+
+    trace_id: Name | None
+    event: Name | None
+    spans: list[Span]
+
+
+NO_TRACE: Final = Trace(None, None, [])
+
+
+class AskTrace(Record, frozen=True, omit_defaults=True):
+    """Asks for the newest trace that matches all of the given id, event and route."""
+
+    trace: str = ""
+    event: str = ""
+    route: str = ""
+    #: how many more links may pass the query on
+    depth: Annotated[int, msgspec.Meta(ge=0, le=DEPTH_MAX)] = DEPTH_MAX
+
+
+TRACE: Final = Call(
+    "trace",
+    AskTrace,
+    Trace,
+    answered_by="node",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
+    about_routes=True,
+)
+
+
+class TracedSpan(Record, frozen=True):
+    """A span, with the id of its trace."""
+
+    trace_id: Name
+    span: Span
+
+
+class AskNewSpans(Record, frozen=True):
+    """Asks for the spans that a node has recorded since an earlier answer."""
+
+    #: by `run`, the last `place` of each node
+    places: dict[Name, Figure] = {}
+
+
+class NewSpans(Record, frozen=True):
+    """The next spans of a node. `place` counts all that this run of it has recorded up to the last of them."""
+
+    run: Name
+    place: Figure
+    spans: list[TracedSpan]
+    #: those that it no longer has
+    missed: Figure = 0
+
+
+NEW_SPANS: Final = Call(
+    "new_spans", AskNewSpans, NewSpans, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+)
+
+
+def merge_spans(traces: Iterable[Trace]) -> list[Span]:
+    """Return the spans that several nodes have of a trace, oldest first."""
+    # The spans of another site can come through several links.
+    spans = {(span.service, span.span_id, span.start_ns): span for trace in traces for span in trace.spans}
+    return sorted(spans.values(), key=lambda span: (span.start_ns, _ORDER[span.kind], span.service))

@@ -1,0 +1,164 @@
+"""Calls that change the voters and their grace period.
+
+A `voter_state` is an encoded `VoterState`: signed voter lists, proposals and certificates, which the recipient verifies.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
+from meshfold_mesh.protocol.policy import SignedChange
+
+__all__ = (
+    "RAFT_CHANNEL",
+    "VOTER_APPOINT",
+    "VOTER_CHANGE",
+    "VOTER_GRACE",
+    "VOTER_READY",
+    "VOTER_SIGN",
+    "VOTER_STATE",
+    "Appoint",
+    "ChangeVoters",
+    "GracePeriod",
+    "LeaderPosition",
+    "ListSignature",
+    "Replica",
+    "SetGrace",
+    "VoterListing",
+    "VoterProgress",
+    "VoterRow",
+)
+
+
+class Replica(Record, frozen=True):
+    """What a node says about its part as a voter or learner."""
+
+    #: of its issuer; empty if it has none
+    certificate: bytes
+    voter_state: bytes
+    #: the last entry of the control log that it has applied; None if it keeps no log
+    applied: Count | None
+    leads: bool
+    trouble: str
+
+
+class VoterRow(Record, frozen=True):
+    """A voter or learner, with what it says about itself."""
+
+    name: str
+    id: str
+    role: Literal["leader", "follower", "learner"]
+    responds: bool
+    #: the last entry of the control log that it has applied
+    applied: int | None
+    trouble: str
+
+
+class VoterListing(Record, frozen=True):
+    """The voters of a mesh."""
+
+    #: of the signed voter list
+    number: int
+    leader: str | None
+    #: None if this node has no policy
+    grace_s: float | None
+    #: when the term of their issuers ends, unless a majority of them renews it
+    issuers_until_ms: int
+    voters: list[VoterRow]
+
+
+class Appoint(ChangeRequest, frozen=True):
+    """Gives a member the issuer that a proposed voter list names for it."""
+
+    voter_state: bytes
+    proposal: bytes
+    #: of the authority's folder, by path
+    files: dict[str, bytes]
+
+
+class ChangeVoters(ChangeRequest, frozen=True):
+    """Finishes a change that was decided, then takes the proposal as far as possible, if there is one."""
+
+    proposal: bytes = b""
+
+
+class VoterProgress(Record, frozen=True):
+    """How far a change of the voters has come."""
+
+    #: why the proposal is not in force yet
+    waiting: str
+    voter_state: bytes
+
+
+class LeaderPosition(ChangeRequest, frozen=True):
+    """What a voter must know before it takes part in a change: the leader's log up to an index, and its voter lists."""
+
+    index: Count
+    voter_state: bytes
+
+
+class ListSignature(Record, frozen=True):
+    """A voter's signature of the list that its log has as the next one."""
+
+    signature: bytes
+
+
+class SetGrace(ChangeRequest, frozen=True):
+    """How long routes keep working without a voter."""
+
+    seconds: float
+
+
+class GracePeriod(Record, frozen=True):
+    """The grace period in seconds."""
+
+    grace_s: float
+
+
+VOTER_STATE: Final = Call(
+    "voter_state", Nothing, Replica, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+)
+VOTER_APPOINT: Final = Call(
+    "voter_appoint", Appoint, Nothing, answered_by="node", timeout_s=5.0, repeatable=False, changes_mesh=True
+)
+VOTER_CHANGE: Final = Call(
+    "voter_change",
+    ChangeVoters,
+    VoterProgress,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+VOTER_READY: Final = Call(
+    "voter_ready",
+    LeaderPosition,
+    Nothing,
+    answered_by="voter",
+    timeout_s=2.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+VOTER_SIGN: Final = Call(
+    "voter_sign",
+    LeaderPosition,
+    ListSignature,
+    answered_by="voter",
+    timeout_s=2.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+VOTER_GRACE: Final = Call(
+    "voter_grace",
+    SetGrace,
+    SignedChange[GracePeriod],
+    answered_by="leader",
+    timeout_s=10.0,
+    repeatable=True,
+    changes_mesh=True,
+)
+#: The voter accepts Raft messages on the secure channel that this request has set up.
+RAFT_CHANNEL: Final = Call(
+    "raft_channel", Nothing, Nothing, answered_by="voter", timeout_s=5.0, repeatable=True, changes_mesh=False
+)

@@ -1,0 +1,71 @@
+"""What both ends of a call use: its values as they travel, and its deadline."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Generator
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+from meshfold_core.model.arguments import check_size
+from meshfold_core.model.route import Route
+from meshfold_mesh.base.converters import Converters, sent_description
+from meshfold_mesh.protocol.invocations import TypedValue
+from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
+
+__all__ = ("ValueReader", "serving_for", "time_left_s", "typed_value")
+
+T = TypeVar("T")
+
+
+def typed_value(route: Route[Any], value: object, what: str) -> TypedValue:
+    """Encode a request or an answer.
+
+    :raises EncodeError: if it does not fit the schema
+    :raises TooLarge: if it has more than 512 KiB
+    """
+    data = route.encode_value(value)
+    check_size(what, len(data), VALUE_BYTES_MAX, "publish it, and send its event's id", route.text)
+    return TypedValue(data, route.schema.id, sent_description(route.schema))
+
+
+class ValueReader(Generic[T]):
+    """Decodes the requests or the answers of a call, also those of a compatible schema."""
+
+    def __init__(self, route: Route[T]) -> None:
+        self.route = route
+        self._converters = Converters(route)
+
+    def read(self, value: TypedValue) -> T:
+        """Return a value in this schema. Raises `SchemaMismatch` or `DecodeError` if it does not fit."""
+        return self.route.schema.decode(self._converters.find(value.schema_id, value.description)(value.data))
+
+
+@dataclass(slots=True)
+class _Deadline:
+    #: by the monotonic clock
+    end_s: float
+
+
+_deadline: ContextVar[_Deadline | None] = ContextVar("meshfold deadline", default=None)
+
+
+@contextlib.contextmanager
+def serving_for(seconds: float) -> Generator[None]:
+    """Give a deadline to the calls that are made in this block. Tasks that outlive the block lose it."""
+    deadline = _Deadline(time.monotonic() + seconds)
+    token = _deadline.set(deadline)
+    try:
+        yield
+    finally:
+        deadline.end_s = math.inf
+        _deadline.reset(token)
+
+
+def time_left_s() -> float:
+    """Return the time until the deadline of the call that is being served. It is infinite outside of one."""
+    deadline = _deadline.get()
+    return math.inf if deadline is None else max(0.0, deadline.end_s - time.monotonic())

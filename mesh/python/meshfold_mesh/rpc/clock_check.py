@@ -1,0 +1,202 @@
+"""Compares this machine's clock with those of other nodes, and reports it if it is wrong.
+
+A node asks the voters. A voter asks the other voters, and a single voter the members that it hears. The median decides which
+clock is wrong. Without an answer the clock counts as right.
+
+A node whose heartbeats are refused for their time is asked, too: either its clock is wrong or ours.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, NamedTuple
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import all_of, wait_for_event
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.logs import get_logger
+from meshfold_mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.discovery import CLOCK, ClockReading
+from meshfold_mesh.protocol.problem import Problem, ProblemKind
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_security import CLOCK_MS_MAX, Identity
+
+__all__ = ("ClockCheck",)
+
+#: Seconds between two comparisons: usually, and while this clock is wrong.
+COMPARE_S: Final = 60.0
+COMPARE_WRONG_S: Final = 5.0
+#: Seconds before the comparison that a refused heartbeat triggers. It doubles while more of them follow.
+COMPARE_SOON_S: Final = 1.0
+#: Members that a single voter asks.
+MEMBERS_MAX: Final = 5
+#: Nodes with refused heartbeats that are asked at once.
+SUSPECTS_MAX: Final = 16
+
+_log = get_logger("meshfold.mesh")
+
+
+class _Differing(NamedTuple):
+    name: str
+    offset_ms: int
+
+
+class ClockCheck:
+    """Compares the clock of one node with others."""
+
+    def __init__(self, me: ThisNode, trust: MeshTrust, requester: Requester, responder: Responder) -> None:
+        identity = me.identity
+        self._known_voters = trust.known_voters
+        self._name = identity.name
+        self._tag = identity.tag
+        self._requester = requester
+        self._clock = me.clock
+        self._directory = trust.directory
+        self._warned = False
+        #: how far our clock was ahead of each other one in the last comparison, ms
+        self.offsets: dict[str, int] = {}
+        self._compared_ms = self._base_ms()
+        self._suspects: dict[bytes, Identity] = {}
+        self._suspected = asyncio.Event()
+        #: suspects whose clocks do differ from ours, by tag
+        self._differing: dict[bytes, _Differing] = {}
+        responder.serve(CLOCK, self.answer)
+
+    @property
+    def _votes(self) -> bool:
+        return self._tag in self._known_voters.by_tag
+
+    @property
+    def _others(self) -> list[Identity]:
+        return [voter for voter in self._known_voters.voters if voter.tag != self._tag]
+
+    async def answer(self, sender: Identity, request: Nothing) -> ClockReading:
+        """Answer `clock`: the wall clock, and how far it is ahead of most others.
+
+        That offset is None if the clock was set since the last comparison.
+        """
+        set_since = abs(self._base_ms() - self._compared_ms) >= WARN_MS
+        if set_since:
+            self._suspected.set()
+        return ClockReading(self._clock.now_ms(), None if set_since else self.offset_ms or 0)
+
+    def _base_ms(self) -> int:
+        """The difference of wall clock and monotonic clock. It changes only when the wall clock is set."""
+        return self._clock.now_ms() - self._clock.mono_ms()
+
+    def suspect(self, other: Identity) -> None:
+        """Compare the clocks soon, because a heartbeat of this node was refused for its time."""
+        if other.tag != self._tag and other.tag not in self._suspects and len(self._suspects) < SUSPECTS_MAX:
+            self._suspects[other.tag] = other
+            self._suspected.set()
+
+    def answered(self, tag: bytes) -> bool:
+        """Whether a suspect answered in the last comparison."""
+        return tag in self._differing
+
+    def start(self, scope: Scope) -> None:
+        """Compare regularly from now on, and log when the clock turns out wrong, and right again."""
+        scope.spawn("comparing clocks", self._run())
+
+    async def _run(self) -> None:
+        soon_s = COMPARE_SOON_S
+        while True:
+            await self.compare()
+            wrong = self.problem()
+            if wrong:
+                if not self._warned:
+                    _log.warning("%s", wrong)
+            elif self._warned and self.offsets:
+                _log.warning("the clock of %s is right again", self._name)
+            self._warned = bool(wrong) or (self._warned and not self.offsets)
+            self._suspected.clear()
+            pause_s = COMPARE_WRONG_S if self._warned or self._differing else COMPARE_S
+            await asyncio.sleep(min(soon_s, pause_s))
+            if await wait_for_event(self._suspected, pause_s - soon_s):
+                soon_s = min(2 * soon_s, COMPARE_S)
+            else:
+                soon_s = COMPARE_SOON_S
+
+    async def compare(self) -> None:
+        """Compare the clocks now. Nodes that do not answer are left out."""
+        suspects = dict(self._suspects)
+        # A single voter whose clock is wrong refuses every heartbeat, so it has only the suspects to compare with.
+        members = self._directory.present()
+        others = self._others or [*suspects.values(), *members][: MEMBERS_MAX + len(suspects)]
+        asked = {other.tag: other for other in (*others, *suspects.values())}
+        base_ms = self._base_ms()
+        answers = await all_of(self._offset(other) for other in asked.values())
+        offsets = {tag: offset for tag, offset in zip(asked, answers, strict=True) if offset is not None}
+        self._compared_ms = base_ms
+        self.offsets = {other.name: offsets[other.tag] for other in others if other.tag in offsets}
+        self._differing = {
+            tag: _Differing(other.name, offsets[tag])
+            for tag, other in suspects.items()
+            if abs(offsets.get(tag, 0)) >= WARN_MS
+        }
+        for tag in sorted(suspects.keys() - self._differing.keys()):
+            self._suspects.pop(tag, None)
+
+    async def _offset(self, other: Identity) -> int | None:
+        begun_ms = self._clock.now_ms()
+        begun_mono_ms = self._clock.mono_ms()
+        try:
+            reading = await self._requester.ask(other, CLOCK, NOTHING)
+        except MeshfoldError:
+            return None
+        theirs_ms = reading.now_ms
+        if not self._votes:
+            # A voter corrects its answer if its clock is wrong, and does not count if it was set since.
+            if reading.ahead_ms is None:
+                return None
+            theirs_ms -= reading.ahead_ms
+        if abs(theirs_ms) >= 2**63:
+            return None
+        # The monotonic clock measures the duration, because our wall clock may be set meanwhile.
+        ended_ms = begun_ms + self._clock.mono_ms() - begun_mono_ms
+        return ahead_ms(begun_ms, theirs_ms, ended_ms)
+
+    @property
+    def offset_ms(self) -> int | None:
+        """How far our clock is ahead of the median; None if nobody answered."""
+        if not self.offsets:
+            return None
+        values = sorted((*self.offsets.values(), 0) if self._votes else self.offsets.values())
+        middle = values[(len(values) - 1) // 2 : len(values) // 2 + 1]
+        return min(middle, key=abs)
+
+    @property
+    def confirmed(self) -> bool:
+        """Whether most others have the same time. Irreversible actions that depend on the time wait for that."""
+        offset_ms = self.offset_ms
+        return offset_ms is not None and abs(offset_ms) < WARN_MS
+
+    def problems(self) -> list[Problem]:
+        """What is wrong with our clock. If it is right: whose heartbeats are refused because of their clock."""
+        if ours := self.problem():
+            return [Problem(ProblemKind.CLOCK, self._name, "", ours)]
+        return [
+            Problem(
+                ProblemKind.CLOCK,
+                other.name,
+                "",
+                f"the clock of {other.name} is {offset_text(-other.offset_ms)} that of {self._name}: set it, best by NTP;"
+                " until then its live events are refused",
+            )
+            for other in self._differing.values()
+        ]
+
+    def problem(self) -> str:
+        """What is wrong with our clock; empty if it is right, or nobody answered."""
+        offset_ms = self.offset_ms
+        if offset_ms is None or abs(offset_ms) < WARN_MS:
+            return ""
+        whose = (
+            "the other nodes'" if not self._others else "the other voters'" if self._votes else "the voters'"
+        )
+        text = f"the clock of {self._name} is {offset_text(offset_ms)} {whose}: set it, best by NTP"
+        return f"{text}; until then its live events are refused" if abs(offset_ms) > CLOCK_MS_MAX else text

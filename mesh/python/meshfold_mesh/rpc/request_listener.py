@@ -1,0 +1,280 @@
+"""Receives sealed requests: opens each, has it worked on, and answers it.
+
+Invariants: a request that is not authentic, or exceeds a limit, is counted and not answered. Every other one is answered, an
+error by its `ErrorRecord`. An answer is only sent to the inbox of the sender, because this node may publish on subjects that the
+sender may not.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Generic, TypeVar
+
+from msgspec import structs
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import (
+    FrameRejected,
+    GrantDenied,
+    GrantRevoked,
+    MeshfoldError,
+    TooLarge,
+    TransportClosed,
+    WiringError,
+)
+from meshfold_core.logs import get_logger
+from meshfold_core.model.registry import FrameKind
+from meshfold_core.ports.transport import Message
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.introduced import Introduced, introduce
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.records import AnswerMessage, Query, Write, decode, embed, encode
+from meshfold_mesh.protocol.writes import WriteOutcome
+from meshfold_mesh.rpc.requester import answer_subject
+from meshfold_security import Identity, OpenedControl
+from meshfold_security.channel import REQUEST, KeyShare, Party
+from meshfold_security.frame import ADDRESS_TAG, SENDER_TAG
+from meshfold_security.open import RESTARTED
+
+__all__ = ("Outcome", "RequestListener")
+
+_log = get_logger("meshfold.mesh")
+
+Request = TypeVar("Request", bound=Query | Write)
+#: What the work on a request returns: at once, or later.
+Outcome = WriteOutcome | Awaitable[WriteOutcome]
+#: Seals the answer to one request.
+_Seal = Callable[[AnswerMessage], bytes]
+
+
+class RequestListener(Generic[Request]):
+    """Receives the requests of one kind."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        refusals: Refusals,
+        scope: Scope,
+        kind: FrameKind,
+        record: type[Request],
+        work: Callable[[Identity, Request], Outcome | Awaitable[AnswerMessage]],
+        *,
+        jobs_max: int,
+        jobs_each_max: int,
+        is_exempt: Callable[[Request], bool] = lambda request: False,
+    ) -> None:
+        """Open messages of `kind` as `record`, and answer each with what `work` returns.
+
+        :param scope: when it closes, no more requests are taken, and those that are worked on are cancelled
+        :param jobs_max: requests that are worked on at once; further ones are refused, counted as `limit`
+        :param jobs_each_max: the same for one sender, so that none can keep the others out
+        :param is_exempt: whether a request does not count for these, because `work` has its own limits for it
+        """
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
+        self._refusals = refusals
+        self._kind = kind
+        self._record = record
+        self._work = work
+        self._jobs_max = jobs_max
+        self._jobs_each_max = jobs_each_max
+        self._is_exempt = is_exempt
+        #: requests that are worked on, by sender
+        self._open: Counter[bytes] = Counter()
+        self._scope = scope
+
+    def take(self, message: Message) -> None:
+        """Open a message and begin to work on it."""
+        if self._scope.closing:
+            return
+        try:
+            # Checked before the signature, which costs more. A false sender is detected by that.
+            claimed = _header(message.data)[SENDER_TAG]
+            if self._open:
+                self._check_limits(claimed)
+            self._check_inbox(claimed, message.reply)
+            if message.data.startswith(REQUEST):
+                self._take_from_channel(claimed, message)
+            else:
+                self._take_from_box(message)
+        except FrameRejected as error:
+            me = self._me
+            self._refusals.reject(error.reason, message.subject)
+            if error.reason == "unwrap" and me.wrap_record:
+                # The sender has used our replaced wrapping key, so it gets the record of the newer one.
+                self._send(message.reply, introduce(me.identity, me.wrap_record))
+
+    def take_if_ours(self, message: Message) -> None:
+        """As `take`, on a subject that other nodes subscribe to as well: messages to them are ignored."""
+        try:
+            ours = _header(message.data)[ADDRESS_TAG] == self._me.identity.tag
+        except FrameRejected as error:
+            self._refusals.reject(error.reason, message.subject)
+            return
+        if ours:
+            self.take(message)
+
+    def _take_from_channel(self, claimed: bytes, message: Message) -> None:
+        sealing = self._sealing
+        data = message.data
+        now_ms = self._me.clock.mono_ms()
+        channel = sealing.channels.of(data)
+        if channel is None:
+            if not message.reply:
+                raise FrameRejected("tag", "a request on an unknown channel")
+            self._send(message.reply, sealing.channels.reset(self._me.keys, data, now_ms))
+            return
+        sender = self._trust.directory.lookup(channel.peer)
+        if sender is None or claimed != channel.peer:
+            raise FrameRejected("member", "a request on the channel of another node")
+        sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, now_ms)
+        request = self._decode(sender, channel.open_request(self._kind, data, message.subject, now_ms))
+        self._begin(sender, request, message.reply, lambda answer: channel.seal_answer(encode(answer), data))
+
+    def _take_from_box(self, message: Message) -> None:
+        sealing = self._sealing
+        share = b""
+        opened = sealing.open_message(message.data, message.subject)
+        if opened.header.kind != self._kind:
+            raise FrameRejected("kind", f"not a {self._record.__name__.lower()}")
+        request = self._decode(opened.sender, opened.body)
+
+        def seal(answer: AnswerMessage) -> bytes:
+            body = encode(structs.replace(answer, share=share))
+            return sealing.seal_message(FrameKind.ANSWER, opened.sender, body, answer_subject(opened.header))
+
+        if opened.stale and not sealing.nonce.proves(request.nonce, self._me.clock.mono_ms()):
+            # After an unclean stop every sender is asked for this proof. Nothing is wrong with its request.
+            if opened.stale != RESTARTED:
+                self._refusals.reject(opened.stale, message.subject)
+            self._reply(
+                AnswerMessage(nonce=sealing.nonce.current(self._me.clock.mono_ms())), message.reply, seal
+            )
+            return
+        if request.share:
+            share = self._accept_channel(opened, request.share)
+        self._begin(opened.sender, request, message.reply, seal)
+
+    def _decode(self, sender: Identity, body: bytes) -> Request:
+        request = decode(body, self._record)
+        if request.wrap:
+            # This node may not know the sender's newest wrapping key, without which the sender cannot open the answer.
+            self._trust.directory.take_wrap(sender.tag, request.wrap)
+        return request
+
+    def _accept_channel(self, opened: OpenedControl, theirs: bytes) -> bytes:
+        """Set up the channel that a box asks for, and return our key for it."""
+        me = self._me
+        share = KeyShare(self._me.clock.mono_ms())
+        asker = Party(opened.sender.node_pub, opened.header.incarnation, theirs)
+        answerer = Party(me.identity.node_pub, me.graph.incarnation, share.public)
+        self._sealing.channels.add_incoming(
+            share.agree(me.context.cluster, opened.header.suite, asker, answerer)
+        )
+        return share.public
+
+    def _check_limits(self, sender: bytes) -> None:
+        """Return if one more request of this sender may be worked on.
+
+        :raises FrameRejected: with reason `limit` if not
+        """
+        if self._open.total() >= self._jobs_max:
+            raise FrameRejected("limit", f"more than {self._jobs_max} at once")
+        if self._open[sender] >= self._jobs_each_max:
+            raise FrameRejected("limit", f"more than {self._jobs_each_max} of one node at once")
+
+    def _check_inbox(self, sender: bytes, reply: str) -> None:
+        """Return if `reply` is empty or a subject in the inbox of the sender.
+
+        :raises FrameRejected: with reason `address` if not
+        """
+        if reply and not reply.startswith(f"{self._connection.subjects.inbox(sender)}."):
+            raise FrameRejected("address", "the reply subject is outside the sender's inbox")
+
+    def _begin(self, sender: Identity, request: Request, reply: str, seal: _Seal) -> None:
+        """Have a request worked on. Only one that has to wait gets a task."""
+        if request.grants:
+            self._trust.add_grants(sender, request.grants)
+        try:
+            self._check_member(sender)
+            outcome = self._work(sender, request)
+        except Exception as error:  # noqa: BLE001 - a request must not affect anything else
+            self._reply(self._refusal(sender, error), reply, seal)
+            return
+        if isinstance(outcome, WriteOutcome):
+            self._reply(self._answer(outcome), reply, seal)
+            return
+
+        places = 0 if self._is_exempt(request) else 1
+
+        async def finish() -> None:
+            try:
+                answer = self._answer(await outcome)
+            except Exception as error:  # noqa: BLE001 - as above
+                answer = self._refusal(sender, error)
+            finally:
+                self._open[sender.tag] -= places
+                if not self._open[sender.tag]:
+                    del self._open[sender.tag]
+            self._reply(answer, reply, seal)
+
+        self._open[sender.tag] += places
+        self._scope.isolate("answering a request", finish())
+
+    def _answer(self, outcome: WriteOutcome | AnswerMessage) -> AnswerMessage:
+        return outcome if isinstance(outcome, AnswerMessage) else AnswerMessage(embed(outcome))
+
+    def _refusal(self, sender: Identity, error: Exception) -> AnswerMessage:
+        refusals = self._refusals
+        if isinstance(error, GrantDenied):
+            refusals.denied_by_us(error)
+        if isinstance(error, MeshfoldError):
+            return AnswerMessage.refusing(error)
+        # Usually a field of the request has the wrong type.
+        refusals.reject("format", f"a question of {sender.name}")
+        _log.debug("a question of %s could not be worked on", sender.name, exc_info=error)
+        # The text of the exception may hold what the sender must not read.
+        return AnswerMessage.refusing(FrameRejected("format", type(error).__name__))
+
+    def _check_member(self, sender: Identity) -> None:
+        """Return if the sender was not retired.
+
+        :raises GrantRevoked: if it was
+        """
+        if self._trust.is_retired(sender):
+            raise GrantRevoked(
+                f"{sender.name} was retired, so no node answers it",
+                fix="move its folder away, and join again with a token",
+                principal=sender.name,
+                action="",
+                route="",
+            )
+
+    def _reply(self, answer: AnswerMessage, reply: str, seal: _Seal) -> None:
+        try:
+            self._send(reply, seal(answer))
+        except TooLarge as error:
+            self._send(reply, seal(AnswerMessage.refusing(error)))
+
+    def _send(self, reply: str, data: bytes) -> None:
+        try:
+            if reply:
+                self._connection.transport.send(reply, data)
+        except WiringError:
+            self._refusals.reject("address", "a reply subject")
+        except TransportClosed:
+            _log.debug("an answer was not sent, because the node is closing")
+
+
+def _header(data: bytes) -> bytes:
+    """A request from its header on. That has the tags of recipient and sender at the same place in boxes and on channels."""
+    return data if data.startswith(REQUEST) else Introduced.parse(data).sealed

@@ -1,0 +1,131 @@
+"""Answers the queries that other nodes send to this one."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, NamedTuple, Protocol
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError
+from meshfold_core.model.registry import FrameKind
+from meshfold_core.ports.transport import Subscribed
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
+from meshfold_mesh.protocol.records import AnswerMessage, Query, embed
+from meshfold_mesh.rpc.request_listener import RequestListener
+from meshfold_security import Identity
+
+__all__ = ("Handlers", "Responder")
+
+
+#: Queries that a node works on at once: of all nodes, and of one. Further ones are refused, counted as `limit`.
+QUERIES_MAX: Final = 256
+QUERIES_EACH_MAX: Final = 64
+
+
+class Handlers(Protocol):
+    """Where handlers of queries are registered."""
+
+    def serve(
+        self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]
+    ) -> None:
+        """Answer a call with `handler(sender, request)` from now on."""
+        ...
+
+
+class _Served(NamedTuple):
+    call: Call[Any, Any]
+    handler: Callable[[Identity, Any], Awaitable[Any]]
+
+
+class Responder:
+    """Dispatches queries to their handlers."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        refusals: Refusals,
+        scope: Scope,
+    ) -> None:
+        self._me = me
+        self._connection = connection
+        self._refusals = refusals
+        self._served: dict[str, _Served] = {}
+        self._listener = RequestListener(
+            me,
+            trust,
+            sealing,
+            connection,
+            refusals,
+            scope,
+            FrameKind.QUERY,
+            Query,
+            self._work,
+            jobs_max=QUERIES_MAX,
+            jobs_each_max=QUERIES_EACH_MAX,
+            is_exempt=self._has_own_limits,
+        )
+
+    def _has_own_limits(self, query: Query) -> bool:
+        served = self._served.get(query.command)
+        return served is not None and served.call.has_own_limits
+
+    def serve(
+        self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]
+    ) -> None:
+        """Answer a call with `handler(sender, request)` from now on. A `MeshfoldError` that it raises is raised at the sender."""
+        self._served[call.name] = _Served(call, handler)
+
+    async def answer_self(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
+        """Answer a request of this node itself, without the broker. It is checked like that of any other node.
+
+        :raises ConfigError: if this node does not serve the call
+        """
+        served = self._find(call.name)
+        answer: AnswerT = await served.handler(self._me.identity, served.call.decode_request(embed(request)))
+        return answer
+
+    def _find(self, name: str) -> _Served:
+        served = self._served.get(name)
+        if served is None:
+            known = ", ".join(sorted(self._served))
+            raise ConfigError(f"unknown query {name[:60]!r}", fix=f"known: {known}", item="query")
+        return served
+
+    async def start(self) -> None:
+        """Subscribe. The broker has confirmed the subscription on return."""
+        subject = self._connection.subjects.node("q", self._me.identity.tag)
+        await self._connection.transport.subscribe(subject, self._listener.take)
+
+    async def listen_as_voter(self) -> Subscribed:
+        """Also answer the queries for this node as a voter, until the subscription is closed."""
+        subject = self._connection.subjects.voter_queries(self._me.identity.tag)
+        return await self._connection.transport.subscribe(subject, self._listener.take)
+
+    def _decode(self, call: Call[RequestT, Any], query: Query, sender: Identity) -> RequestT:
+        try:
+            return call.decode_request(query.args)
+        except FrameRejected as error:
+            self._refusals.reject(error.reason, f"a question of {sender.name}")
+            raise
+
+    async def _work(self, sender: Identity, query: Query) -> AnswerMessage:
+        refusals = self._refusals
+        try:
+            served = self._find(query.command)
+            answer = await served.handler(sender, self._decode(served.call, query, sender))
+        except MeshfoldError as error:
+            # An unknown command is text of any length that the sender chose: it is not logged.
+            refusals.on_query(sender, query.command if query.command in self._served else "?", error)
+            raise
+        refusals.on_query(sender, query.command, None)
+        if served.call.about_routes:
+            return AnswerMessage(embed(answer), grants=[grant.raw for grant in self._me.grants.values()])
+        return AnswerMessage(embed(answer))

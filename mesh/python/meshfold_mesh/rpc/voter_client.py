@@ -1,0 +1,211 @@
+"""Asks the voters. The one that leads is found by asking, and remembered."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from meshfold_core.errors import (
+    MeshfoldError,
+    NoQuorum,
+    NotLeader,
+    TransportTimeout,
+)
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.known_voters import KnownVoters
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.voter_list_sync import VoterListSync
+from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
+from meshfold_mesh.protocol.credentials import CHALLENGE
+from meshfold_mesh.protocol.elections import GROUP_LEADER, GroupName
+from meshfold_mesh.protocol.subjects import GROUP
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.rpc.voter_poll import TRANSIENT, VoterPoll
+from meshfold_security import Identity
+
+__all__ = ("TRANSIENT", "VoterClient")
+
+#: Redirects that one query follows before the voters count as having no leader.
+REDIRECTS_MAX: Final = 3
+#: Seconds for which `ask` tries. An election among the voters takes less.
+ASK_S_MAX: Final = 10.0
+
+#: (voter, request, its challenge) -> the request with a proof of possession for that voter
+Prove = Callable[[Identity, RequestT, bytes], RequestT]
+
+
+class VoterClient:
+    """Sends queries to the voters of the mesh. If this node is one of them, its own handlers answer without the broker."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        known_voters: KnownVoters,
+        directory: Directory,
+        requester: Requester,
+        responder: Responder,
+        voter_list: VoterListSync,
+    ) -> None:
+        self._me = me
+        self._known_voters = known_voters
+        self._directory = directory
+        #: whether this node's own handlers for voters are there
+        self.answers_itself = False
+        self._voter_list = voter_list
+        self._requester = requester
+        self._responder = responder
+        #: index of the voter that is asked next
+        self._current = 0
+
+    @property
+    def _voters(self) -> tuple[Identity, ...]:
+        return self._known_voters.voters
+
+    def _order(self) -> list[Identity]:
+        """All voters, beginning with the one to ask next."""
+        first = self._voters.index(self._next())
+        return [*self._voters[first:], *self._voters[:first]]
+
+    def _next(self) -> Identity:
+        """The voter to ask: the current one, or the first after it that is not silent."""
+        count = len(self._voters)
+        for index in range(self._current, self._current + count):
+            if not self._directory.silent(self._voters[index % count].tag):
+                self._current = index
+                break
+        return self._voters[self._current % count]
+
+    def skip(self) -> None:
+        """Send the next query to another voter."""
+        self._current += 1
+
+    async def _ask_one(
+        self,
+        voter: Identity,
+        call: Call[RequestT, AnswerT],
+        request: RequestT,
+        timeout_s: float,
+        prove: Prove[RequestT] | None,
+    ) -> AnswerT:
+        if self.answers_itself and self._me.is_ours(voter):
+            return await self._responder.answer_self(call, request)
+        # An answer that is queued behind entries is not lost, and asking again would only add to the queue.
+        timeout_s += self._requester.delay_s
+        # A login that allows the voter list also allows the subjects of the voters.
+        as_voter = self._voter_list.subscribed
+        if prove is not None:
+            answer = await self._requester.ask(voter, CHALLENGE, NOTHING, timeout_s, as_voter=as_voter)
+            request = prove(voter, request, answer.challenge)
+        return await self._requester.ask(voter, call, request, timeout_s, as_voter=as_voter)
+
+    async def ask_once(
+        self,
+        call: Call[RequestT, AnswerT],
+        request: RequestT,
+        timeout_s: float | None = None,
+        prove: Prove[RequestT] | None = None,
+    ) -> AnswerT:
+        """Ask the leader, following redirects. If it does not answer, the next call asks another voter.
+
+        :param timeout_s: for each voter that is asked
+        :param prove: adds a proof that this node holds its key, for the voter that is asked
+        :raises TransportTimeout: if the voter does not answer in time
+        :raises NotLeader: if the voters do not agree on a leader
+        :raises NoQuorum: if the voter that was asked has no majority
+        :raises MeshfoldError: the error that it answered with
+        """
+        timeout_s = call.timeout_s if timeout_s is None else timeout_s
+        redirects = max(REDIRECTS_MAX, len(self._voters))
+        for redirect in range(redirects + 1):
+            voter = self._next()
+            try:
+                return await self._ask_one(voter, call, request, timeout_s, prove)
+            except NotLeader:
+                self._current += 1
+                if redirect == redirects:
+                    self._voter_list.ask()
+                    raise
+            except (TransportTimeout, NoQuorum):
+                # It is unknown whether the command was executed: the caller decides whether to repeat it.
+                self._voter_list.ask()
+                self._current += 1
+                raise
+        raise AssertionError("the loop returns or raises")
+
+    async def ask(
+        self,
+        call: Call[RequestT, AnswerT],
+        request: RequestT,
+        timeout_s: float | None = None,
+        prove: Prove[RequestT] | None = None,
+    ) -> AnswerT:
+        """Ask until a voter answers, over elections among them: for `ASK_S_MAX`, and each voter at least once.
+
+        If a voter does not answer at once, the next one is asked as well, so the voters may receive a repeatable call twice. Any
+        other call is sent only when a leader has answered, and never again once it may have been executed.
+        A mesh that never had more than one voter is asked once, as by `ask_once`.
+
+        :param timeout_s: for the first query to each voter; it doubles with each further one, up to `ASK_S_MAX`
+        :raises NoQuorum: if no majority of several voters answered in time
+        :raises TransportTimeout: if a call that is not repeatable was sent and not answered; it may have been executed
+        :raises MeshfoldError: as `ask_once`
+        """
+        timeout_s = call.timeout_s if timeout_s is None else timeout_s
+        if self._has_always_one_voter():
+            try:
+                return await self.ask_once(call, request, timeout_s, prove)
+            except TRANSIENT as error:
+                if self._has_always_one_voter() or not (call.repeatable or _did_nothing(error)):
+                    raise
+        if call.repeatable:
+            return await self._poll(call, request, timeout_s, prove)
+        return await self._find_leader_and_ask(call, request, timeout_s, prove)
+
+    def _has_always_one_voter(self) -> bool:
+        known = self._known_voters
+        return len(known.replicas) == 1 and known.number == 0
+
+    async def _poll(
+        self,
+        call: Call[RequestT, AnswerT],
+        request: RequestT,
+        timeout_s: float,
+        prove: Prove[RequestT] | None,
+    ) -> AnswerT:
+        async def send(voter: Identity, timeout_s: float) -> AnswerT:
+            return await self._ask_one(voter, call, request, timeout_s, prove)
+
+        def again() -> list[Identity]:
+            # The voters may have changed.
+            self._voter_list.ask()
+            return self._order()
+
+        poll = VoterPoll(call.name, send, timeout_s=timeout_s, patience_s=ASK_S_MAX)
+        leader, answer = await poll.run(self._order(), again)
+        self._current = next((at for at, voter in enumerate(self._voters) if voter.tag == leader.tag), 0)
+        return answer
+
+    async def _find_leader_and_ask(
+        self,
+        call: Call[RequestT, AnswerT],
+        request: RequestT,
+        timeout_s: float,
+        prove: Prove[RequestT] | None,
+    ) -> AnswerT:
+        """Find the leader with a request that may be repeated, then send the one that may not."""
+        loop = asyncio.get_running_loop()
+        end_s = loop.time() + ASK_S_MAX
+        while True:
+            await self._poll(GROUP_LEADER, GroupName(GROUP), GROUP_LEADER.timeout_s, None)
+            try:
+                return await self.ask_once(call, request, timeout_s, prove)
+            except TRANSIENT as error:
+                if not _did_nothing(error) or loop.time() >= end_s:
+                    raise
+
+
+def _did_nothing(error: MeshfoldError) -> bool:
+    """Whether an error proves that a request was not executed: its voter does not lead, or is not connected."""
+    return isinstance(error, NotLeader) or bool(error.fields.get("no_responders"))

@@ -1,0 +1,275 @@
+"""The owner's side of write requests: who may write, in which order, and what is answered.
+
+An accepted request becomes an event of the owner's request route, like a local one. The answer has the device's
+acknowledgement; if there is none in time, the first report that the request caused; else only that it was taken.
+
+A request is published in a thread, because the device may block. Handing it over takes longer than a quick device does. So
+after many quick requests they are published in the event loop, until they become slow.
+
+Invariants: sender, grant, budget and fence are checked for every request; requests of one writer are accepted in the order
+in which they were sent; a refused request changes nothing; none is accepted after its deadline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections import Counter, OrderedDict
+from collections.abc import Generator
+from functools import partial
+from time import perf_counter
+from typing import Any, Final, NamedTuple
+
+from msgspec import structs
+
+from meshfold_consensus import Fence, Token
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import (
+    Fenced,
+    MeshfoldError,
+    TransportTimeout,
+    WiringError,
+)
+from meshfold_core.model.event import Event
+from meshfold_core.model.registry import Action, FrameKind
+from meshfold_core.model.route import Route
+from meshfold_core.ports.transport import Message
+from meshfold_mesh.base.converters import Converters
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.records import Write
+from meshfold_mesh.protocol.writes import WriteOutcome
+from meshfold_mesh.rpc.device_replies import DeviceReplies
+from meshfold_mesh.rpc.request_listener import Outcome, RequestListener
+from meshfold_mesh.transport.broker.jwt import RESPONSE_S
+from meshfold_security import Identity
+from meshfold_security.leadership import check_leadership
+
+__all__ = ("WriteServer",)
+
+#: Requests of one route that a node works on at once: of all writers, and of one. Further ones are refused, counted as `limit`.
+WRITES_MAX: Final = 256
+WRITES_EACH_MAX: Final = 64
+#: The newest requests whose end is remembered, for `left_s`.
+ENDS_MAX: Final = 1024
+#: The longest wait for the device. The answer must leave before the server stops to let it through.
+WAIT_S_MAX: Final = RESPONSE_S - 10.0
+#: Requests are published in the event loop while the score of the route is at least `QUICK_MIN`. A request that takes less than
+#: `QUICK_S` adds 1, up to twice that score. Another one costs `PENALTY`, and one above `SLOW_S` the whole score.
+QUICK_MIN: Final = 32
+QUICK_S: Final = 0.0005
+PENALTY: Final = 4
+SLOW_S: Final = 0.05
+
+
+class _Leader(NamedTuple):
+    writer: bytes
+    token: str
+    proof: bytes
+
+
+class WriteServer:
+    """Accepts the write requests of one route. Created by sharing a route with the variant `request`."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        refusals: Refusals,
+        scope: Scope,
+        route: Route[Any],
+        fence: Fence | None,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
+        self._refusals = refusals
+        self._graph = me.graph
+        self._route = route
+        self._converters = Converters(route)
+        self._fence = fence
+        #: the last leader that was verified; its next request needs no signature check
+        self._leader: _Leader | None = None
+        self._taken = 0
+        self._refused: Counter[str] = Counter()
+        self._publishing = asyncio.Lock()
+        self._quick = 0
+        #: when the wait for the device ends, by the monotonic clock: of the request that is being published, and by event id
+        self._publishing_end_ms = math.inf
+        self._ends_ms: OrderedDict[str, float] = OrderedDict()
+        self._device = DeviceReplies(me.graph, route, scope)
+        self.closed = False
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """`taken`, and `refused` by error code."""
+        return {"taken": self._taken, "refused": dict(self._refused)}
+
+    def left_s(self, request: Event[Any]) -> float:
+        """Return for how long the asker of a new request still waits for the device. Infinite if it was published directly."""
+        # In this order, because a thread may finish publishing in between.
+        publishing_end_ms = self._publishing_end_ms
+        return (self._ends_ms.get(request.id, publishing_end_ms) - self._me.clock.mono_ms()) / 1000
+
+    async def start(self, scope: Scope) -> None:
+        """Take the requests of other nodes until the scope closes. The broker has confirmed the subscription on return.
+
+        :raises GrantDenied: if the broker's permissions do not allow it
+        """
+        subject = self._connection.subjects.route_any_site("w", self._route.addr)
+        listener = RequestListener(
+            self._me,
+            self._trust,
+            self._sealing,
+            self._connection,
+            self._refusals,
+            scope.child("write requests"),
+            FrameKind.WRITE,
+            Write,
+            self.take,
+            jobs_max=WRITES_MAX,
+            jobs_each_max=WRITES_EACH_MAX,
+        )
+        subscription = await self._connection.transport.subscribe(
+            subject, partial(self._on_message, listener)
+        )
+        scope.defer(subscription.close)
+
+    def _on_message(self, listener: RequestListener[Write], message: Message) -> None:
+        # A request is bound to its subject, but the broker chooses the subscription that gets it.
+        if message.subject.split(".", 4)[-1] == self._route.address:
+            listener.take_if_ours(message)
+        else:
+            self._refusals.reject("route", message.subject)
+
+    def take(self, writer: Identity, write: Write) -> Outcome:
+        """Publish the value on the local route and return the outcome, or what must be awaited for it.
+
+        :raises GrantDenied: if the writer holds no WRITE_REQUEST on the route
+        :raises FrameRejected: with reason `limit` beyond the grant's budget, `fence` for a token that the writer did not win
+        :raises SchemaMismatch, DecodeError: if the value does not fit the route
+        :raises Fenced: if the route has a fence, and a higher token was seen, or the request has none
+        :raises WouldBlock: if there is no credit for the event
+        """
+        device = self._device
+        if write.within_s is not None:
+            arrived_ms = self._me.clock.now_ms() + int(1000 * write.within_s)
+            write = structs.replace(write, deadline_ms=min(arrived_ms, write.deadline_ms or arrived_ms))
+        # A fence waits for its disk, and for other processes.
+        if self._quick < QUICK_MIN or device.queued or self._fence is not None or write.token:
+            device.queued += 1
+            return self._take_in_turn(writer, write)
+        try:
+            self._check_grant(writer, write)
+            device.expect()
+            event = self._publish(write).id
+        except MeshfoldError as error:
+            self._refused[error.code] += 1
+            raise
+        self._taken += 1
+        return device.outcome(event) or device.wait(event, min(write.wait_s, WAIT_S_MAX))
+
+    async def _take_in_turn(self, writer: Identity, write: Write) -> WriteOutcome:
+        device = self._device
+        try:
+            async with self._publishing:
+                self._check_grant(writer, write)
+                self._check_leadership(writer, write)
+                device.expect()
+                if self._quick >= QUICK_MIN and self._fence is None:
+                    # It only waited for its turn. Without this the queue of a busy route would never end.
+                    event = self._publish_fenced(write).id
+                else:
+                    event = (await asyncio.to_thread(self._publish_fenced, write)).id
+        except MeshfoldError as error:
+            self._refused[error.code] += 1
+            raise
+        finally:
+            device.queued -= 1
+        self._taken += 1
+        return device.outcome(event) or await device.wait(event, min(write.wait_s, WAIT_S_MAX))
+
+    def _check_grant(self, writer: Identity, write: Write) -> None:
+        if not self._me.is_ours(writer):
+            decision = self._trust.book.require(writer.tag, Action.WRITE_REQUEST, self._route.addr)
+            if decision.limits:
+                size_bytes = len(write.value)
+                now_ns = self._me.clock.mono_ns()
+                self._trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
+
+    def _check_leadership(self, writer: Identity, write: Write) -> None:
+        """Return if the request has no token, or the writer won it."""
+        if self._fence is None or not write.token:
+            return
+        claimed = _Leader(writer.tag, write.token, write.proof)
+        if claimed != self._leader:
+            token = Token.parse(write.token)
+            check_leadership(write.proof, self._trust.voters, writer.tag, token.election, token.number)
+            self._leader = claimed
+
+    def _publish_fenced(self, write: Write) -> Event[Any]:
+        with self._fenced(write.token):
+            return self._publish(write)
+
+    def _publish(self, write: Write) -> Event[Any]:
+        clock = self._me.clock
+        now_mono_ms = clock.mono_ms()
+        left_ms = math.inf if write.deadline_ms is None else write.deadline_ms - clock.now_ms()
+        if left_ms <= 0:
+            what = f"the request for {self._route.text} has come after its deadline, and was not taken"
+            raise TransportTimeout(what, subject=self._route.text, may_have_run=False)
+        self._publishing_end_ms = now_mono_ms + min(left_ms, 1000 * write.wait_s)
+        begun_s = perf_counter()
+        try:
+            value = self._converters.find(write.schema, write.description)(write.value)
+            event = self._graph.try_publish(
+                self._route,
+                self._route.schema.decode(value),
+                time=write.time,
+                key=write.key,
+                correlation=write.correlation,
+                parents=write.parents,
+            )
+            self._ends_ms[event.id] = self._publishing_end_ms
+            if len(self._ends_ms) > ENDS_MAX:
+                self._ends_ms.popitem(last=False)
+            return event
+        finally:
+            self._publishing_end_ms = math.inf
+            took_s = perf_counter() - begun_s
+            if took_s < QUICK_S:
+                self._quick = min(self._quick + 1, 2 * QUICK_MIN)
+            else:
+                self._quick = max(0, self._quick - PENALTY) if took_s < SLOW_S else 0
+
+    @contextlib.contextmanager
+    def _fenced(self, text: str) -> Generator[None]:
+        """Keep other leaders out while the request becomes an event."""
+        if self._fence is None:
+            if text:
+                raise WiringError(
+                    f"{self._route.text} has no fence, so a token guards nothing there",
+                    fix="share it with fence=",
+                    item=self._route.text,
+                )
+            yield
+            return
+        if not text:
+            raise Fenced(
+                f"{self._route.text} is written by a leader alone, and this request brings no token",
+                fix="pass token=lease.token",
+            )
+        with self._fence.hold(Token.parse(text)):
+            yield
+
+    def close(self) -> None:
+        """Accept no more requests of this node, and stop observing the device."""
+        self.closed = True
+        self._device.close()

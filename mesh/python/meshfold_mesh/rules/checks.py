@@ -1,0 +1,111 @@
+"""The `[[checks]]` of a file: what the nodes of a role can do, and what they cannot.
+
+A check is about the nodes, so it counts their other roles, too. It leaves out that every node has the routes of its own name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
+from typing import Final, NamedTuple
+
+from meshfold_core.model.registry import Action
+from meshfold_mesh.rules.roles import MeshRules, Right, Role, date_text
+from meshfold_mesh.rules.verbs import SELF, Verb, spell
+from meshfold_security.capability import Capability, pattern_covers, pattern_overlap
+
+__all__ = ("CHECKED_VERBS", "Finding", "check_can", "check_cannot", "may_be_one_node")
+
+#: The verbs as checks write them.
+CHECKED_VERBS: Final[dict[str, Verb]] = {
+    "publish": "publishes",
+    "read": "reads",
+    "call": "calls",
+    "serve": "serves",
+    "run": "runs",
+    "consume": "consumes",
+    "lead": "leads",
+}
+#: Each of these actions is enough for the verb.
+_ENOUGH: Final[dict[Verb, Action]] = {
+    "publishes": Action.OWN,
+    "reads": Action.PAYLOAD_OPEN,
+    "calls": Action.WRITE_REQUEST,
+    "serves": Action.OWN,
+    "runs": Action.OWN,
+    "consumes": Action.WRITE_REQUEST | Action.OWN,
+    "leads": Action.LEAD,
+}
+#: Stands in for what is not known of a name.
+_ANY: Final = "x0x"
+
+
+class Finding(NamedTuple):
+    """What speaks against a check."""
+
+    text: str
+    #: if not, the check holds, and this is a note
+    fails: bool = True
+
+
+def may_be_one_node(name: str, other: str) -> bool:
+    """Whether one node could match two names of `[nodes]`. Two names with `*` are compared by their beginnings and ends."""
+    if "*" not in name or "*" not in other:
+        return fnmatchcase(name, other) or fnmatchcase(other, name)
+    starts = sorted(text.partition("*")[0] for text in (name, other))
+    ends = sorted(text[::-1].partition("*")[0] for text in (name, other))
+    return starts[1].startswith(starts[0]) and ends[1].startswith(ends[0])
+
+
+def check_can(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding]:
+    """Find the nodes of a role that do not have all of a right. That they have it only until some day is a note."""
+    for name in role.nodes or ("*",):
+        node = name.replace("*", _ANY)[:48]
+        wanted = right.capabilities(node)[0].pattern
+        if right.target.split("/")[0] in (SELF, node) and right.verb in ("publishes", "reads", "serves"):
+            continue
+        ends_ms = [
+            other.until_ms
+            for other in (role, *rules.roles_of(node))
+            for capability in other.capabilities(node)
+            if capability.actions & _ENOUGH[right.verb] and pattern_covers(capability.pattern, wanted)
+        ]
+        if not ends_ms:
+            yield Finding(f"no role of {name} has it")
+        elif None not in ends_ms:
+            yield Finding(f"only until {date_text(max(end_ms or 0 for end_ms in ends_ms))}", fails=False)
+
+
+def check_cannot(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding]:
+    """Find the rights by which a node of a role has some of a right.
+
+    `line-7/>` and `*/kiln/reading` have `line-7/kiln/reading` in common, although neither is a part of the other. That fails only if
+    `line-7` is a name of `[nodes]`. Otherwise it is a note.
+    """
+    names = [name for other in rules.roles for name in other.nodes]
+    for name in role.nodes or (_ANY,):
+        node = _ANY if "*" in name else name
+        refused = right.capabilities(node)[0].pattern
+        for other in rules.roles:
+            if other is not role and not any(may_be_one_node(name, given) for given in other.nodes):
+                continue
+            if other.admin:
+                yield Finding(f"{name} has `admin` from the role {other.name}, and can give itself any right")
+            for phrase, capability in _held(other, node):
+                pattern = capability.pattern if _ANY in refused else capability.pattern.replace(_ANY, "*")
+                common = pattern_overlap(pattern, refused)
+                if common is None or not capability.actions & _ENOUGH[right.verb]:
+                    continue
+                owner = common.split(".")[2]
+                crosses = common not in (pattern, refused) and right.target.startswith("*/")
+                fails = not crosses or owner == "*" or any(fnmatchcase(owner, given) for given in names)
+                including = "" if common == pattern else f", which includes {spell(common)}"
+                yield Finding(f"{name} has `{phrase}` from the role {other.name}{including}", fails)
+
+
+def _held(role: Role, node: str) -> Iterator[tuple[str, Capability]]:
+    """The capabilities of a role, each with its right in words. Those for the node's own routes are left out."""
+    for right in role.rights:
+        if not right.target.startswith(f"{SELF}/"):
+            for capability in right.capabilities(node):
+                yield f"{right.verb} {right.target}", capability

@@ -1,0 +1,61 @@
+"""What a table of `[links]` lets the nodes that run the links do, and how a plan describes it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.link_table import SITE, LinkTable
+from meshfold_mesh.protocol.site_names import is_mirror
+from meshfold_mesh.rules.verbs import EVENTS, route_pattern, spell
+from meshfold_security.capability import Capability
+
+__all__ = ("CARRYING", "carrying_rights", "link_pattern", "link_phrases", "serving_rights")
+
+#: Marks a grant whose other capabilities let routes leave the site.
+CARRYING: Final = Capability(Action.REPLAY_READ, "state.internal.invitations.>")
+#: Stands in for `{site}` while a route is checked.
+_SOME_SITE: Final = "x0site0x"
+
+
+def link_pattern(route: str, start: str = EVENTS) -> str:
+    """Return the pattern of a route in a table of `[links]`. Raises as `route_pattern`."""
+    return route_pattern(route.replace(SITE, _SOME_SITE), start).replace(_SOME_SITE, SITE)
+
+
+def carrying_rights(table: LinkTable) -> Iterator[Capability]:
+    """With REPLAY_READ a node may fetch sealed frames. The keys of a mirror only reveal the sealed frames in it."""
+    forwarding = Action.REPLAY_READ | Action.META_READ | Action.PAYLOAD_OPEN
+    sending = Action.REPLAY_READ if table.blind else Action.REPLAY_READ | Action.META_READ
+    for pattern in _for_all(table, table.leaving):
+        yield Capability(forwarding if is_mirror(pattern) else sending, pattern)
+
+
+def serving_rights(table: LinkTable) -> Iterator[Capability]:
+    """What a node needs to make calls and to fetch payloads for other sites."""
+    for pattern in _for_all(table, table.serves):
+        yield Capability(Action.WRITE_REQUEST, pattern)
+    for pattern in _for_all(table, table.payloads):
+        yield Capability(Action.META_READ | Action.PAYLOAD_OPEN, pattern)
+
+
+def _for_all(table: LinkTable, patterns: tuple[str, ...]) -> Iterator[str]:
+    """A part that has the name of a site may be any part."""
+    for pattern in patterns:
+        yield ".".join("*" if SITE in token else token for token in pattern.split("."))
+
+
+def link_phrases(table: LinkTable) -> Iterator[str]:
+    """What a table allows, in words, one thing at a time."""
+    sites = ", ".join(table.sites)
+    yield from (f"sends {spell(pattern)} to {sites}" for pattern in table.leaving)
+    yield from (f"accepts {spell(pattern)} from {sites}" for pattern in table.entering)
+    yield from (f"serves {spell(pattern)} for {sites}" for pattern in table.serves)
+    yield from (f"sends the payloads of {spell(pattern)} to {sites}" for pattern in table.payloads)
+    for origin, fingerprint in table.origins.items():
+        yield f"knows the site {origin} by the fingerprint {fingerprint}"
+    if table.relay:
+        yield f"meets {sites} at {table.relay}"
+    if table.blind:
+        yield f"is blind to what it carries for {sites}"

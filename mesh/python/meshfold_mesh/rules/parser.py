@@ -1,0 +1,186 @@
+"""Reads `rules.toml`. Every error names its line."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from dataclasses import replace
+from datetime import UTC, date, datetime
+from typing import Any, Final
+
+from meshfold_core.errors import ConfigError
+from meshfold_core.model.registry import Action
+from meshfold_mesh.base.durations import parse_duration
+from meshfold_mesh.base.sizes import parse_size
+from meshfold_mesh.rules.checks import CHECKED_VERBS, check_can, check_cannot, may_be_one_node
+from meshfold_mesh.rules.document import Document, choices
+from meshfold_mesh.rules.lines import Place
+from meshfold_mesh.rules.link_parser import parse_link
+from meshfold_mesh.rules.reserved_names import refuse_reserved_name
+from meshfold_mesh.rules.roles import MeshRules, Right, Role
+from meshfold_mesh.rules.verbs import VERBS
+
+__all__ = ("RULES_BYTES_MAX", "parse_rules")
+
+
+RULES_BYTES_MAX: Final = 64 * 1024
+#: The subjects in the login of one node may take so many bytes for its roles. A NATS server refuses a much longer login.
+LOGIN_BYTES_MAX: Final = 28 * 1024
+DORMANT_S_MAX: Final = 100 * 366 * 86_400.0
+_ROLE_KEYS: Final = (*VERBS, "admin", "reads_since", "until", "store", "dormant_after")
+
+
+def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
+    """Return the rules of a text.
+
+    :param source: the name of the file, for errors
+    :raises ConfigError: if the text is not valid, or one of its checks fails. The message begins with `SOURCE:LINE`
+    """
+    if len(text.encode(errors="replace")) > RULES_BYTES_MAX:
+        raise ConfigError(
+            f"{source} has more than {RULES_BYTES_MAX} bytes", fix="name many nodes with *", item=source
+        )
+    try:
+        document = tomllib.loads(text)
+    except (tomllib.TOMLDecodeError, RecursionError) as error:
+        located = re.search(r"at line (\d+)", str(error))
+        line = located[1] if located else text.rstrip().count("\n") + 1
+        raise ConfigError(f"{source}:{line}: this is not TOML: {error}", item=source) from None
+    return _Parser(text, source).rules(document)
+
+
+class _Parser(Document):
+    def rules(self, document: dict[str, Any]) -> MeshRules:
+        self.table((), document, ("roles", "nodes", "links", "checks"))
+        tables = self.table(("roles",), document.get("roles", {}))
+        nodes = self.table(("nodes",), document.get("nodes", {}), tables)
+        roles = (self._role(name, table, nodes.get(name, [])) for name, table in tables.items())
+        links = self.table(("links",), document.get("links", {}))
+        rules = MeshRules(
+            self._text, tuple(roles), links=tuple(parse_link(self, *link) for link in links.items())
+        )
+        self._check_sizes(rules)
+        notes = [f"no node has the role {role.name}" for role in rules.roles if not role.nodes]
+        for place, check in self.items(("checks",), document.get("checks", [])):
+            notes += self._check(rules, place, check)
+        return replace(rules, notes=tuple(dict.fromkeys(notes)))
+
+    def _role(self, name: str, value: object, nodes: object) -> Role:
+        place = ("roles", name)
+        if not re.fullmatch(r"[A-Za-z0-9_-]{1,48}", name):
+            raise self.error(place, f"{name!r} cannot be the name of a role", "use letters, digits, - and _")
+        table = self.table(place, value, _ROLE_KEYS)
+        rights = [
+            self._right(at, Right(verb, self.typed(at, target, str)))
+            for verb in VERBS
+            for at, target in self.items((*place, verb), table.get(verb, []))
+        ]
+        if "reads_since" in table and not table.get("reads"):
+            raise self.error(
+                (*place, "reads_since"), "reads_since is about the routes of `reads`, and there are none"
+            )
+        return Role(
+            name,
+            tuple(rights),
+            tuple(self._node(at, node) for at, node in self.items(("nodes", name), nodes)),
+            admin=self.typed((*place, "admin"), table.get("admin", False), bool),
+            reads_since_ms=self._time_ms((*place, "reads_since"), table.get("reads_since")),
+            until_ms=self._time_ms((*place, "until"), table.get("until")),
+            store_bytes=self._size_bytes((*place, "store"), table.get("store")),
+            dormant_after_ms=self._duration_ms((*place, "dormant_after"), table.get("dormant_after")),
+        )
+
+    def _right(self, place: Place, right: Right) -> Right:
+        with self.at(place):
+            right.capabilities("self")
+        if right.verb in ("runs", "consumes", "leads") and "{self}" in right.target:
+            raise self.error(place, "{self} can only be a part of a route", "write the name")
+        return right
+
+    def _node(self, place: Place, value: object) -> str:
+        name = self.typed(place, value, str)
+        if not re.fullmatch(r"[a-z0-9*-]{1,48}", name):
+            raise self.error(
+                place, f"{name!r} cannot be a node's name", "use a-z, 0-9 and -, and * for any of them"
+            )
+        with self.at(place):
+            refuse_reserved_name(name)
+        return name
+
+    def _time_ms(self, place: Place, value: object) -> int | None:
+        """A date means its beginning. Without a time zone, it is in UTC."""
+        if value is None:
+            return None
+        day = self.typed(place, value, date)
+        moment = day if isinstance(day, datetime) else datetime(day.year, day.month, day.day, tzinfo=UTC)
+        return max(0, int(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1000))
+
+    def _size_bytes(self, place: Place, value: object) -> int | None:
+        if value is None:
+            return None
+        text = self.typed(place, value, str)
+        with self.at(place):
+            return parse_size(text)
+
+    def _duration_ms(self, place: Place, value: object) -> int | None:
+        if value is None:
+            return None
+        text = self.typed(place, value, str)
+        with self.at(place):
+            return int(parse_duration(text, str(place[-1]), most_s=DORMANT_S_MAX) * 1000)
+
+    def _check_sizes(self, rules: MeshRules) -> None:
+        """Refuse roles that one node could have together, and whose subjects would not fit into its login."""
+        sizes = {role.name: _login_bytes(role) for role in rules.roles}
+        if sum(sizes.values()) <= LOGIN_BYTES_MAX:
+            return
+        for role in rules.roles:
+            for index, name in enumerate(role.nodes):
+                roles = [
+                    other.name
+                    for other in rules.roles
+                    if any(may_be_one_node(name, given) for given in other.nodes)
+                ]
+                # Nodes with a name of their own are checked under that name.
+                if "*" in name:
+                    globs = {
+                        other.name for other in rules.roles if any("*" in given for given in other.nodes)
+                    }
+                    roles = [other for other in roles if other in globs]
+                if sum(sizes[other] for other in roles) > LOGIN_BYTES_MAX:
+                    raise self.error(
+                        ("nodes", role.name, index),
+                        f"{name} would have more rights than fit into a login, from {', '.join(roles)}",
+                        "name several routes at once, with * or >",
+                    )
+
+    def _check(self, rules: MeshRules, place: Place, value: object) -> list[str]:
+        """Run one check, and return its notes."""
+        table = self.table(place, value, ("role", "can", "cannot"))
+        if "role" not in table or len(table) == 1:
+            raise self.error(place, "a check needs `role`, and `can` or `cannot`")
+        roles = {role.name: role for role in rules.roles}
+        name = self.typed((*place, "role"), table["role"], str)
+        if name not in roles:
+            raise self.error((*place, "role"), f"there is no role {name!r}", choices(name, roles))
+        notes: list[str] = []
+        for kind, check in (("can", check_can), ("cannot", check_cannot)):
+            for verb, target in self.table((*place, kind), table.get(kind, {}), CHECKED_VERBS).items():
+                at = (*place, kind, verb)
+                right = self._right(at, Right(CHECKED_VERBS[verb], self.typed(at, target, str)))
+                for finding in check(rules, roles[name], right):
+                    claim = f"{name} {kind} {verb} {target}"
+                    if finding.fails:
+                        raise self.error(at, f"the check that {claim} fails: {finding.text}")
+                    of_whom = " of any node" if kind == "cannot" else ""
+                    notes.append(f"{claim}{of_whom}, but {finding.text}")
+        return notes
+
+
+def _login_bytes(role: Role) -> int:
+    """An estimate from above. An owner has ten subjects for a pattern and others have three, each with the mesh's id."""
+    return sum(
+        (10 if capability.actions & Action.OWN else 3) * (len(capability.pattern) + 48)
+        for capability in set(role.capabilities("x" * 48))
+        if not capability.caveats
+    )

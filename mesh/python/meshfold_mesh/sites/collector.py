@@ -1,0 +1,219 @@
+"""`Collector`: the sealed frames of a durable route or of a mirror, verified, with vouchers, and each once. It decrypts none."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any, Final
+
+import msgspec
+
+from meshfold_core.errors import FrameRejected
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.site_names import is_mirror, mirror_of
+from meshfold_mesh.protocol.store import Following
+from meshfold_mesh.protocol.vouchers import Vouch
+from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_mesh.sites.messages import encode, events_of
+from meshfold_mesh.store import Position
+from meshfold_mesh.store.entry_reader import StreamMessage
+from meshfold_mesh.store.frames import StoredFrame, StoredFrames
+from meshfold_mesh.store.log import DurableLog
+from meshfold_mesh.store.mirrored import unwrap
+from meshfold_mesh.store.missing import MissingEvents
+from meshfold_mesh.store.numbering import Numbering
+from meshfold_mesh.store.position import Passed
+from meshfold_mesh.store.vouchers import Vouchers
+from meshfold_security import Header
+from meshfold_security.epochs import unpack_vector
+
+__all__ = ("Collector", "first_place")
+
+#: Frames are collected up to this size.
+PARCEL_BYTES: Final = 64 * 1024
+
+
+class _Place(msgspec.Struct, array_like=True):
+    """Where a collector continues: in the store, by the counters of frames, and by the numbers of events."""
+
+    store: Position = msgspec.field(default_factory=Position)
+    frames: Position = msgspec.field(default_factory=Position)
+    events: Position = msgspec.field(default_factory=Position)
+    #: events in gaps between the numbers of a run, but for those that `store` has counted as expired
+    skipped: int = 0
+    #: the expired events that no gap can show any more
+    claimed: int = 0
+
+
+def first_place(route: Route[Any], *, is_new: bool) -> bytes:
+    """Return the place of a new lane.
+
+    :param is_new: whether the route is newer than the link, so that all its events that have expired count as skipped
+    """
+    return encode(_Place(Position(passed={route.address: Passed("", 0, 0)} if is_new else {})))
+
+
+class Collector:
+    """Collects the frames of one route. After an error or a cancellation, make a new one from the last `place`.
+
+    :param recipient: the name of the other site
+    :param peer: the fingerprint of the other site, whose own frames are not sent back
+    """
+
+    def __init__(
+        self,
+        trust: MeshTrust,
+        sealing: Sealing,
+        refusals: Refusals,
+        voters: VoterClient,
+        log: DurableLog,
+        route: Route[Any],
+        place: bytes,
+        recipient: bytes,
+        peer: str,
+    ) -> None:
+        self._place = msgspec.msgpack.decode(place, type=_Place) if place else _Place()
+        position = self._place.store
+        self._trust = trust
+        self._sealing = sealing
+        self._refusals = refusals
+        self.entries = log.entries([route], position)
+        self._numbering = Numbering(position, refusals.reject)
+        self._missing = MissingEvents(position, [route])
+        self._following: Following | None = None
+        self._frames = StoredFrames(self.entries, [route], self._numbering, refusals.reject, self._count)
+        self._log = log
+        self._route = route
+        self._recipient = recipient
+        self._peer = peer
+        self._vouchers = Vouchers(voters)
+        #: frames with a valid signature, each with the voucher that it came with, if any
+        self._found: list[tuple[bytes, bytes]] = []
+        self._found_bytes = 0
+
+    @property
+    def place(self) -> bytes:
+        """The place behind the frames that `collect` has returned."""
+        return encode(self._place)
+
+    @property
+    def skipped(self) -> int:
+        """Events that were published, and will never be collected: they have expired in the store, or it has lost them."""
+        return min(2**60, self._place.skipped + self._place.store.missed)
+
+    async def unread(self) -> int:
+        """Return how many events are stored behind the collected ones. Raises as `VoterClient.ask`."""
+        state = await self._log.state(self._route)
+        return 0 if state is None else self._place.store.behind(self._route, state) or 0
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether nothing was stored behind the last frame when that was sent."""
+        return self._frames.caught_up
+
+    async def aclose(self) -> None:
+        """Stop reading. Idempotent."""
+        await self.entries.close()
+
+    def _count(self, route: Route[Any], entry: StreamMessage, events: int) -> None:
+        self._learn_from_consumer()
+        self._missing.count(route, entry, events)
+
+    def _learn_from_consumer(self) -> None:
+        """The answer that creates a consumer says what has expired before its first entry. That finds whole runs, too."""
+        following = self.entries.following
+        if following is not self._following and self.entries.is_open:
+            self._following = following
+            self._missing.begin(following)
+            if self._frames.caught_up:
+                self._missing.reach(self._route)
+
+    async def _take(self, stored: StoredFrame) -> None:
+        entry, route, frame, _ = stored
+        self._trust.require(Action.REPLAY_READ, route)
+        opener = self._sealing.opener
+        header = Header.parse(frame)
+        tag = header.sender_tag
+        if not is_mirror(route.address):
+            writer = await self._log.proofs.writer(route.addr, tag, header.incarnation, entry)
+            opener.verify_stored(route.addr, frame, writer, route.secrecy)
+            self._found.append((b"", frame))
+        elif (batch := await self._log.opener.take(stored, Action.REPLAY_READ, self._numbering)) is not None:
+            mirrored = unwrap(batch.meta, batch.payload)
+            voucher = self._vouchers.check(mirrored.voucher)
+            if mirror_of(voucher.address, route.addr.variant).address != route.address:
+                raise FrameRejected("route", "the voucher is about another route")
+            for inner in mirrored.frames if voucher.fingerprint != self._peer else ():
+                header, _ = opener.verify_stored(voucher.address, inner, voucher.producer, "none")
+                # Such a copy could not be opened, and would displace the one that comes another way.
+                if unpack_vector(header.key_epochs) != voucher.vector:
+                    raise FrameRejected("epoch", "the voucher has other keys")
+                self._found.append((voucher.raw, inner))
+        self._found_bytes += len(frame)
+
+    async def collect(self, linger_s: float, *, latest: bool) -> list[tuple[bytes, bytes]]:
+        """Return the next (voucher, frame) and those that follow soon; none if there are none for a while.
+
+        Raises as `Follower.next` and `Vouchers.write`.
+        """
+        await self._frames.poll(self._take)
+        self._learn_from_consumer()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(linger_s) as linger:
+                while self._found and self._found_bytes < PARCEL_BYTES and not linger.expired():
+                    await self._frames.poll(self._take)
+        collected = self._found
+        self._found = []
+        self._found_bytes = 0
+        state = await self._log.state(self._route) if latest and collected else None
+        new: list[tuple[bytes, bytes]] = []
+        for theirs, frame in collected:
+            header = Header.parse(frame)
+            token = state.token if state else 0
+            query = Vouch(
+                self._recipient,
+                self._route.address,
+                header.sender_tag,
+                header.key_epochs,
+                token,
+                theirs,
+                header.schema_id,
+            )
+            try:
+                voucher = await self._vouchers.write(query)
+            except FrameRejected as error:
+                self._refusals.reject(error.reason, self._route.text)
+                continue
+            if self._is_new(header, self._vouchers.check(voucher).fingerprint):
+                new.append((voucher, frame))
+        if new and self.caught_up:
+            self._place.claimed = self._place.store.missed
+        return new
+
+    def _is_new(self, header: Header, site: str) -> bool:
+        """Note a frame. It is sealed only once, so its counter identifies it on whichever way it comes."""
+        place = self._place
+        source = bytes.fromhex(site) + header.sender_tag + header.incarnation
+        frames = place.frames.touch(source + header.generation.to_bytes(4))
+        number = header.frame_ctr // 2 + 1
+        if frames.leading(number, number):
+            return False
+        follows = number == frames.last + 1
+        late = number < frames.last
+        frames.add(number, number)
+        if count := events_of(header):
+            events = place.events.touch(source)
+            if late and events.ranges and events.ranges[0][0] < header.first_seq:
+                place.skipped = max(0, place.skipped - count)
+            elif events.ranges and not follows:
+                below = events.ranges[0][0] - header.first_seq - count
+                gap = max(0, below, header.first_seq - events.last - 1)
+                expired = min(gap, place.store.missed - place.claimed)
+                place.claimed += expired
+                place.skipped = min(2**60, place.skipped + gap - expired)
+            events.add(header.first_seq, header.first_seq + count - 1)
+        return True

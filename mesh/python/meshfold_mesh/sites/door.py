@@ -1,0 +1,178 @@
+"""`Door`: a connection to a relay, for all sites that have joined one link, or for one site that this one has joined."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Final, NamedTuple
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError, WiringError
+from meshfold_core.logs import get_logger
+from meshfold_mesh.protocol.link_table import LinkTable
+from meshfold_mesh.protocol.links import LINK_ADMIT, AdmitSite, LinkedSite, LinkPlan, PlannedLink
+from meshfold_mesh.sites.link import RETRY_S
+from meshfold_mesh.sites.listener import serve
+from meshfold_mesh.sites.parts import Parts
+from meshfold_mesh.sites.relay_access import RelayAccess
+from meshfold_mesh.sites.relay_connection import RelayConnection, caller, subject_prefix
+from meshfold_security.tunnel import Application, Card, LinkKey, read_application
+
+__all__ = ("Door", "DoorPlan", "trusted_relays", "with_servers")
+
+#: Sites that wait for the voters' decision at once. Others say hello again.
+ADMITTING_MAX: Final = 16
+#: Refusals that are logged in one run, each once.
+LOGGED_MAX: Final = 256
+
+_log = get_logger("meshfold.mesh")
+
+
+class DoorPlan(NamedTuple):
+    """All that a door depends on."""
+
+    link: str
+    key_id: int
+    url: str
+    listen: str
+    ours: Card
+    #: the card of the site that this one has joined; None if others join here
+    theirs: Card | None
+    #: whether the site's password or token for relays may be sent there
+    is_trusted: bool
+    #: the subjects of the server on `listen`, if this door runs it
+    served: tuple[str, ...] = ()
+
+    @classmethod
+    def of(cls, link: PlannedLink, site: LinkedSite | None, trusted: Collection[str]) -> DoorPlan:
+        """Return the door of a site. None stands for one that is still to join.
+
+        :param trusted: from `trusted_relays`
+        """
+        table = link.table
+        theirs = site.card if site is not None and site.application else None
+        url = _own_url(table) or (site.relay if site is not None else "")
+        return cls(table.name, link.key_id, url, table.listen, link.card, theirs, url in trusted)
+
+
+def with_servers(doors: Collection[DoorPlan]) -> dict[DoorPlan, DoorPlan]:
+    """Return the final plan of each door. Of the doors of a link that listens, one runs the server for all."""
+    final = {door: door for door in doors}
+    for link in sorted({door.link for door in doors if door.listen}):
+        subjects = {
+            f"{subject_prefix(door.theirs or door.ours)}.>": door for door in doors if door.link == link
+        }
+        first = subjects[min(subjects)]
+        final[first] = first._replace(served=tuple(sorted(subjects)))
+    return final
+
+
+def _own_url(table: LinkTable) -> str:
+    return f"nats://{table.listen}" if table.listen else table.relay
+
+
+def trusted_relays(plan: LinkPlan) -> set[str]:
+    """Return the relays that our own rules name, or the only one that we use. Another site could name any in its token."""
+    own = {link.table.name: _own_url(link.table) for link in plan.links}
+    named = set(own.values()) - {""}
+    used = named | {site.relay for site in plan.sites if own.get(site.link) == ""}
+    return used if len(used) == 1 else named
+
+
+class Door:
+    """Stays connected until its scope closes, and passes the applications of unknown sites to the voters.
+
+    :param on_problem: is called when `problems` has changed
+    :param on_admitted: is called when the voters have admitted a site
+    """
+
+    def __init__(
+        self,
+        parts: Parts,
+        scope: Scope,
+        plan: DoorPlan,
+        seed: bytes,
+        access: RelayAccess,
+        *,
+        on_problem: Callable[[], None],
+        on_admitted: Callable[[], None],
+    ) -> None:
+        self._parts = parts
+        self.scope = scope
+        self._plan = plan
+        self._key = LinkKey(seed)
+        self._on_problem = on_problem
+        self._on_admitted = on_admitted
+        self._admitting: set[str] = set()
+        #: by caller: the hellos of sites that were admitted, until their ends run
+        self._hellos: dict[str, bytes] = {}
+        self._logged: set[str] = set()
+        self.problems = {"relay": "", "server": ""}
+        self.relay = RelayConnection(
+            scope,
+            plan.theirs or plan.ours,
+            joiner=plan.theirs and plan.ours,
+            note=partial(self._note, "relay"),
+            stranger=self._meet,
+        )
+        if plan.served:
+            scope.every("listening", RETRY_S, self._listen)
+        scope.every("connecting", RETRY_S, partial(self._connect, access))
+
+    def _note(self, subject: str, problem: str = "") -> None:
+        if self.problems[subject] == problem:
+            return
+        self.problems[subject] = problem
+        self._on_problem()
+        if not problem:
+            self.scope.clear(subject)
+        elif self._plan.theirs is None:
+            # A site that has joined may be offline for as long as the rules say. One that others join has to be there.
+            self.scope.report(subject, f"the {subject} of the link {self._plan.link}: {problem}")
+
+    async def _connect(self, access: RelayAccess) -> None:
+        if not self._plan.is_trusted:
+            access = access.withholding(f'add relay = "{self._plan.url}" to [links.{self._plan.link}]')
+        try:
+            await self.relay.run(self._plan.url, access, partial(self._note, "relay"))
+        except ConfigError as error:
+            self._note("relay", str(error))
+
+    async def _listen(self) -> None:
+        folder = self._parts.me.store.restart_state.folder / "relays" / self._plan.link
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        try:
+            await serve(folder, self._plan.listen, self._plan.served, partial(self._note, "server"))
+        except MeshfoldError as error:
+            self._note("server", str(error))
+
+    def take_hello(self, card: Card) -> bytes | None:
+        """Remove and return the hello with which a site was just admitted. It need not be repeated then."""
+        return self._hellos.pop(caller(card), None)
+
+    def _meet(self, name: str, hello: bytes) -> None:
+        if self._plan.theirs is not None or name in self._admitting or len(self._admitting) >= ADMITTING_MAX:
+            return
+        try:
+            application = read_application(self._key, hello)
+        except FrameRejected as error:
+            self._parts.records.refusals.reject(error.reason, f"the link {self._plan.link}")
+            return
+        if caller(application.card) == name:
+            self._admitting.add(name)
+            self.scope.isolate("admitting a site", self._admit(name, hello, application))
+
+    async def _admit(self, name: str, hello: bytes, application: Application) -> None:
+        try:
+            await self._parts.voter_client.ask(
+                LINK_ADMIT, AdmitSite(self._plan.link, hello, self._plan.key_id)
+            )
+            self._hellos[name] = hello
+            self._on_admitted()
+        except (ConfigError, WiringError) as error:
+            self.relay.send(name, application.refuse(error.what))
+            if error.what not in self._logged and len(self._logged) < LOGGED_MAX:
+                self._logged.add(error.what)
+                _log.warning("the link %s has refused a site: %s", self._plan.link, error)
+        finally:
+            self._admitting.discard(name)

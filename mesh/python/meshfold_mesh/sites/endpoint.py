@@ -1,0 +1,314 @@
+"""`Endpoint`: the protocol of one end of a link. It takes messages and times, and returns messages."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from itertools import groupby, islice
+from typing import Final
+
+from meshfold_core.errors import FrameRejected
+from meshfold_mesh.protocol.site_names import METADATA
+from meshfold_mesh.sites.journal import LANES_MAX, LinkJournal
+from meshfold_mesh.sites.line import Line
+from meshfold_mesh.sites.liveness import SILENT_INTERVALS
+from meshfold_mesh.sites.messages import (
+    PIECE_BYTES_MIN,
+    PROBLEM_CHARACTERS_MAX,
+    PROBLEMS_MAX,
+    Holding,
+    LaneReceipt,
+    Message,
+    NotePiece,
+    Offer,
+    ParcelPiece,
+    Problems,
+    Signed,
+    decode_statement,
+    encode,
+)
+from meshfold_mesh.sites.meter import Meter, Now
+from meshfold_mesh.sites.notes import Note, NoteAssembly, NoteQueue
+from meshfold_mesh.sites.receiver import LaneReceiver
+from meshfold_mesh.sites.rules import ORDINARY, Rules
+from meshfold_mesh.sites.sender import WAITING_INTERVALS, LaneSender
+from meshfold_security.tunnel import Tunnel, check_statement
+
+__all__ = ("BUDGET", "Endpoint", "Now")
+
+#: Receipts that wait for the line, and notes that wait to be taken.
+RECEIPTS_MAX: Final = 4 * LANES_MAX
+NOTES_MAX: Final = 4096
+#: The part of the budget that routes without priority may use, if others have it or metadata goes first.
+ORDINARY_SHARE: Final = 0.8
+#: The subject under which an end says that its budget makes it lag.
+BUDGET: Final = "budget"
+
+
+class _Meeting:
+    """What an end knows for as long as neither starts again."""
+
+    def __init__(self, number: int, receiver: LaneReceiver) -> None:
+        self.number = number
+        self.receiver = receiver
+        self.senders: dict[str, LaneSender] = {}
+        #: by route
+        self.receipts: dict[str, LaneReceipt] = {}
+        self.urgent_notes = NoteQueue(urgent=True)
+        self.other_notes = NoteQueue(urgent=False)
+        self.assembly = NoteAssembly()
+        #: the problems that the other end knows, and since when
+        self.told: dict[str, str] | None = None
+        self.told_ms = 0
+
+
+class Endpoint:
+    """Copies the outgoing lanes of a journal to the other end, and fills its incoming ones.
+
+    :param may_leave: whether a route may be sent now
+    :param refusal: says why a route may not enter now; empty if it may
+    :param new_id: returns 8 random bytes
+    :param quota_bytes: as in `LaneReceiver`
+    """
+
+    def __init__(
+        self,
+        tunnel: Tunnel,
+        journal: LinkJournal,
+        rules: Rules,
+        *,
+        may_leave: Callable[[str], bool],
+        refusal: Callable[[str], str],
+        new_id: Callable[[], bytes],
+        quota_bytes: int | None = None,
+    ) -> None:
+        self._tunnel = tunnel
+        self._journal = journal
+        self._rules = rules
+        self._may_leave = may_leave
+        self._refusal = refusal
+        self._new_id = new_id
+        self._quota_bytes = quota_bytes
+        self._totals = journal.totals
+        self._meter = Meter(journal.totals, rules.budget)
+        self._line = Line(tunnel, journal.totals, self._meter, rules.interval_ms)
+        self._meeting = self._new_meeting()
+        self._prune_ms = 0
+        #: when the budget last held something back
+        self._limited_ms: int | None = None
+        #: notes that have arrived
+        self.notes: deque[Note] = deque()
+
+    def _new_meeting(self) -> _Meeting:
+        """Assume nothing about the other end: it may have started with another journal."""
+        receiver = LaneReceiver(self._journal, self._rules, self._refusal, self._quota_bytes)
+        return _Meeting(self._line.meetings, receiver)
+
+    @property
+    def meetings(self) -> int:
+        """How often the ends have met anew, because one of them had started. Notes that were on their way then are lost."""
+        return self._line.meetings
+
+    def present(self, now: Now) -> bool:
+        """Return whether the other end answers."""
+        return self._line.is_present(now)
+
+    def receive(self, message: bytes, now: Now) -> None:
+        """Take any bytes from the path. Invalid ones are counted by reason, and change nothing else."""
+        messages = self._line.receive(message, now)
+        if self._meeting.number != self._line.meetings:
+            self._meeting = self._new_meeting()
+        for inner in messages:
+            try:
+                self._take(inner, now)
+            except FrameRejected as error:
+                self._totals.reject(error.reason)
+
+    def _take(self, message: Message, now: Now) -> None:
+        meeting = self._meeting
+        if isinstance(message, ParcelPiece):
+            meeting.receiver.take(message)
+        elif isinstance(message, Signed):
+            self._take_statement(message.statement, now)
+        elif isinstance(message, Holding):
+            if sender := self._sender_of(message.lane):
+                sender.lane.held = message.held
+        elif isinstance(message, Problems):
+            self._totals.their_problems = message.problems
+        elif (note := meeting.assembly.take(message, now.mono_ms)) is not None:
+            if len(self.notes) >= NOTES_MAX:
+                raise FrameRejected("limit", "too many notes wait")
+            self.notes.append(note)
+
+    def _sender_of(self, lane_id: bytes) -> LaneSender | None:
+        return next((sender for sender in self._meeting.senders.values() if sender.lane.id == lane_id), None)
+
+    def _take_statement(self, statement: bytes, now: Now) -> None:
+        meeting = self._meeting
+        message = decode_statement(check_statement(self._tunnel.id, self._tunnel.theirs, statement))
+        if isinstance(message, Offer):
+            if len(meeting.receipts) >= RECEIPTS_MAX:
+                raise FrameRejected("limit", "too many receipts wait")
+            meeting.receipts[message.route] = meeting.receiver.answer(message, statement, now.wall_ms)
+        elif sender := self._sender_of(message.lane):
+            sender.take(message, statement, now.wall_ms)
+
+    def post(
+        self, kind: str, body: bytes, now: Now, *, within_ms: int | None = None, urgent: bool = True
+    ) -> bool:
+        """Send a note with the next `poll`. Return False if the other end is away, the budget is spent or the queue is full.
+
+        Notes of one urgency arrive in order, and at most once.
+
+        :param within_ms: the other end drops it after this time, whatever its wall clock shows and however long the relay holds it
+        :param urgent: whether it goes before all events. Otherwise it takes turns with the routes that have no priority
+        """
+        until_ms = None if within_ms is None else now.mono_ms + within_ms
+        deadline_ms = None if until_ms is None else self._line.peer_clock.at(until_ms)
+        if not self.present(now) or self._meter.left_bytes(1 if urgent else ORDINARY_SHARE) <= 0:
+            return False
+        if until_ms is not None and (deadline_ms is None or until_ms <= now.mono_ms):
+            return False
+        queue = self._meeting.urgent_notes if urgent else self._meeting.other_notes
+        return queue.add(Note(kind, body, deadline_ms), until_ms)
+
+    def poll(self, now: Now, *, online: bool = True) -> list[bytes]:
+        """Commit the journal, and return the messages to send. Call it after changes, and after `pause_ms`.
+
+        :param online: False while the path takes no messages; none are returned then
+        """
+        self._meter.renew(now)
+        if now.mono_ms >= self._prune_ms:
+            self._prune_ms = now.mono_ms + self._rules.interval_ms
+            self._prune()
+        self._line.start(now, online=online)
+        if self._line.room_bytes(now, urgent=True):
+            senders = sorted(self._allowed_senders(), key=self._rank_of)
+            self._send_answers(now)
+            self._send_pieces(deque([self._meeting.urgent_notes]), 1, now, urgent=True)
+            self._send_offers(senders, now)
+            self._send_lanes(senders, now)
+            self._send_offers(senders, now)
+        out = self._line.finish(now)
+        self._journal.commit()
+        return out
+
+    def pause_ms(self, now: Now) -> int:
+        """Return how long no `poll` is needed, unless a message arrives or a lane or a problem changes."""
+        meeting = self._meeting
+        soonest_ms = self._rules.interval_ms // 2
+        pause_ms = self._line.due_ms(now) - now.mono_ms
+        if pause_ms <= 0:
+            # It waits for the allowance of control messages.
+            return soonest_ms
+        senders = meeting.senders
+        is_settled = (
+            not (meeting.receipts or meeting.urgent_notes or meeting.other_notes)
+            and all(route in senders and senders[route].is_settled for route in self._journal.outgoing)
+            and meeting.receiver.is_settled
+            and meeting.told == self._problems(now)
+        )
+        return pause_ms if is_settled or not self.present(now) else min(pause_ms, soonest_ms)
+
+    def _prune(self) -> None:
+        journal = self._journal
+        rules = self._rules
+        for lane in journal.lanes:
+            journal.prune(lane, journal.now_ms - int(rules.keep_s * 1000), rules.keep_bytes)
+        lag_ms = max(map(journal.lag_ms, journal.outgoing.values()), default=0)
+        self._line.behind = lag_ms > SILENT_INTERVALS * rules.interval_ms
+
+    def _problems(self, now: Now) -> dict[str, str]:
+        """Return what the other end should know about why this one does not send or store."""
+        problems: dict[str, str] = {}
+        since_ms = now.mono_ms - SILENT_INTERVALS * self._rules.interval_ms
+        if self._line.behind and self._limited_ms is not None and self._limited_ms > since_ms:
+            problems[BUDGET] = "it is spent, so events wait"
+        lanes = self._journal.outgoing.items()
+        if any(lane.backlog and not self._may_leave(route) for route, lane in lanes):
+            problems["sending"] = "events wait on routes that this end may not send now"
+        shown = islice((problems | self._totals.problems).items(), PROBLEMS_MAX)
+        return {subject[:PROBLEM_CHARACTERS_MAX]: text[:PROBLEM_CHARACTERS_MAX] for subject, text in shown}
+
+    def _allowed_senders(self) -> list[LaneSender]:
+        senders = self._meeting.senders
+        for route, lane in self._journal.outgoing.items():
+            if route not in senders:
+                senders[route] = LaneSender(self._journal, lane, self._rules, self._new_id)
+        return [sender for route, sender in senders.items() if self._may_leave(route)]
+
+    def _rank_of(self, sender: LaneSender) -> tuple[int, bool]:
+        """Lanes are sent by priority, and metadata first within one."""
+        default = ORDINARY if self._rules.metadata_first else 0
+        return default if sender.rank is None else sender.rank, not sender.lane.route.endswith(METADATA)
+
+    def _may_control(self, now: Now, *, needed: bool = True) -> bool:
+        return self._line.room_bytes(now, urgent=True) > 0 and self._meter.allows_control(needed=needed)
+
+    def _send_answers(self, now: Now) -> None:
+        meeting = self._meeting
+        while meeting.receipts and self._may_control(now):
+            self._sign(meeting.receipts.pop(next(iter(meeting.receipts))), now)
+        while self._may_control(now) and (holding := meeting.receiver.next_holding(now.mono_ms)):
+            self._line.send(holding, now)
+        problems = self._problems(now)
+        has_new_subjects = meeting.told is None or problems.keys() != meeting.told.keys()
+        pause_ms = 0 if has_new_subjects else WAITING_INTERVALS * self._rules.interval_ms
+        if problems != meeting.told and now.mono_ms >= meeting.told_ms + pause_ms and self._may_control(now):
+            meeting.told = problems
+            meeting.told_ms = now.mono_ms
+            self._line.send(Problems(problems), now)
+
+    def _send_offers(self, senders: list[LaneSender], now: Now) -> None:
+        for sender in senders:
+            if sender.is_offer_due(now.mono_ms) and self._may_control(now, needed=sender.needs_receipt):
+                self._sign(sender.offer(now.mono_ms), now)
+
+    def _sign(self, statement: Offer | LaneReceipt, now: Now) -> None:
+        self._line.send(Signed(self._tunnel.sign(encode(statement))), now)
+
+    def _send_lanes(self, senders: list[LaneSender], now: Now) -> None:
+        meeting = self._meeting
+        ranks = {
+            rank: deque[LaneSender | NoteQueue](equals) for rank, equals in groupby(senders, self._rank_of)
+        }
+        lowest = ORDINARY if any(sender.rank is not None for sender in senders) else 0
+        ordinary = ranks.setdefault(max([(lowest, True), *ranks]), deque())
+        if meeting.other_notes:
+            # Before or behind the lanes, as the count of packets has it, so that neither waits for the other to finish.
+            ordinary.insert(self._tunnel.sent % (len(ordinary) + 1), meeting.other_notes)
+        for rank, turns in ranks.items():
+            share = ORDINARY_SHARE if rank == (ORDINARY, True) else 1
+            self._send_pieces(turns, share, now, urgent=turns is not ordinary)
+
+    def _send_pieces(
+        self, turns: deque[LaneSender | NoteQueue], share: float, now: Now, *, urgent: bool
+    ) -> None:
+        """Send pieces in turns, while the line has room and a part of the budget lasts."""
+        line = self._line
+        senders = self._meeting.senders
+        while turns and (room_bytes := line.room_bytes(now, urgent=urgent)):
+            left_bytes = self._meter.left_bytes(share) - line.unsent_bytes
+            if left_bytes <= 0:
+                self._limited_ms = now.mono_ms
+                return
+            source = turns.popleft()
+            piece = self._next_piece(source, max(min(room_bytes, left_bytes), PIECE_BYTES_MIN), now)
+            if piece is None:
+                continue
+            line.send(piece, now)
+            if isinstance(source, LaneSender) and source.keeps_turn:
+                turns.appendleft(source)
+                continue
+            turns.append(source)
+            if isinstance(source, LaneSender):
+                senders[source.lane.route] = senders.pop(source.lane.route)
+
+    def _next_piece(
+        self, source: LaneSender | NoteQueue, room_bytes: int, now: Now
+    ) -> ParcelPiece | NotePiece | None:
+        if isinstance(source, LaneSender):
+            return source.next(room_bytes, now.mono_ms)
+        for _ in range(source.drop_late(now.mono_ms)):
+            self._totals.reject("time")
+        return source.next(room_bytes)

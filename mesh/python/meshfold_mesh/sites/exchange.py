@@ -1,0 +1,149 @@
+"""`SiteExchange`: questions to the other end of a link, and its answers. They travel as notes, beside the events.
+
+Invariants: a question is sent once. Its handler does not begin after the asker's deadline, whatever the wall clocks show and however
+long the relay holds it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar
+
+import msgspec
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import ConfigError, FrameRejected, MeshfoldError, TransportTimeout, WouldBlock
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX
+from meshfold_mesh.protocol.remote_errors import ErrorRecord
+from meshfold_mesh.sites.notes import Note
+
+__all__ = ("Question", "SiteExchange")
+
+RequestT = TypeVar("RequestT")
+AnswerT = TypeVar("AnswerT")
+T = TypeVar("T")
+
+#: Questions of the other site that are worked on at once, and their bytes.
+OPEN_MAX: Final = 256
+OPEN_BYTES_MAX: Final = 8 * 1024 * 1024
+_ANSWER: Final = "answer"
+
+
+@dataclass(frozen=True, slots=True)
+class Question(Generic[RequestT, AnswerT]):
+    """A kind of question, with the types of its request and its answer."""
+
+    name: str
+    request: type[RequestT]
+    answer: type[AnswerT]
+    #: whether it goes before the events
+    urgent: bool = True
+
+
+class _Envelope(msgspec.Struct, array_like=True):
+    id: int
+    body: msgspec.Raw
+    error: ErrorRecord | None = None
+
+
+def _decode(data: bytes | msgspec.Raw, kind: type[T]) -> T:
+    try:
+        return msgspec.msgpack.decode(data, type=kind)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise FrameRejected("decode", f"a message of the other site: {error!s:.200}") from None
+
+
+def _encode(number: int, body: object, error: ErrorRecord | None = None) -> bytes:
+    return msgspec.msgpack.encode(_Envelope(number, msgspec.Raw(msgspec.msgpack.encode(body)), error))
+
+
+class SiteExchange:
+    """The questions of one running end.
+
+    :param post: as `RunningEnd.post`
+    """
+
+    def __init__(self, scope: Scope, clock: HybridClock, site: str, post: Callable[..., bool]) -> None:
+        self._scope = scope
+        self._clock = clock
+        self._site = site
+        self._post = post
+        # An answer to a question of an earlier run must match none.
+        self._numbers = itertools.count(int.from_bytes(os.urandom(7)))
+        self._waiting: dict[int, asyncio.Future[_Envelope]] = {}
+        self._served: dict[str, tuple[Question[Any, Any], Callable[[Any, float], Awaitable[Any]]]] = {}
+        self._open = 0
+        self._open_bytes = 0
+
+    def serve(
+        self, question: Question[RequestT, AnswerT], handler: Callable[[RequestT, float], Awaitable[AnswerT]]
+    ) -> None:
+        """Answer a question with `handler(request, seconds left)`. A `MeshfoldError` that it raises is raised at the asker."""
+        self._served[question.name] = question, handler
+
+    async def ask(
+        self, question: Question[RequestT, AnswerT], request: RequestT, timeout_s: float
+    ) -> AnswerT:
+        """Return the other site's answer.
+
+        :raises TransportTimeout: if there is none in time; `may_have_run` is false if the question has not left
+        :raises MeshfoldError: what the other end has raised
+        """
+        number = next(self._numbers)
+        body = _encode(number, request)
+        if not self._post(question.name, body, within_ms=int(1000 * timeout_s), urgent=question.urgent):
+            what = f"{self._site} is away, or the budget of its link is spent"
+            raise TransportTimeout(what, fix="see `meshfold link ls`", subject=self._site, may_have_run=False)
+        waiting = self._waiting[number] = asyncio.Future[_Envelope]()
+        try:
+            answer = await asyncio.wait_for(waiting, timeout_s)
+        except TimeoutError:
+            what = f"{self._site} has not answered within {timeout_s:.3g} s"
+            raise TransportTimeout(what, subject=self._site, timeout_s=timeout_s, may_have_run=True) from None
+        finally:
+            del self._waiting[number]
+        if answer.error is not None:
+            raise answer.error.to_error()
+        return _decode(answer.body, question.answer)
+
+    def take(self, note: Note) -> None:
+        """Take a note of the other end.
+
+        :raises FrameRejected: if it is malformed
+        """
+        envelope = _decode(note.body, _Envelope)
+        if note.kind == _ANSWER:
+            if (waiting := self._waiting.get(envelope.id)) is not None and not waiting.done():
+                waiting.set_result(envelope)
+        elif self._open >= OPEN_MAX or self._open_bytes + len(note.body) > OPEN_BYTES_MAX:
+            busy = WouldBlock("the other site has too many open questions", route="")
+            self._post(_ANSWER, _encode(envelope.id, None, ErrorRecord.of(busy)))
+        else:
+            self._open += 1
+            self._open_bytes += len(note.body)
+            self._scope.isolate("answering the other site", self._answer(note, envelope))
+
+    async def _answer(self, note: Note, envelope: _Envelope) -> None:
+        left_s = min(((note.deadline_ms or 0) - self._clock.mono_ms()) / 1000, TIMEOUT_S_MAX)
+        try:
+            if note.kind not in self._served:
+                raise ConfigError(
+                    f"the other site does not know {note.kind!r:.60}", fix="upgrade it", item="link"
+                )
+            question, handler = self._served[note.kind]
+            with contextlib.suppress(TimeoutError):
+                if left_s > 0:
+                    async with asyncio.timeout(left_s):
+                        answer = await handler(_decode(envelope.body, question.request), left_s)
+                    self._post(_ANSWER, _encode(envelope.id, answer), urgent=question.urgent)
+        except MeshfoldError as error:
+            self._post(_ANSWER, _encode(envelope.id, None, ErrorRecord.of(error)))
+        finally:
+            self._open -= 1
+            self._open_bytes -= len(note.body)

@@ -1,0 +1,236 @@
+"""`LinkFleet`: the links that run in this process. It makes them equal to the plan of the voters.
+
+A link whose table or site has changed starts again, and the others do not notice it. One that fails does not stop the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from msgspec import structs
+
+from meshfold_core.concurrency.scope import Scope, error_text
+from meshfold_core.errors import MeshfoldError
+from meshfold_mesh.protocol.link_summary import LinkSummary, summary_of
+from meshfold_mesh.protocol.links import LinkPlan
+from meshfold_mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, CheckStream, ListedRoute, SoughtEntry
+from meshfold_mesh.sites.door import Door, DoorPlan, trusted_relays, with_servers
+from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
+from meshfold_mesh.sites.importer import LaneImporter
+from meshfold_mesh.sites.journal import open_journal
+from meshfold_mesh.sites.link import RETRY_S, PlannedEnd, SiteLink
+from meshfold_mesh.sites.parts import Parts
+from meshfold_mesh.sites.relay_access import RelayAccess
+from meshfold_security import Identity
+
+__all__ = ("LinkFleet",)
+
+#: Seconds that a grant may be missing before that is a problem, and between two questions for it.
+GRANT_S: Final = 5.0
+
+_Entries = dict[LaneImporter, list[tuple[int, bytes]]]
+
+
+class _Kept(NamedTuple):
+    planned: PlannedEnd
+    door: DoorPlan
+    scope: Scope
+
+
+class LinkFleet:
+    """Runs no link until it is given a plan.
+
+    :param on_start: gets each link when it begins to run
+    :param on_admitted: is called when the voters have a new plan
+    """
+
+    def __init__(
+        self,
+        parts: Parts,
+        scope: Scope,
+        access: RelayAccess,
+        on_start: Callable[[SiteLink], None],
+        on_admitted: Callable[[], None],
+    ) -> None:
+        self._parts = parts
+        self._scope = scope
+        self._access = access
+        self._on_start = on_start
+        self._on_admitted = on_admitted
+        self._doors: dict[DoorPlan, Door] = {}
+        #: by site: the links that should run, those that do, and why the others do not
+        self._kept: dict[str, _Kept] = {}
+        self.links: dict[str, SiteLink] = {}
+        self._failures: dict[str, str] = {}
+        self._routes: list[ListedRoute] = []
+        self._lacking: set[str] = set()
+        scope.every("checking the grants", GRANT_S, self._check_grants)
+        scope.every("finding routes", RETRY_S, self._find_routes)
+        scope.spawn("checking the store", self._check_store())
+
+    async def follow(self, plan: LinkPlan) -> None:
+        """Start and stop links and their doors."""
+        tables = {(link.table.name, link.key_id): link for link in plan.links}
+        # Tokens do not concern the sites that have joined.
+        wanted = {
+            site.name: PlannedEnd(structs.replace(tables[site.link, site.key_id], invites=False), site)
+            for site in plan.sites
+            if (site.link, site.key_id) in tables
+        }
+        trusted = trusted_relays(plan)
+        door_of = {name: DoorPlan.of(*planned, trusted) for name, planned in wanted.items()}
+        doors = {DoorPlan.of(link, None, trusted): link.seed for link in plan.links if link.invites}
+        doors |= {door_of[name]: planned.link.seed for name, planned in wanted.items()}
+        final = with_servers(doors)
+        doors = {final[door_plan]: seed for door_plan, seed in doors.items()}
+        door_of = {name: final[door_plan] for name, door_plan in door_of.items()}
+        for name, kept in list(self._kept.items()):
+            if wanted.get(name) != kept.planned or door_of[name] != kept.door:
+                await self._kept.pop(name).scope.close()
+                self._failures.pop(name, None)
+        for door_plan in [door_plan for door_plan in self._doors if door_plan not in doors]:
+            await self._doors.pop(door_plan).scope.close()
+        for door_plan, seed in doors.items():
+            if door_plan not in self._doors:
+                self._doors[door_plan] = Door(
+                    self._parts,
+                    self._scope.child(f"link {door_plan.link}"),
+                    door_plan,
+                    seed,
+                    self._access,
+                    on_problem=self._show_door_problems,
+                    on_admitted=self._on_admitted,
+                )
+        for name, planned in wanted.items():
+            if name not in self._kept:
+                door = self._doors[door_of[name]]
+                kept = self._kept[name] = _Kept(planned, door_of[name], door.scope.child(name))
+                kept.scope.every("running", RETRY_S, partial(self._run, kept))
+
+    def _show_door_problems(self) -> None:
+        for name, link in self.links.items():
+            if name in self._kept:
+                for subject, problem in self._doors[self._kept[name].door].problems.items():
+                    link.note(subject, problem)
+
+    async def _run(self, kept: _Kept) -> None:
+        """Run a link until it fails."""
+        name = kept.planned.site.name
+        failures = asyncio.Queue[BaseException]()
+        try:
+            folder = LinkFolder(self._parts.me.context.state_dir, name)
+            with folder.running():
+                folder.prepare(LinkSettings.of(*kept.planned))
+                with open_journal(folder.journal) as journal:
+                    async with kept.scope.child(
+                        "end", on_failure=lambda _, error: failures.put_nowait(error)
+                    ) as scope:
+                        self._start(
+                            SiteLink(self._parts, scope, self._doors[kept.door].relay, kept.planned, journal)
+                        )
+                        raise await failures.get()
+        except Exception as error:  # noqa: BLE001 - the other sites must not depend on this one
+            self._failures[name] = str(error) if isinstance(error, MeshfoldError) else error_text(error)
+            kept.scope.note_exception(f"the link to {name}", error)
+
+    def _start(self, link: SiteLink) -> None:
+        self._failures.pop(link.name, None)
+        self.links[link.name] = link
+        link.scope.defer(partial(self.links.pop, link.name))
+        if hello := self._doors[self._kept[link.name].door].take_hello(link.settings.theirs):
+            link.end.take(hello)
+        self._show_door_problems()
+        link.export(self._routes)
+        self._on_start(link)
+
+    def summaries(self, sender: Identity, *, with_reasons: bool) -> list[LinkSummary]:
+        """Return the state of each link, as a member may see it."""
+        running = [
+            summary_of(link.report(sender), link.silent_s, link.table.may_be_away_s)
+            for link in self.links.values()
+        ]
+        stopped = [
+            LinkSummary(site=name, state="stopped", reason=failure[:1000] if with_reasons else "")
+            for name, failure in self._failures.items()
+        ]
+        return sorted(running + stopped, key=lambda summary: summary.site)
+
+    def _note_all(self, subject: str, problem: str = "") -> None:
+        for link in self.links.values():
+            link.note(subject, problem)
+
+    async def _check_grants(self) -> None:
+        """Ask for grants that the plan needs, so that no link waits for the next regular refresh."""
+        lacking = {name for name, link in self.links.items() if link.lacks_grant()}
+        for name, link in self.links.items():
+            lasts = name in lacking and name in self._lacking
+            link.note("grant", f"{self._parts.me.name} lacks one that the rules give it" if lasts else "")
+        if lacking & self._lacking:
+            self._parts.policy_sync.refresh_needed.set()
+        self._lacking = lacking
+
+    async def _find_routes(self) -> None:
+        if not any(link.settings.rules.routes for link in self.links.values()):
+            return
+        asked_for = list(self.links.values())
+        try:
+            routes = await self._parts.durable.log.routes(sorted(self._leaving_starts()))
+        except MeshfoldError as error:
+            self._note_all("routes", str(error))
+            return
+        self._note_all("routes")
+        known = {listed.address for listed in self._routes}
+        self._routes = routes
+        if new := [listed for listed in routes if listed.address not in known]:
+            for link in self.links.values():
+                link.export(new)
+        for link in asked_for:
+            link.journal.totals.listed = link.settings.rules.routes
+
+    def _leaving_starts(self) -> set[str]:
+        """Return patterns that cover what leaves. What has arrived from fifty sites is not listed unless it is forwarded."""
+        patterns = (pattern for link in self.links.values() for pattern in link.settings.rules.routes)
+        return {".".join((*pattern.split(".")[:2], ">")) for pattern in patterns}
+
+    async def _check_store(self) -> None:
+        """Have the voters check the stream. That is done once in each interval, so a loss is found within two."""
+        while True:
+            intervals_s = (link.settings.rules.interval_s for link in self.links.values())
+            await asyncio.sleep(min(intervals_s, default=RETRY_S))
+            try:
+                await self._check_all()
+                self._note_all("store")
+            except MeshfoldError as error:
+                self._note_all("store", str(error))
+
+    async def _check_all(self) -> None:
+        asked: _Entries = {}
+        count = 0
+        importers = [
+            importer
+            for link in self.links.values()
+            for name, importer in link.importers.items()
+            if not (importer.unchecked and link.refusal(name))
+        ]
+        for importer in importers:
+            if count + len(importer.unchecked) > CHECKED_MAX:
+                await self._check(asked)
+                asked = {}
+                count = 0
+            asked[importer] = importer.unchecked
+            count += len(asked[importer])
+        if asked or any(link.exporters for link in self.links.values()):
+            await self._check(asked)
+
+    async def _check(self, asked: _Entries) -> None:
+        sought = [
+            SoughtEntry(importer.mirror.address, seq, digest)
+            for importer, entries in asked.items()
+            for seq, digest in entries
+        ]
+        checked = await self._parts.voter_client.ask(DURABLE_CHECK, CheckStream(sought))
+        for importer, entries in asked.items():
+            importer.check(entries, checked)

@@ -1,0 +1,173 @@
+"""`LaneImporter`: stores the parcels of an incoming lane in this mesh, and again if the broker loses them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+from collections.abc import Callable
+from typing import Any, Final
+
+from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_core.errors import FrameRejected, SchemaMismatch
+from meshfold_core.model.route import Route
+from meshfold_core.schema import Schema
+from meshfold_mesh.protocol.site_names import METADATA
+from meshfold_mesh.protocol.store import Checked, Declared
+from meshfold_mesh.sites.journal import LinkJournal
+from meshfold_mesh.sites.lane import Lane
+from meshfold_mesh.sites.mirror import wrap
+from meshfold_mesh.sites.mirror_space import MirrorSpace
+from meshfold_mesh.sites.rules import Rules
+from meshfold_mesh.store import DurableLog, Origin, Retention, Sections
+from meshfold_mesh.store.entry import EntryHeader, fill_entries
+from meshfold_security.voucher import Voucher
+
+__all__ = ("LaneImporter",)
+
+#: Entries that are tracked until the voters have counted them. Of further ones, only the last of each connection to the broker is:
+#: a broker loses the end of its stream.
+ENTRIES_MAX: Final = 256
+#: Seconds that the voters have to say how full a mirror is.
+ASK_S: Final = 1.0
+
+
+class LaneImporter:
+    """One lane that enters. Each batch of its mirror has one or more parcels."""
+
+    def __init__(
+        self,
+        log: DurableLog,
+        journal: LinkJournal,
+        lane: Lane,
+        mirror: Route[Any],
+        rules: Rules,
+    ) -> None:
+        self._log = log
+        self._journal = journal
+        self._lane = lane
+        self.mirror = mirror
+        self._rules = rules
+        #: the last voucher whose schema the mirror was given
+        self._voucher = b""
+        #: set it when the lane has new parcels
+        self.wake = asyncio.Event()
+        self._space = MirrorSpace(journal, lane, rules)
+        self._declared = False
+        #: outages of the connection to the broker before the last entry
+        self._outages = -1
+
+    @property
+    def unchecked(self) -> list[tuple[int, bytes]]:
+        """Number and digest of the entries whose loss the voters might not notice."""
+        return list(self._lane.entries)
+
+    def check(self, asked: list[tuple[int, bytes]], checked: Checked) -> None:
+        """Take the voters' answer about `unchecked`. Store the journal again if the broker has lost anything."""
+        lane = self._lane
+        if lane.place != checked.generation.encode():
+            self._declare_again()
+        elif self.mirror.address in checked.lost:
+            if lane.entries[:1] == asked[:1]:
+                self._store_again()
+        else:
+            counted = [entry for entry in asked if entry[0] <= checked.counted_seq]
+            # Until the count is saved, the last of them stands for all.
+            safe = {entry for entry in counted if entry[0] <= checked.saved_seq or entry != counted[-1]}
+            lane.entries = [entry for entry in lane.entries if entry not in safe]
+
+    def _declare_again(self) -> None:
+        self._declared = False
+        self.wake.set()
+
+    def _store_again(self) -> None:
+        self._lane.place = b"lost"
+        self._declare_again()
+
+    async def run(self, working: Callable[[], None]) -> None:
+        """Store until cancelled. Raises as `DurableLog.declare` and `DurableLog.store_patiently`.
+
+        :param working: is called after each step
+        """
+        lane = self._lane
+        rules = self._rules
+        retention = Retention(None if lane.latest else rules.keep_s, rules.keep_bytes)
+        if not self._voucher and (state := await self._log.state(self.mirror)) is not None:
+            with contextlib.suppress(SchemaMismatch):
+                self.mirror = Route(self.mirror.addr, Schema.from_descriptor(state.schema))
+        while True:
+            declared = await self._log.declare(
+                self.mirror, "latest" if lane.latest else "at_least_once", retention
+            )
+            generation = declared.generation
+            if lane.place not in (b"", generation.encode()):
+                self._journal.totals.refills += 1
+                self._journal.store_again(lane)
+            lane.place = generation.encode()
+            self._declared = True
+            await self._store(declared, working)
+
+    def _takes_new_schema(self, voucher: bytes) -> bool:
+        """Give the mirror the schema of a parcel, so that commands can show its values. Return whether it was another one."""
+        before = self.mirror.schema.id
+        if voucher != self._voucher:
+            self._voucher = voucher
+            with contextlib.suppress(FrameRejected, SchemaMismatch):
+                self.mirror = Route(
+                    self.mirror.addr, Schema.from_description(Voucher.check(voucher).description)
+                )
+        return self.mirror.schema.id != before
+
+    async def _store(self, declared: Declared, working: Callable[[], None]) -> None:
+        lane = self._lane
+        journal = self._journal
+        payloads = not self._lane.route.endswith(METADATA)
+        # Readers detect duplicates by the original frames, so the batches of a mirror only need numbers that are new.
+        origin = Origin.logical(b"link", os.urandom(8))
+        numbers = itertools.count(1)
+        while self._declared:
+            if self._space.ask_in_s() == 0:
+                self._space.take(await self._log.proofs.state(self.mirror.address, ASK_S))
+            number = journal.unstored(lane)
+            chain = lane.id
+            if number is None:
+                working()
+                self.wake.clear()
+                await wait_for_event(self.wake, self._space.ask_in_s())
+                continue
+            parcels, parcel = journal.joined(lane, number)
+            if self._takes_new_schema(parcel.voucher):
+                return
+            try:
+                batch = wrap(
+                    next(numbers),
+                    parcel,
+                    payloads=payloads,
+                    after_gap=bool(lane.gaps) and number == lane.done + 1,
+                )
+            except FrameRejected as error:
+                journal.totals.reject(error.reason)
+            else:
+                await self._append(batch, origin, declared)
+            for stored in parcels if chain == lane.id else ():
+                journal.stored(lane, stored)
+            working()
+
+    async def _append(self, batch: Sections, origin: Origin, declared: Declared) -> None:
+        log = self._log
+        stamp = await log.wait_for_stamp(self.mirror)
+        for frames in fill_entries(log.seal(self.mirror, batch, stamp, EntryHeader(0, origin))):
+            seq, digest = await log.store_patiently(self.mirror, frames, declared)
+            self._space.stored(sum(map(len, frames)))
+            self._track(seq, digest)
+
+    def _track(self, seq: int, digest: bytes) -> None:
+        entries = self._lane.entries
+        outages = self._log.jetstream.outages
+        if len(entries) > ENTRIES_MAX and outages == self._outages and entries[-1][0] < seq:
+            entries.pop()
+        entries.append((seq, digest))
+        self._outages = outages
+        if len(entries) > 2 * ENTRIES_MAX:
+            self._store_again()

@@ -1,0 +1,273 @@
+"""`Line`: carries messages to the other end, once and in order, at the rate of the path. It has no socket, clock or task.
+
+It goes on over reconnects and new keys. When an end starts again, both forget what was on its way.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from meshfold_core.errors import FrameRejected
+from meshfold_mesh.sites.journal import LinkTotals
+from meshfold_mesh.sites.liveness import CALL_INTERVALS_MAX, Liveness
+from meshfold_mesh.sites.messages import Message, NotePiece, ParcelPiece, decode_messages, encode
+from meshfold_mesh.sites.meter import Meter, Now
+from meshfold_mesh.sites.packets import Packet, Ping, Segment, decode_packet
+from meshfold_mesh.sites.peer_clock import PeerClock
+from meshfold_mesh.sites.stream import ACKNOWLEDGE_MS, InboundStream, OutboundStream
+from meshfold_security.tunnel import KNOCK, Tunnel, is_handshake
+
+__all__ = ("Line",)
+
+#: Replies to hellos that wait for `finish`.
+REPLIES_MAX: Final = 4
+#: Intervals between two handshakes that anybody on the path can ask for.
+KNOCK_INTERVALS: Final = 2
+#: The age at which the other end's clock is read again.
+READING_MS: Final = 300 * 1000
+#: A segment is deflated if none of its messages is larger. Larger ones are mostly ciphertext.
+DEFLATED_BYTES_MAX: Final = 2048
+#: A segment with less room than this is full.
+ROOM_BYTES_MIN: Final = 128
+
+
+class _Filling:
+    """The messages of the next segment."""
+
+    def __init__(self) -> None:
+        self.messages: list[msgspec.Raw] = []
+        self.size_bytes = 0
+        self.deflate = True
+
+
+class Line:
+    """One end of the line. Each round is `start`, any number of `send`, and `finish`."""
+
+    def __init__(self, tunnel: Tunnel, totals: LinkTotals, meter: Meter, interval_ms: int) -> None:
+        self._tunnel = tunnel
+        self._totals = totals
+        self._meter = meter
+        self._interval_ms = interval_ms
+        self._liveness = Liveness(interval_ms)
+        self._out: list[bytes] = []
+        self._replies: dict[bytes, None] = {}
+        self._online = False
+        #: whether the other end seems to lack this session
+        self._knocked = False
+        #: the `answer` of the ping that has to be sent; None if none has
+        self._ping: bool | None = None
+        #: whether the allowance had room when this round began
+        self._may_answer = False
+        #: said in each packet
+        self.behind = False
+        #: how often the ends have met anew
+        self.meetings = 0
+        self._begin()
+
+    def _begin(self) -> None:
+        self._conversation = self._tunnel.conversation
+        self._outbound = OutboundStream()
+        self._inbound = InboundStream()
+        self._filling = _Filling()
+        self.peer_clock = PeerClock()
+
+    @property
+    def _patience_ms(self) -> int:
+        return ACKNOWLEDGE_MS + 2 * self._outbound.window.round_trip_ms
+
+    def is_present(self, now: Now) -> bool:
+        """Return whether the other end answers."""
+        return self._tunnel.connected and self._liveness.is_present(now.mono_ms, self._patience_ms)
+
+    def receive(self, message: bytes, now: Now) -> list[Message]:
+        """Take any bytes from the path, and return the messages that are next in order. Invalid bytes are counted by reason."""
+        try:
+            if message == KNOCK:
+                self._knocked = True
+            elif is_handshake(message):
+                self._greet(message, now)
+            else:
+                return self._take(message, now)
+        except FrameRejected as error:
+            self._totals.reject(error.reason)
+            self._knocked |= error.reason == "tag" and not is_handshake(message)
+        return []
+
+    def _greet(self, message: bytes, now: Now) -> None:
+        tunnel = self._tunnel
+        rekey_ms = tunnel.rekey_ms
+        reply = tunnel.greet(message, now.mono_ms)
+        if reply is not None and len(self._replies) < REPLIES_MAX:
+            self._replies[reply] = None
+        if tunnel.refusal:
+            self._totals.their_problems = {"admission": tunnel.refusal}
+        if self._follow_conversation() or tunnel.rekey_ms != rekey_ms:
+            # The other end uses the new keys once it has a packet under them.
+            self._knocked = False
+            self._ping = False
+
+    def _follow_conversation(self) -> bool:
+        is_new = self._conversation != self._tunnel.conversation
+        if is_new:
+            self.meetings += 1
+            self._begin()
+        return is_new
+
+    def _take(self, message: bytes, now: Now) -> list[Message]:
+        counter, body = self._tunnel.open(message)
+        self._follow_conversation()
+        acknowledgement, behind, content = decode_packet(body)
+        totals = self._totals
+        totals.sender_behind = behind
+        totals.received_bytes += len(message)
+        totals.heard_ms = now.wall_ms
+        self._knocked = False
+        self._liveness.heard(now.mono_ms)
+        self._inbound.saw(counter)
+        self._outbound.take(acknowledgement, now.mono_ms)
+        if isinstance(content, Ping):
+            self.peer_clock.take(content.clock_ms, now.mono_ms)
+            if not content.answer and self._ping is None:
+                self._ping = True
+        elif content is not None:
+            self._liveness.active(now.mono_ms)
+            self._inbound.take(content, now.mono_ms)
+        messages: list[Message] = []
+        for segment in self._inbound.ready():
+            try:
+                messages += decode_messages(self._inbound.body_of(segment))
+            except FrameRejected as error:
+                totals.reject(error.reason)
+        return messages
+
+    def _call_due_ms(self) -> int:
+        liveness = self._liveness
+        oldest_ms = self._outbound.oldest_ms()
+        read_ms = self.peer_clock.read_ms
+        wanted_ms = (
+            None if oldest_ms is None else oldest_ms + self._patience_ms,
+            0 if read_ms is None else read_ms + max(READING_MS, CALL_INTERVALS_MAX * self._interval_ms),
+            self._tunnel.rekey_ms or 0,
+        )
+        due_ms = liveness.due_ms(min(at_ms for at_ms in wanted_ms if at_ms is not None), self._patience_ms)
+        if self._knocked:
+            return min(due_ms, (liveness.called_ms or 0) + KNOCK_INTERVALS * self._interval_ms)
+        return due_ms
+
+    def due_ms(self, now: Now) -> int:
+        """Return when the next round is due, unless something arrives before."""
+        away_ms = self._liveness.away_ms(self._patience_ms) if self.is_present(now) else None
+        acknowledge_ms = self._inbound.due_ms if self._online else None
+        owes = self._online and (self._ping is not None or self._replies or self._outbound.lost())
+        times_ms = (self._call_due_ms(), away_ms, acknowledge_ms, now.mono_ms if owes else None)
+        return min(at_ms for at_ms in times_ms if at_ms is not None)
+
+    def start(self, now: Now, *, online: bool) -> None:
+        """Begin a round with the handshakes, calls and repairs that are due.
+
+        :param online: False while the path takes no messages
+        """
+        tunnel = self._tunnel
+        tunnel.expire(now.mono_ms)
+        is_back = online and not self._online
+        self._online = online
+        self._may_answer = online and self._meter.allows_control()
+        if not tunnel.connected:
+            self._ping = None
+        if self._may_answer:
+            for reply in self._replies:
+                self._emit(reply, control=True)
+        self._replies = {}
+        if (self._may_answer or not online) and (is_back or now.mono_ms >= self._call_due_ms()):
+            self._liveness.called(now.mono_ms)
+            if online:
+                self._call(now)
+        if online and tunnel.connected:
+            self._repair(now)
+
+    def _call(self, now: Now) -> None:
+        tunnel = self._tunnel
+        if self._knocked or now.mono_ms >= (tunnel.rekey_ms or 0):
+            self._emit(tunnel.call(), control=True)
+        if tunnel.connected:
+            self._ping = False
+        self._knocked = False
+
+    def _repair(self, now: Now) -> None:
+        meter = self._meter
+        for segment in self._outbound.lost():
+            is_spent = meter.left_bytes() <= 0
+            if is_spent and not meter.allows_control():
+                return
+            self._totals.repair_bytes += self._send_segment(segment, now, control=is_spent)
+
+    @property
+    def unsent_bytes(self) -> int:
+        """Bytes that `send` has taken, and that the meter has not counted yet."""
+        return self._filling.size_bytes
+
+    def room_bytes(self, now: Now, *, urgent: bool) -> int:
+        """Return how large the next message should be; 0 if none may be sent now."""
+        is_open = self._online and self.is_present(now)
+        return (
+            self._unfilled_bytes(now)
+            if is_open and self._outbound.has_room(now.mono_ms, urgent=urgent)
+            else 0
+        )
+
+    def _unfilled_bytes(self, now: Now) -> int:
+        return self._outbound.window.segment_bytes(now.mono_ms) - self._filling.size_bytes
+
+    def send(self, message: Message, now: Now) -> None:
+        """Add a message to the stream. Call it only while there is room."""
+        filling = self._filling
+        encoded = encode(message)
+        filling.messages.append(msgspec.Raw(encoded))
+        filling.size_bytes += len(encoded)
+        # A note may have plaintext, which the length of a deflated segment would give away.
+        filling.deflate &= len(encoded) <= DEFLATED_BYTES_MAX and not isinstance(message, NotePiece)
+        if not isinstance(message, ParcelPiece | NotePiece):
+            self._meter.count_control(len(encoded))
+        if self._unfilled_bytes(now) < ROOM_BYTES_MIN:
+            self._flush(now)
+
+    def _flush(self, now: Now) -> None:
+        filling = self._filling
+        self._filling = _Filling()
+        segment = self._outbound.new_segment(encode(filling.messages), deflate=filling.deflate)
+        self._send_segment(segment, now, control=False)
+        self._liveness.active(now.mono_ms)
+
+    def finish(self, now: Now) -> list[bytes]:
+        """End a round, and return what has to be sent."""
+        if self._filling.messages:
+            self._flush(now)
+        if self._may_answer and self._tunnel.connected:
+            due_ms = self._inbound.due_ms
+            if self._ping is not None:
+                self._send_packet(Ping(self._ping, now.mono_ms), control=True)
+            elif due_ms is not None and now.mono_ms >= due_ms:
+                self._send_packet(None, control=True)
+            self._ping = None
+        self._totals.away = not self.is_present(now)
+        out = self._out
+        self._out = []
+        return out
+
+    def _send_segment(self, segment: Segment, now: Now, *, control: bool) -> int:
+        size_bytes = self._send_packet(segment, control=control)
+        self._outbound.sent(segment, self._tunnel.sent, now.mono_ms)
+        return size_bytes
+
+    def _send_packet(self, content: Segment | Ping | None, *, control: bool) -> int:
+        packet = Packet(self._inbound.acknowledge(), self.behind, content)
+        return self._emit(self._tunnel.seal(encode(packet)), control=control)
+
+    def _emit(self, message: bytes, *, control: bool) -> int:
+        self._out.append(message)
+        self._meter.count(len(message))
+        if control:
+            self._meter.count_control(len(message))
+        return len(message)

@@ -1,0 +1,244 @@
+"""`SiteLink`: the link to one site while it runs: its end, and an exporter or importer for each route."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable, Iterable
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+from msgspec import structs
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import FrameRejected, MeshfoldError, WiringError
+from meshfold_core.logs import get_logger
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_core.schema import Schema
+from meshfold_mesh.member.authorization import administers
+from meshfold_mesh.member.enrolment.link_grants import carried, carries, selects
+from meshfold_mesh.protocol.link_report import LinkReport
+from meshfold_mesh.protocol.link_table import LinkTable
+from meshfold_mesh.protocol.links import LinkedSite, PlannedLink
+from meshfold_mesh.protocol.site_names import METADATA, address_of, is_mirror, mirror_of
+from meshfold_mesh.protocol.store import ListedRoute
+from meshfold_mesh.sites.exchange import SiteExchange
+from meshfold_mesh.sites.exporter import LaneExporter
+from meshfold_mesh.sites.folder import LinkSettings
+from meshfold_mesh.sites.importer import LaneImporter
+from meshfold_mesh.sites.journal import LANES_MAX, LinkJournal
+from meshfold_mesh.sites.notes import Note
+from meshfold_mesh.sites.parts import Parts
+from meshfold_mesh.sites.relay_connection import RelayConnection
+from meshfold_mesh.sites.report import describe
+from meshfold_mesh.sites.rules import covered
+from meshfold_mesh.sites.running_end import RunningEnd
+from meshfold_security import Identity
+from meshfold_security.tunnel import LinkKey, Tunnel
+
+__all__ = ("RETRY_S", "PlannedEnd", "SiteLink")
+
+#: Seconds before work that failed begins again.
+RETRY_S: Final = 2.0
+#: The journal treats a smaller quota as this one. Otherwise what is in flight would fill it.
+JOURNAL_QUOTA_BYTES_MIN: Final = 16 * 1024 * 1024
+NO_GRANT: Final = "the receiving end has no grant to store it"
+
+_log = get_logger("meshfold.mesh")
+_parse: Final = lru_cache(16 * LANES_MAX)(Address.parse)
+
+
+class PlannedEnd(NamedTuple):
+    """What the voters say about the link to one site."""
+
+    link: PlannedLink
+    site: LinkedSite
+
+
+def _journal_quota_bytes(table: LinkTable) -> int | None:
+    """The other site and each one that it forwards have a quota of their own in the store, but share the journal."""
+    if table.store_bytes is None:
+        return None
+    return max(JOURNAL_QUOTA_BYTES_MIN, table.store_bytes * (1 + len(table.origins)))
+
+
+class SiteLink:
+    """Runs until its scope closes. An error of the journal fails the scope."""
+
+    def __init__(
+        self, parts: Parts, scope: Scope, relay: RelayConnection, planned: PlannedEnd, journal: LinkJournal
+    ) -> None:
+        link, site = planned
+        self._parts = parts
+        self.scope = scope
+        self.name = site.name
+        #: what the other site calls this one
+        self.our_name = site.our_name
+        self.table = link.table
+        self.settings = LinkSettings.of(link, site)
+        self.journal = journal
+        self._rules = self.settings.rules
+        self._began_ms = parts.me.clock.mono_ms()
+        #: by lane
+        self.exporters: dict[str, LaneExporter] = {}
+        self.importers: dict[str, LaneImporter] = {}
+        self._withdrawn = [
+            lane for name, lane in journal.outgoing.items() if not self.sends(address_of(name))
+        ]
+        journal.totals.problems.clear()
+        self.end = RunningEnd(
+            scope,
+            parts.me.clock,
+            relay,
+            Tunnel(
+                LinkKey(link.seed),
+                link.card,
+                site.card,
+                joins=bool(site.application),
+                application=site.application,
+            ),
+            journal,
+            self._rules,
+            may_leave=self._may_leave,
+            refusal=self.refusal,
+            on_note=self._take,
+            on_step=self._after_step,
+            quota_bytes=_journal_quota_bytes(link.table),
+        )
+        self.exchange = SiteExchange(scope, parts.me.clock, site.name, self.end.post)
+
+    def report(self, sender: Identity) -> LinkReport:
+        """Return its state, with the routes whose metadata the sender may read."""
+        book = self._parts.trust.book
+        report = describe(self.name, self.settings, self.journal)
+        if self._parts.me.is_ours(sender) or administers(book, sender):
+            return report
+        routes = [
+            row
+            for row in report.routes
+            if book.probe(sender.tag, Action.META_READ, _parse(row.mirror or row.route)).allowed
+        ]
+        # Problems name routes.
+        return structs.replace(report, routes=routes, problems={}, their_problems={})
+
+    @property
+    def silent_s(self) -> float:
+        """For how long nothing has come from the other site."""
+        clock = self._parts.me.clock
+        heard_ms = self.journal.totals.heard_ms
+        return (clock.now_ms() - heard_ms if heard_ms else clock.mono_ms() - self._began_ms) / 1000
+
+    def sends(self, address: str) -> bool:
+        """Whether the rules send a route to the other site."""
+        return selects(self._rules.routes, address)
+
+    def lacks_grant(self) -> bool:
+        """Whether this node may not send or store what the rules say."""
+        parts = self._parts
+        held = carried(parts.trust.book.grants_of(parts.me.identity.tag))
+        may_send = all(selects(held, pattern) for pattern in self._rules.routes)
+        return not may_send or any(lane.refused == NO_GRANT for lane in self.journal.incoming.values())
+
+    def _may_leave(self, lane: str) -> bool:
+        parts = self._parts
+        route = address_of(lane)
+        allowed = self.sends(route) and carries(parts.trust.book.grants_of(parts.me.identity.tag), route)
+        # A node that hears no voter would not learn of a revocation.
+        return allowed and parts.policy_sync.may_send(None)
+
+    def refusal(self, lane: str) -> str:
+        """Say why a lane may not enter; empty if it may."""
+        route = address_of(lane)
+        try:
+            address = _parse(route)
+            mirror = mirror_of(address, self.name).addr
+        except WiringError:
+            return "this is not a route"
+        is_plain = address.text == route and not address.placeholders and is_mirror(mirror.text)
+        is_from_third = address.site is None or address.site in self.table.origins
+        if not (is_plain and is_from_third and selects(self._rules.accept, route)):
+            return "the receiving site does not accept this route"
+        owns = self._parts.trust.book.probe(self._parts.me.identity.tag, Action.OWN, mirror).allowed
+        return "" if owns else NO_GRANT
+
+    def note(self, subject: str, problem: str = "") -> None:
+        """Set or clear a problem. The reports and the other end show it."""
+        problems = self.journal.totals.problems
+        if problems.get(subject, "") == problem:
+            return
+        if problem:
+            problems[subject] = problem
+            _log.warning("link to %s, %s: %s", self.name, subject, problem)
+        else:
+            del problems[subject]
+        self.end.wake()
+
+    def _keep(self, subject: str, work: Callable[[Callable[[], None]], Awaitable[None]]) -> None:
+        """Run work again and again. Its error is a problem until it calls its argument."""
+
+        def working() -> None:
+            self.note(subject)
+            self.end.wake()
+
+        async def run() -> None:
+            try:
+                await work(working)
+            except MeshfoldError as error:
+                self.note(subject, str(error))
+                self.scope.note_exception(f"the link to {self.name}", error)
+
+        self.scope.every(subject, RETRY_S, run)
+
+    def _take(self, note: Note) -> None:
+        try:
+            self.exchange.take(note)
+        except FrameRejected as error:
+            self.journal.totals.reject(error.reason)
+
+    def export(self, routes: Iterable[ListedRoute]) -> None:
+        """Begin to send those of this mesh's durable routes that the rules name, and that are new."""
+        for listed in routes:
+            text = listed.address
+            if text in self.exporters or not self.sends(text) or _parse(text).site == self.name:
+                continue
+            route = Route(_parse(text), Schema.bytes(), listed.secrecy)
+            latest = listed.contract == "latest"
+            if covered(self._rules.metadata_first, text):
+                self._export(route, METADATA, latest=latest)
+            self._export(route, "", latest=latest)
+
+    def _export(self, route: Route[Any], suffix: str, *, latest: bool) -> None:
+        journal = self.journal
+        name = route.address + suffix
+        lane = journal.outgoing.get(name)
+        if lane is None and len(journal.outgoing) >= LANES_MAX:
+            self.note("sending", f"a link carries at most {LANES_MAX} routes; name fewer in `sends`")
+            return
+        lane = lane or journal.add_lane(name, os.urandom(8), outgoing=True, latest=latest)
+        exporter = self.exporters[name] = self._parts.exporter(journal, lane, route, self.settings)
+        self._keep(f"sending {route.text}{suffix}", exporter.fill)
+        if not suffix and not is_mirror(name):
+            self.scope.spawn(f"acknowledging {route.text}", exporter.acknowledge())
+
+    def _after_step(self) -> None:
+        self._import()
+        waits = any(lane.backlog for lane in self._withdrawn)
+        self.note("backlog", "it has routes that `sends` names no more" if waits else "")
+
+    def _import(self) -> None:
+        journal = self.journal
+        for name, lane in journal.incoming.items():
+            if name not in self.importers:
+                address = _parse(address_of(name))
+                mirror = mirror_of(address, self.name)
+                importer = LaneImporter(self._parts.durable.log, journal, lane, mirror, self._rules)
+                self.importers[name] = importer
+                self._keep(f"storing {name.replace(address.text, address.short)}", importer.run)
+            elif lane.done < lane.head.parcels or (lane.early.numbers.ranges and journal.unstored(lane)):
+                self.importers[name].wake.set()
+
+    def home_of(self, tag: bytes) -> Address | None:
+        """Return the address that the other site has for the route that has a tag here. None if it has sent no such route."""
+        lanes = (name for name, importer in self.importers.items() if importer.mirror.tag == tag)
+        return next((_parse(address_of(name)) for name in lanes), None)

@@ -1,0 +1,46 @@
+"""The rules that make one value of the latest values that several sites have for a key. None depends on the order of arrival."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from meshfold_core.model.event import Event
+
+__all__ = ("Merged", "Written", "merge")
+
+
+class Written(NamedTuple):
+    """The latest event of a key at one site, and the hybrid clock of its frame."""
+
+    event: Event[Any]
+    hlc: int
+
+
+class Merged(NamedTuple):
+    """A value, the events that it comes from, and those with another value that lost."""
+
+    value: Any
+    parents: list[Event[Any]]
+    losers: list[Event[Any]]
+
+
+def merge(rule: str | None, written: Sequence[Written]) -> Merged:
+    """Apply a rule of `Schema.merged`. Without one, the first site owns the key."""
+    events = sorted((write.event for write in written), key=lambda event: event.id)
+    if rule == "counter":
+        return Merged(sum(event.value for event in events), events, [])
+    if rule == "union":
+        items = {msgspec.json.encode(item, order="sorted"): item for event in events for item in event.value}
+        kind: Any = type(events[0].value)
+        return Merged(kind(items[text] for text in sorted(items)), events, [])
+    if rule == "max":
+        winner = max(events, key=lambda event: (not math.isnan(event.value), event.value))
+    elif rule == "last_writer":
+        winner = max(written, key=lambda write: (write.hlc, write.event.id)).event
+    else:
+        winner = written[0].event
+    return Merged(winner.value, [winner], [event for event in events if event.payload != winner.payload])

@@ -1,0 +1,34 @@
+"""A parcel as a batch of a mirror. The payloads of its frames are in the payload section, so a reader of metadata never has them."""
+
+from __future__ import annotations
+
+import hashlib
+
+from meshfold_mesh.sites.messages import Parcel, encode
+from meshfold_mesh.store import Sections
+from meshfold_mesh.store.entry import unpack
+from meshfold_mesh.store.mirrored import Mirrored
+from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Header
+
+__all__ = ("split_frame", "wrap")
+
+
+def split_frame(frame: bytes) -> tuple[bytes, bytes]:
+    """Return a frame with the digest of its payload in place of the payload, and the payload. Its signature stays valid.
+
+    :raises FrameRejected: if its header is invalid
+    """
+    middle = HEADER_BYTES + Header.parse(frame).meta_len
+    payload = frame[middle:-SIGNATURE_BYTES]
+    return frame[:middle] + (payload and hashlib.sha256(payload).digest()) + frame[-SIGNATURE_BYTES:], payload
+
+
+def wrap(number: int, parcel: Parcel, *, payloads: bool, after_gap: bool = False) -> Sections:
+    """Return the batch of a parcel.
+
+    :param payloads: whether its frames have them
+    :raises FrameRejected: if it has no frames
+    """
+    parts = [split_frame(frame) if payloads else (frame, b"") for frame in unpack(parcel.frames)]
+    meta = Mirrored(parcel.voucher, [frame for frame, _ in parts], after_gap)
+    return Sections(number, 1, encode(meta), encode([payload for _, payload in parts if payloads]))

@@ -1,0 +1,109 @@
+"""Builds the merges and exporters of this package from the parts of a running node."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.model.route import Route
+from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.call import Answers, AnswerT, Call, RequestT
+from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.rpc.responder import Handlers
+from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_mesh.sites.collector import Collector
+from meshfold_mesh.sites.exporter import LaneExporter
+from meshfold_mesh.sites.folder import LinkSettings
+from meshfold_mesh.sites.journal import LinkJournal
+from meshfold_mesh.sites.lane import Lane
+from meshfold_mesh.sites.merge import Merge
+from meshfold_mesh.store.routes import DurableRoutes
+from meshfold_security import Identity
+
+if TYPE_CHECKING:
+    from meshfold_mesh.live.payloads.client import PayloadClient
+    from meshfold_mesh.rpc.call_client import CallClient
+    from meshfold_mesh.rpc.election import Election
+    from meshfold_mesh.rpc.write_client import WriteClient
+
+__all__ = ("LinkNode", "Parts")
+
+
+class LinkNode(Protocol):
+    """The methods of a connected `Node` with which the links use their own mesh. `Node` describes them."""
+
+    def query(
+        self,
+        call: Call[RequestT, AnswerT],
+        request: RequestT,
+        /,
+        *,
+        node: str | None = None,
+        timeout: float | None = None,
+    ) -> Awaitable[AnswerT]:
+        """Ask one node."""
+        ...
+
+    def query_all(
+        self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: float | None = None
+    ) -> Awaitable[Answers[AnswerT]]:
+        """Ask all nodes."""
+        ...
+
+    def election(self, name: str) -> Election:
+        """Return an election."""
+        ...
+
+    def publish(self, r: Route[bytes], value: bytes) -> Awaitable[object]:
+        """Publish a value."""
+        ...
+
+    def on(self, r: Route[bytes], *, name: str) -> Callable[[Any], Any]:
+        """Decorate a handler."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """What this package uses of a node. A link gets all of it, and the classes that are built here only what they use."""
+
+    me: ThisNode
+    trust: MeshTrust
+    sealing: Sealing
+    records: Records
+    #: says whether the node would hear of a revocation
+    policy_sync: PolicySync
+    voter_client: VoterClient
+    responder: Handlers
+    durable: DurableRoutes
+    calls: Callable[[], CallClient]
+    writes: WriteClient
+    payloads: PayloadClient
+    #: adds the links to the reports of the node; its argument returns what an asker may see
+    show_links: Callable[[Callable[[Identity], list[LinkSummary]]], None]
+
+    def merge(self, scope: Scope, route: Route[Any], sites: Sequence[str | None], into: Route[Any]) -> Merge:
+        """Begin a merge; see `Node.merge`."""
+        return Merge(self.me, self.trust, self.records, scope, self.durable.log, route, sites, into)
+
+    def exporter(
+        self, journal: LinkJournal, lane: Lane, route: Route[Any], settings: LinkSettings
+    ) -> LaneExporter:
+        """Return what fills one lane of a link."""
+        log = self.durable.log
+        collector = partial(
+            Collector,
+            self.trust,
+            self.sealing,
+            self.records.refusals,
+            self.voter_client,
+            log,
+        )
+        return LaneExporter(self.trust.directory, log, collector, journal, lane, route, settings)

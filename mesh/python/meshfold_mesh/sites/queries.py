@@ -1,0 +1,224 @@
+"""`SiteQueries`: passes `why` and `trace` to the other sites, and answers theirs.
+
+The answering end leaves out every route that the rules do not send to the asking site. The asking end gives each route the name of its
+site, so this mesh's grants on those routes decide who sees the answer. A query is sent once, and never waits for a site that is away.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Generator, Mapping
+from functools import partial
+from typing import Final
+
+import msgspec
+from msgspec import structs
+
+from meshfold_core.concurrency.tasks import Subtasks, all_of
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.address import Address
+from meshfold_core.model.ids import event_id, parse_event_id
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.authorization import require_action
+from meshfold_mesh.protocol.lineage import (
+    SITE_WHY,
+    WHY,
+    AskWhy,
+    Cause,
+    check_depth,
+    filter_causes,
+    unknown_event,
+)
+from meshfold_mesh.protocol.site_names import is_mirror, mirror_of
+from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, AskTrace, Span, Trace, TracedSpan, merge_spans
+from meshfold_mesh.sites.exchange import Question
+from meshfold_mesh.sites.link import SiteLink
+from meshfold_mesh.sites.parts import LinkNode, Parts
+from meshfold_security import Identity
+
+__all__ = ("SiteQueries",)
+
+#: The answers are JSON documents.
+_WHY: Final = Question("why", AskWhy, bytes, urgent=False)
+_TRACE: Final = Question("trace", AskTrace, bytes, urgent=False)
+#: Seconds that the other site has to answer. It is less for spans, because all nodes are asked for them with one timeout.
+SITE_S: Final = 9.0
+SPANS_S: Final = 4.0
+#: Seconds that the nodes of this site have for their spans.
+NODE_S: Final = 3.0
+ANSWER_BYTES_MAX: Final = 256 * 1024
+
+
+def _with_tag(event: str, tag: bytes) -> str:
+    producer, incarnation, _, seq = parse_event_id(event)
+    return event_id(producer, incarnation, tag, seq)
+
+
+def _document(answer: object) -> bytes:
+    document = msgspec.json.encode(answer)
+    return document if len(document) <= ANSWER_BYTES_MAX else b""
+
+
+class SiteQueries:
+    """Serves the members of this mesh from its creation on.
+
+    :param links: by site, as they change
+    :param arrived: returns the spans of a trace that other sites have sent by themselves
+    """
+
+    def __init__(
+        self,
+        parts: Parts,
+        node: LinkNode,
+        links: Mapping[str, SiteLink],
+        arrived: Callable[[str], list[TracedSpan]],
+    ) -> None:
+        self._me = parts.me
+        self._book = parts.trust.book
+        self._node = node
+        self._links = links
+        self._arrived = arrived
+        #: by site and subject: the queries that were passed on, and wait
+        self._open: Counter[tuple[str, str]] = Counter()
+        parts.responder.serve(SITE_WHY, self._why)
+        parts.responder.serve(TRACE, self._trace)
+
+    def serve(self, link: SiteLink) -> None:
+        """Also serve the other site of a link."""
+        link.exchange.serve(_WHY, partial(self._answer_why, link))
+        link.exchange.serve(_TRACE, partial(self._answer_trace, link))
+
+    @contextlib.contextmanager
+    def _passing_on(self, link: SiteLink, subject: str) -> Generator[None]:
+        self._open[link.name, subject] += 1
+        try:
+            with contextlib.suppress(MeshfoldError):
+                yield
+        finally:
+            self._open -= Counter([(link.name, subject)])
+
+    def _sites_for(self, subject: str, depth: int, *, is_passed_on: bool) -> list[SiteLink]:
+        """A query of another site is passed on only where routes are forwarded, and not where it has come round in a circle."""
+        links = self._links.values()
+        forwards = any(is_mirror(pattern) for link in links for pattern in link.table.sends)
+        if not subject or depth <= 0 or (is_passed_on and not forwards):
+            return []
+        return [
+            link
+            for link in links
+            if link.end.present and not (is_passed_on and self._open[link.name, subject])
+        ]
+
+    # This site asks.
+
+    def _renamed(self, link: SiteLink, route: str, node: str) -> tuple[str, str]:
+        """Return the names that a route and a node of the other site have here. A site speaks only for those that it forwards."""
+        mirror = mirror_of(Address.parse(route), link.name)
+        if mirror.addr.site not in (link.name, *link.table.origins):
+            return "", ""
+        origin = f"@{mirror.addr.site}"
+        return mirror.text, node.removesuffix(origin) + origin
+
+    def _renamed_causes(self, link: SiteLink, tree: Cause) -> Cause:
+        if tree.route and (address := Address.parse(tree.route)).site == link.our_name:
+            # The causes have returned to this site, which knows them better.
+            return unknown_event(_with_tag(tree.event, address.home_tag))
+        route, node = self._renamed(link, tree.route, tree.node) if tree.route else ("", "")
+        if not route:
+            return unknown_event(tree.event)
+        causes = [self._renamed_causes(link, cause) for cause in tree.causes]
+        return structs.replace(tree, route=route, node=node, causes=causes)
+
+    def _may_read(self, sender: Identity, route: str) -> bool:
+        return bool(route) and self._book.probe(sender.tag, Action.META_READ, Address.parse(route)).allowed
+
+    async def _why(self, sender: Identity, asked: AskWhy) -> Cause:
+        """Answer `SITE_WHY`: the causes of an event as another site knows them."""
+        require_action(self._book, sender, Action.META_READ, "ask another site")
+        return filter_causes(await self._causes(asked, is_passed_on=False), partial(self._may_read, sender))
+
+    async def _causes(self, asked: AskWhy, *, is_passed_on: bool) -> Cause:
+        tag = parse_event_id(asked.event)[2]
+        links = self._sites_for(asked.event, asked.depth, is_passed_on=is_passed_on)
+        senders = [link for link in links if link.home_of(tag) is not None]
+        async with Subtasks() as subtasks:
+            tasks = [subtasks.start(self._causes_at(link, asked)) for link in senders or links]
+            for answer in asyncio.as_completed(tasks):
+                if (tree := await answer).route:
+                    return tree
+        return unknown_event(asked.event)
+
+    async def _causes_at(self, link: SiteLink, asked: AskWhy) -> Cause:
+        home = link.home_of(parse_event_id(asked.event)[2])
+        event = asked.event if home is None else _with_tag(asked.event, home.tag)
+        with self._passing_on(link, asked.event):
+            if raw := await link.exchange.ask(_WHY, AskWhy(event, asked.depth), SITE_S):
+                tree = WHY.decode_answer(raw, link.name)
+                check_depth(tree, link.name)
+                return structs.replace(self._renamed_causes(link, tree), event=asked.event)
+        return unknown_event(asked.event)
+
+    async def _trace(self, sender: Identity, asked: AskTrace) -> Trace:
+        """Answer `TRACE` with the spans that the other sites have of a trace or of an event."""
+        require_action(self._book, sender, Action.META_READ, "ask another site")
+        links = self._sites_for(
+            asked.trace or asked.event, asked.depth, is_passed_on=self._me.is_ours(sender)
+        )
+        traces = [
+            trace for trace in await all_of(self._trace_at(link, asked) for link in links) if trace.spans
+        ]
+        if arrived := self._arrived(asked.trace):
+            traces.append(Trace(asked.trace, None, [traced.span for traced in arrived]))
+        traces = [trace for trace in traces if trace.trace_id == traces[0].trace_id]
+        spans = [span for span in merge_spans(traces) if self._may_read(sender, span.route)]
+        return structs.replace(traces[0], spans=spans) if spans else NO_TRACE
+
+    async def _trace_at(self, link: SiteLink, asked: AskTrace) -> Trace:
+        with self._passing_on(link, asked.trace or asked.event):
+            query = AskTrace(asked.trace, "" if asked.trace else asked.event, depth=asked.depth)
+            if raw := await link.exchange.ask(_TRACE, query, SPANS_S):
+                trace = TRACE.decode_answer(raw, link.name)
+                return structs.replace(trace, spans=[self._renamed_span(link, span) for span in trace.spans])
+        return NO_TRACE
+
+    def _renamed_span(self, link: SiteLink, span: Span) -> Span:
+        address = Address.parse(span.route)
+        if address.site == link.our_name:
+            return structs.replace(span, route=address.at_home.short, service=f"{span.service}@{link.name}")
+        route, service = self._renamed(link, span.route, span.service)
+        return structs.replace(span, route=route, service=service)
+
+    # Another site asks.
+
+    def _may_show(self, link: SiteLink, route: str) -> bool:
+        address = Address.parse(route) if route else None
+        return (
+            address is not None
+            and not link.table.blind
+            and (link.sends(address.text) or address.site == link.name)
+        )
+
+    async def _answer_why(self, link: SiteLink, asked: AskWhy, left_s: float) -> bytes:
+        if asked.depth <= 0:
+            return b""
+        deeper = AskWhy(asked.event, asked.depth - 1)
+        tree = await self._node.query(WHY, deeper)
+        if not tree.known:
+            with self._passing_on(link, asked.event):
+                forwarded = await self._causes(deeper, is_passed_on=True)
+                tree = forwarded if forwarded.route else tree
+        shown = filter_causes(tree, partial(self._may_show, link))
+        return _document(shown) if shown.route else b""
+
+    async def _answer_trace(self, link: SiteLink, asked: AskTrace, left_s: float) -> bytes:
+        if asked.depth <= 0 or not (asked.trace or asked.event):
+            return b""
+        with self._passing_on(link, asked.trace or asked.event):
+            deeper = AskTrace(asked.trace, asked.event, depth=asked.depth - 1)
+            everyone = await self._node.query_all(TRACE, deeper, timeout=NODE_S)
+            traces = [trace for trace in everyone.answers.values() if trace.spans]
+            if spans := [span for span in merge_spans(traces) if self._may_show(link, span.route)]:
+                return _document(structs.replace(traces[0], spans=spans))
+        return b""

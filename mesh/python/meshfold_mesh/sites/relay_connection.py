@@ -1,0 +1,218 @@
+"""`RelayConnection`: one connection to a relay, for all links of an inviting end, or for the link of a joining one.
+
+Nothing here is reliable. The line repairs what is lost. The subjects are `mflink.INVITER.a.JOINER` to the inviting end, and the same
+with `b` to the joining one. Both names are hashes of their keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import hashlib
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_core.errors import ConfigError, TransportClosed, TransportTimeout
+from meshfold_core.ports.transport import Message
+from meshfold_mesh.sites.relay_access import RelayAccess, check_relay
+from meshfold_mesh.transport.client import UNSENT_BYTES
+from meshfold_mesh.transport.connection import NatsConnection
+from meshfold_mesh.transport.dialing import Dialing
+from meshfold_security.tunnel import Card
+
+__all__ = ("SUBJECTS_DENIED", "RelayConnection", "caller", "subject_prefix")
+
+#: The largest message of a tunnel.
+MESSAGE_BYTES_MAX: Final = 64 * 1024
+#: Seconds for each step of connecting, and between the pings of an idle connection.
+CONNECT_S: Final = 20
+PING_S: Final = 120
+#: If nothing arrives for so many seconds after a message has left, the relay is asked. It then has so many for any sign of life.
+QUIET_S: Final = 10.0
+ANSWER_S: Final = 30.0
+#: The pause before the next attempt is an eighth of the outage, within these seconds.
+RETRY_S_MIN: Final = 0.25
+RETRY_S_MAX: Final = 60.0
+SUBJECTS_DENIED: Final = "its login must be allowed to publish and subscribe to mflink.>"
+_LOST: Final = "the connection is lost"
+
+
+def _name(card: Card, size_bytes: int) -> str:
+    digest = hashlib.sha256(b"MT1 subject" + card.tunnel_pub).digest()
+    return base64.urlsafe_b64encode(digest[:size_bytes]).decode()
+
+
+def caller(joiner: Card) -> str:
+    """Return the 8 characters by which the relay connection knows a joining end."""
+    return _name(joiner, 6)
+
+
+def subject_prefix(inviter: Card) -> str:
+    """Return what all subjects of an inviting end's links begin with."""
+    return f"mflink.{_name(inviter, 9)}"
+
+
+class _End(NamedTuple):
+    take: Callable[[bytes], None]
+    wake: Callable[[], None]
+
+
+class RelayConnection:
+    """Carries the messages of the ends that are attached to it.
+
+    :param joiner: the card of this end if it has joined; None at the inviting end
+    :param note: gets the problem of the connection; an empty one clears it
+    :param stranger: gets the `caller` and the message of a joining end for which none is attached
+    """
+
+    def __init__(
+        self,
+        scope: Scope,
+        inviter: Card,
+        *,
+        joiner: Card | None,
+        note: Callable[[str], None],
+        stranger: Callable[[str, bytes], object] | None = None,
+    ) -> None:
+        self._scope = scope
+        self._note = note
+        self._stranger = stranger
+        prefix = subject_prefix(inviter)
+        self._ours = f"{prefix}.a.*" if joiner is None else f"{prefix}.b.{caller(joiner)}"
+        self._theirs = f"{prefix}.b." if joiner is None else f"{prefix}.a."
+        self._ends: dict[str, _End] = {}
+        self._connection: NatsConnection | None = None
+        self._lost = asyncio.Event()
+        #: why the connection has ended
+        self._problem = _LOST
+        #: set when a message has left, and cleared when one arrives
+        self._unanswered = False
+        self._arrivals = 0
+
+    def attach(
+        self, scope: Scope, joiner: Card, take: Callable[[bytes], None], wake: Callable[[], None]
+    ) -> str:
+        """Pass the messages of one link to `take` until a scope closes, and return the name for `send`.
+
+        :param wake: is called when `online` has changed
+        :raises ConfigError: if an end is attached for this name already
+        """
+        name = caller(joiner)
+        if name in self._ends:
+            raise ConfigError("two links have the same key at their joining end", fix="join anew", item=name)
+        self._ends[name] = _End(take, wake)
+        scope.defer(lambda: self._ends.pop(name, None))
+        return name
+
+    @property
+    def online(self) -> bool:
+        """Whether it takes messages now."""
+        return self._connection is not None and self._connection.connected
+
+    def send(self, name: str, message: bytes) -> None:
+        """Send a message to the other end of a link. It is dropped unless `online`, and while the socket is congested."""
+        connection = self._connection
+        if connection is not None and connection.client.unsent_bytes() < UNSENT_BYTES:
+            connection.client.send(self._theirs + name, message, "", None)
+            self._unanswered = True
+
+    async def run(self, url: str, access: RelayAccess | None, working: Callable[[], None]) -> None:
+        """Stay connected until cancelled, and call `working` after each connect.
+
+        :raises ConfigError: if the URL is invalid
+        """
+        urls = check_relay(url)
+        access = access or RelayAccess()
+        loop = asyncio.get_running_loop()
+        worked_s = loop.time()
+        while True:
+            began_s = loop.time()
+            was_connected = await self._connect_once(urls, access, working)
+            if was_connected and loop.time() - began_s > QUIET_S:
+                worked_s = loop.time()
+            await asyncio.sleep(min(max((loop.time() - worked_s) / 8, RETRY_S_MIN), RETRY_S_MAX))
+
+    async def _connect_once(
+        self, urls: tuple[str, ...], access: RelayAccess, working: Callable[[], None]
+    ) -> bool:
+        """Use one connection until it fails, and note why. Return whether it has worked."""
+        connection = NatsConnection(
+            urls,
+            access.login_for(urls),
+            name="link",
+            inbox_prefix="mflink.inbox",
+            emit=self._on_event,
+            lost=lambda _: self._lost.set(),
+            ending=lambda _: self._lost.set(),
+            failed=self._scope.fail,
+            dialing=Dialing(CONNECT_S, PING_S, reconnects=False, proxy=access.proxy),
+        )
+        self._lost.clear()
+        self._problem = _LOST
+        try:
+            await connection.connect()
+            # An inviting end may have nothing to send for days. This shows at once whether it would be allowed to.
+            connection.client.send(f"{self._theirs}probe", b"", "", None)
+            if connection.client.max_payload < MESSAGE_BYTES_MAX:
+                self._note("it refuses large messages; set its max_payload to 64KB or more")
+            elif (
+                await connection.subscribe(self._ours, self._on_message, CONNECT_S) is None
+                or self._lost.is_set()
+            ):
+                self._note(self._problem)
+            else:
+                self._use(connection)
+                working()
+                await self._watch(connection)
+                self._note(self._problem)
+                return True
+        except TransportClosed as error:
+            self._note(f"{error.what}; {access.fix if error.fields.get('login') else 'does it run?'}")
+        except (ConfigError, TransportTimeout) as error:
+            is_tls = error.fields.get("item") == "tls"
+            self._note(f"{error.what}; a private CA goes into MESHFOLD_RELAY_CA" if is_tls else str(error))
+        finally:
+            self._use(None)
+            await connection.abandon()
+        return False
+
+    def _use(self, connection: NatsConnection | None) -> None:
+        if connection is not self._connection:
+            self._connection = connection
+            for end in self._ends.values():
+                end.wake()
+
+    async def _watch(self, connection: NatsConnection) -> None:
+        """Return when the connection is lost. Any message proves it alive, however long a ping waits behind other bytes."""
+        while connection.connected and not self._lost.is_set():
+            arrivals = self._arrivals
+            waits = self._unanswered
+            await wait_for_event(self._lost, QUIET_S)
+            if waits and arrivals == self._arrivals and not self._lost.is_set():
+                self._unanswered = False
+                with contextlib.suppress(TransportClosed, TransportTimeout):
+                    await connection.barrier(ANSWER_S)
+                    continue
+                if arrivals == self._arrivals:
+                    return
+
+    def _on_event(self, kind: str, _: str) -> None:
+        if kind == "permission":
+            # With other rights at the relay, the next connection will work.
+            self._problem = SUBJECTS_DENIED
+            self._lost.set()
+
+    def _on_message(self, message: Message) -> None:
+        self._arrivals += 1
+        self._unanswered = False
+        if self._connection is not None:
+            self._connection.client.note_alive()
+        name = message.subject.rpartition(".")[2]
+        if end := self._ends.get(name):
+            end.take(message.data)
+        elif self._stranger is not None and message.data:
+            self._scope.call_soon(partial(self._stranger, name, message.data))

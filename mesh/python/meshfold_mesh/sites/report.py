@@ -1,0 +1,268 @@
+"""The state of a link, from its folder. The link may be running or not."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Final, Literal
+
+import msgspec
+
+from meshfold_core.errors import FrameRejected
+from meshfold_core.model.address import Address
+from meshfold_mesh.protocol.call import Record
+from meshfold_mesh.protocol.figures import clamp
+from meshfold_mesh.protocol.link_report import LaneRow, LinkReport, LinkState, SiteBudget
+from meshfold_mesh.protocol.site_names import METADATA, address_of, mirror_of
+from meshfold_mesh.sites.endpoint import BUDGET
+from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
+from meshfold_mesh.sites.journal import LinkJournal, LinkTotals, open_journal
+from meshfold_mesh.sites.lane import Lane
+from meshfold_mesh.sites.liveness import SILENT_INTERVALS
+from meshfold_mesh.sites.messages import LaneReceipt, Mark, Offer, Parcel, decode_statement, events_of
+from meshfold_mesh.store.entry import unpack
+from meshfold_security import Header
+from meshfold_security.tunnel import check_statement, link_id
+
+__all__ = ("LaneVerdict", "LinkVerdict", "describe", "status", "verify")
+
+#: Ranges of differing events that are listed for one route.
+RANGES_MAX: Final = 100
+
+Result = Literal["equal", "behind", "shortened", "gaps", "differs"]
+
+
+class Digest(Record, frozen=True):
+    """How many events an end has of a route, and their hash in hex."""
+
+    events: int
+    digest: str
+
+
+class SignedDigest(Digest, frozen=True):
+    """What the other end has signed, and when that arrived; 0 if nothing did."""
+
+    received_ms: int
+
+
+class ReportedGap(Record, frozen=True):
+    """Events that the sender gave up, with its signed statement in hex."""
+
+    events: int
+    statement: str
+
+
+class EventRange(Record, frozen=True):
+    """Consecutive events that are `damaged` here, or `unconfirmed` by the other end."""
+
+    why: str
+    producer: str
+    incarnation: str
+    first: int
+    last: int
+
+
+class LaneVerdict(Record, frozen=True, kw_only=True):
+    """How the two ends compare for one route."""
+
+    route: str
+    metadata: bool
+    direction: Literal["in", "out"]
+    result: Result
+    #: the events that were published at the sending site, and those that could be read at the receiving one until `keep` ends
+    published: int
+    readable: int
+    ours: Digest
+    theirs: SignedDigest
+    missed: int
+    gaps: list[ReportedGap]
+    events: list[EventRange]
+
+
+class LinkVerdict(Record, frozen=True):
+    """What `meshfold link verify` shows for one link. It is `equal` if it has routes, all of them are, and there is no doubt."""
+
+    site: str
+    equal: bool
+    routes: list[LaneVerdict]
+    #: why there may be events that the link does not know of
+    doubts: list[str]
+
+
+def status(folder: LinkFolder) -> LinkReport:
+    """Return what `meshfold link ls` shows for one link.
+
+    :raises ConfigError: if there is no such link
+    :raises StoreUnavailable, StoreDamaged: if its journal cannot be read
+    """
+    settings = folder.read()
+    with open_journal(folder.journal) as journal:
+        report = describe(folder.site, settings, journal)
+    return report if folder.is_running() else msgspec.structs.replace(report, state="stopped")
+
+
+def describe(site: str, settings: LinkSettings, journal: LinkJournal) -> LinkReport:
+    """Return the same as `status`, from an open journal."""
+    totals = journal.totals
+    routes = [_progress(site, journal, lane) for lane in journal.lanes]
+    budget = settings.rules.budget or totals.their_budget
+    limit_s = SILENT_INTERVALS * settings.rules.interval_s
+    state: LinkState
+    if not totals.heard_ms:
+        state = "waiting"
+    elif totals.away:
+        state = "away"
+    elif totals.problems or totals.their_problems.keys() - {BUDGET} or any(row.refused for row in routes):
+        state = "blocked"
+    else:
+        lags = totals.sender_behind or any(row.lag_s > limit_s for row in routes)
+        state = "behind" if lags else "current"
+    their_budget = totals.their_budget
+    return LinkReport(
+        site=site,
+        link=settings.link,
+        blind=settings.rules.blind,
+        state=state,
+        fingerprint=settings.theirs.fingerprint,
+        own_fingerprint=settings.ours.fingerprint,
+        budget_bytes=None if budget is None else budget.size_bytes,
+        sent_bytes=totals.sent_bytes,
+        frame_bytes=totals.frame_bytes,
+        repair_bytes=totals.repair_bytes,
+        received_bytes=totals.received_bytes,
+        resets=totals.resets,
+        refills=totals.refills,
+        rejected=dict(totals.rejected),
+        period=totals.period,
+        spent_bytes=totals.spent_bytes,
+        their_budget=None
+        if their_budget is None
+        else SiteBudget(their_budget.size_bytes, their_budget.period_s),
+        heard_ms=totals.heard_ms,
+        sender_behind=totals.sender_behind,
+        problems=dict(totals.problems),
+        their_problems=dict(totals.their_problems),
+        routes=routes,
+    )
+
+
+def _missed(lane: Lane) -> int:
+    given_up = max(0, lane.floor.events - lane.theirs.events) if lane.outgoing else 0
+    return lane.missed + given_up
+
+
+def _progress(site: str, journal: LinkJournal, lane: Lane) -> LaneRow:
+    if lane.outgoing:
+        goal = lane.head
+        reached = max(lane.theirs, lane.floor, key=lambda mark: mark.parcels)
+    else:
+        goal = lane.theirs
+        reached = lane.head
+    # These figures depend on what the other site claims.
+    return LaneRow(
+        route=Address.parse(address_of(lane.route)).short,
+        metadata=lane.route.endswith(METADATA),
+        direction="out" if lane.outgoing else "in",
+        mirror=None if lane.outgoing else mirror_of(Address.parse(address_of(lane.route)), site).text,
+        delivered=clamp(max(0, reached.events + lane.early.events - _missed(lane))),
+        backlog=clamp(max(0, goal.events - reached.events - lane.early.events) + lane.unread),
+        backlog_bytes=clamp(max(0, goal.size_bytes - reached.size_bytes)),
+        lag_s=clamp(max(0, journal.lag_ms(lane))) / 1000,
+        missed=clamp(_missed(lane)),
+        skipped=clamp(lane.skipped),
+        kept_s=None if lane.shortened is None else clamp(lane.shortened.kept_s),
+        refused=lane.refused,
+    )
+
+
+def verify(folder: LinkFolder) -> LinkVerdict:
+    """Compare what was published with what the receiving site has stored. Raises as `status`.
+
+    The journal's frames are hashed again, and compared with the last statements that the other site signed.
+    """
+    settings = folder.read()
+    with open_journal(folder.journal) as journal:
+        routes = [_compare(settings, journal, lane) for lane in journal.lanes]
+        doubts = _doubts(journal.totals, runs=folder.is_running())
+    return LinkVerdict(
+        folder.site, {row.result for row in routes} == {"equal"} and not doubts, routes, doubts
+    )
+
+
+def _doubts(totals: LinkTotals, *, runs: bool) -> list[str]:
+    if not runs:
+        return ["this end does not run"]
+    doubts = ["the other end does not answer"] if totals.away else []
+    doubts += ["the other end has a backlog"] if totals.sender_behind else []
+    doubts += [f"{subject}: {text}" for subject, text in totals.problems.items()]
+    return doubts + [
+        f"the other end says, {subject}: {text}" for subject, text in totals.their_problems.items()
+    ]
+
+
+def _signed(settings: LinkSettings, statement: bytes) -> Offer | LaneReceipt | None:
+    with contextlib.suppress(FrameRejected):
+        if statement:
+            link = link_id(settings.ours, settings.theirs)
+            return decode_statement(check_statement(link, settings.theirs, statement))
+    return None
+
+
+def _compare(settings: LinkSettings, journal: LinkJournal, lane: Lane) -> LaneVerdict:
+    signed = _signed(settings, lane.statement.signed)
+    theirs = signed.head if signed is not None and signed.lane == lane.id else Mark()
+    differs = theirs != lane.theirs or journal.contradicts(lane, theirs)
+    mark = lane.floor
+    events = list[EventRange]()
+    for number in range(lane.floor.parcels + 1, lane.head.parcels + 1):
+        parcel = journal.parcel(lane, number)
+        saved = journal.entry(lane, number)[0]
+        if mark.after(parcel) != saved:
+            differs = True
+            _list_events(events, parcel, "damaged")
+        elif number > theirs.parcels:
+            _list_events(events, parcel, "unconfirmed")
+        mark = saved
+    missed = _missed(lane) + lane.skipped
+    gaps = [
+        ReportedGap(offer.floor.events - gap.after.events, gap.offer.hex())
+        for gap in lane.gaps
+        if isinstance(offer := _signed(settings, gap.offer), Offer)
+    ]
+    stored = lane.held if lane.outgoing else journal.stored_mark(lane)
+    sent = mark if lane.outgoing else max(theirs, mark, key=lambda head: head.parcels)
+    removed = 0 if lane.shortened is None else lane.shortened.removed
+    has_all = theirs == mark and stored.parcels >= mark.parcels and not lane.unread
+    return LaneVerdict(
+        route=Address.parse(address_of(lane.route)).short,
+        metadata=lane.route.endswith(METADATA),
+        direction="out" if lane.outgoing else "in",
+        result=_result(differs=differs, gaps=missed > 0, shortened=removed > 0, behind=not has_all),
+        published=sent.events + lane.skipped + lane.unread,
+        readable=max(0, stored.events - lane.missed - removed),
+        ours=Digest(mark.events, mark.digest.hex()),
+        theirs=SignedDigest(theirs.events, theirs.digest.hex(), lane.statement.at_ms),
+        missed=missed,
+        gaps=gaps,
+        events=events,
+    )
+
+
+def _result(*, differs: bool, gaps: bool, shortened: bool, behind: bool) -> Result:
+    if differs:
+        return "differs"
+    if gaps:
+        return "gaps"
+    if shortened:
+        return "shortened"
+    return "behind" if behind else "equal"
+
+
+def _list_events(ranges: list[EventRange], parcel: Parcel, why: str) -> None:
+    with contextlib.suppress(FrameRejected):
+        for header in filter(events_of, map(Header.parse, unpack(parcel.frames))):
+            source = (why, header.sender_tag.hex(), header.incarnation.hex())
+            last = header.first_seq + header.n_events - 1
+            if ranges and ranges[-1] == EventRange(*source, ranges[-1].first, header.first_seq - 1):
+                ranges[-1] = EventRange(*source, ranges[-1].first, last)
+            elif len(ranges) < RANGES_MAX:
+                ranges.append(EventRange(*source, header.first_seq, last))

@@ -1,0 +1,104 @@
+"""`CrossingRevocations`: tells the other site which producers this one has revoked, and this site's voters what the other one has.
+
+What a producer has stored while it was entitled must stay readable. So the statement follows those events: it leaves when the other end
+has confirmed them, and reaches the voters there when they are in the mirror. Whatever comes later in that producer's name is refused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from meshfold_core.errors import MeshfoldError
+from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.links import (
+    LINK_REVOCATIONS,
+    LINK_REVOKED,
+    AskSite,
+    SignedRevocations,
+    TellRevocations,
+)
+from meshfold_mesh.protocol.site_names import address_of
+from meshfold_mesh.sites.exchange import Question
+from meshfold_mesh.sites.lane import Lane
+from meshfold_mesh.sites.link import SiteLink
+from meshfold_mesh.sites.parts import Parts
+from meshfold_security.revocations import Revocations
+
+__all__ = ("CrossingRevocations",)
+
+_REVOKED: Final = Question("revoked", SignedRevocations, Nothing)
+#: Seconds between two looks whether the policy has changed, and at lanes that are not through yet.
+LOOK_S: Final = 5.0
+WAIT_S: Final = 0.5
+#: Seconds that the other site has to store the earlier events and to tell its voters. Then it is asked again.
+TELL_S: Final = 300.0
+
+
+class CrossingRevocations:
+    """Serves all links of a node."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+
+    def serve(self, link: SiteLink) -> None:
+        """Send and take the revocations of a link while it runs."""
+        link.exchange.serve(_REVOKED, partial(self._take, link))
+        if link.settings.rules.routes:
+            link.scope.spawn("telling revocations", self._keep_telling(link))
+
+    async def _keep_telling(self, link: SiteLink) -> None:
+        # After a new meeting the other site may have been restored from a backup.
+        checked = (-1, -1)
+        told: object = None
+        while True:
+            await asyncio.sleep(LOOK_S)
+            state = self._parts.trust.policy_epoch, link.end.meetings
+            if state == checked or not link.end.present:
+                continue
+            try:
+                signed = await self._parts.voter_client.ask(LINK_REVOCATIONS, AskSite(link.name))
+                former = Revocations.check(signed.statement).former if signed.statement else []
+                if former and (former, state[1]) != told:
+                    await self._wait_for_earlier_events(link, {producer.route for producer in former})
+                    await link.exchange.ask(_REVOKED, signed, TELL_S)
+                    told = former, state[1]
+                checked = state
+                link.note("revocations")
+            except MeshfoldError as error:
+                link.note("revocations", "" if error.retryable else str(error))
+
+    async def _wait_for_earlier_events(self, link: SiteLink, routes: set[str]) -> None:
+        began_s = asyncio.get_running_loop().time()
+        for route in sorted(routes):
+            await _until(partial(_has_collected, link, route, began_s))
+            if (lane := link.journal.outgoing.get(route)) is not None:
+                await _until(partial(_has_sent, lane, lane.head.parcels))
+
+    async def _take(self, link: SiteLink, signed: SignedRevocations, left_s: float) -> Nothing:
+        routes = {producer.route for producer in Revocations.check(signed.statement).former}
+        marks = [
+            (lane, lane.head.parcels)
+            for name, lane in link.journal.incoming.items()
+            if address_of(name) in routes
+        ]
+        await _until(lambda: all(lane.done >= min(last, lane.head.parcels) for lane, last in marks))
+        await self._parts.voter_client.ask(LINK_REVOKED, TellRevocations(link.name, signed.statement))
+        return NOTHING
+
+
+def _has_sent(lane: Lane, parcels: int) -> bool:
+    return max(lane.theirs.parcels, lane.floor.parcels) >= parcels
+
+
+def _has_collected(link: SiteLink, route: str, since_s: float) -> bool:
+    """Whether the lane of a route has all that was stored at a time."""
+    exporter = link.exporters.get(route)
+    return exporter is not None and exporter.caught_up_s > since_s
+
+
+async def _until(condition: Callable[[], bool]) -> None:
+    while not condition():  # noqa: ASYNC110 - it is rare, and lanes have no events
+        await asyncio.sleep(WAIT_S)

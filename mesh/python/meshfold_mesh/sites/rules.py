@@ -1,0 +1,99 @@
+"""`Rules`: what one site lets leave and enter over a link, and how much."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Final
+
+import msgspec
+
+from meshfold_core.errors import ConfigError, FrameRejected
+from meshfold_mesh.base.sizes import parse_size
+from meshfold_mesh.protocol.site_names import address_of
+from meshfold_mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN
+from meshfold_security.capability import check_pattern, pattern_covers
+
+__all__ = ("ORDINARY", "Budget", "Rules", "covered")
+
+_PERIODS_S: Final = {"s": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
+#: The rank of routes without priority, if others have priority.
+ORDINARY: Final = 65_535
+INTERVAL_S_MIN: Final = 0.05
+INTERVAL_S_MAX: Final = 3600
+
+
+def covered(patterns: Iterable[str], address: str) -> bool:
+    """Return whether one of the patterns matches a full address."""
+    return any(pattern_covers(pattern, address) for pattern in patterns)
+
+
+class Budget(msgspec.Struct, frozen=True):
+    """Bytes that a site sends in each period. Periods are counted from 1970, so a day begins at midnight UTC."""
+
+    size_bytes: Annotated[int, msgspec.Meta(ge=1)]
+    period_s: Annotated[int, msgspec.Meta(ge=1)]
+
+    @classmethod
+    def parse(cls, text: str) -> Budget:
+        """Return the budget of a text such as `2GB/day`.
+
+        :raises ConfigError: if it is none
+        """
+        size, _, period = text.partition("/")
+        if period not in _PERIODS_S:
+            raise ConfigError(
+                f"{text!r} is not a budget", fix=f"write SIZE/{'|'.join(_PERIODS_S)}", item=text
+            )
+        return cls(parse_size(size), _PERIODS_S[period])
+
+
+class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The rules of one end. Patterns are those of grants, such as `read.logical.press-4.>`.
+
+    :raises ConfigError: if a pattern or a number is invalid
+    """
+
+    #: the durable routes that leave
+    routes: tuple[str, ...] = ()
+    #: the routes that may enter
+    accept: tuple[str, ...] = (">",)
+    #: the routes that are sent first, in this order. This and the budget also hold for the other end, unless that has its own
+    priority: tuple[str, ...] = ()
+    budget: Budget | None = None
+    #: how long events wait for the other site, and how long arrived ones are kept
+    keep_s: float = 30 * 86_400
+    #: the space of each route in the journal, and of each arriving route at the broker
+    keep_bytes: int = SIZE_BYTES
+    #: the time between two statements
+    interval_s: float = 1.0
+    #: the routes whose newest events are sent first, and those whose metadata is sent ahead of the payloads
+    newest_first: tuple[str, ...] = ()
+    metadata_first: tuple[str, ...] = ()
+    #: whether the end is granted no key of the routes that leave. Otherwise it may read their metadata, for `why` and traces
+    blind: bool = False
+
+    def __post_init__(self) -> None:
+        for pattern in (*self.routes, *self.accept, *self.priority, *self.newest_first, *self.metadata_first):
+            try:
+                check_pattern(pattern)
+            except FrameRejected:
+                fix = "write a full address, or its first tokens and >"
+                raise ConfigError(f"{pattern!r} is not a pattern", fix=fix, item=pattern) from None
+        if not (0 < self.keep_s <= 1e10 and SIZE_BYTES_MIN <= self.keep_bytes <= 2**50):
+            raise ConfigError("a link keeps events for some time, and at least 1MiB of them", item="keep")
+        if not INTERVAL_S_MIN <= self.interval_s <= INTERVAL_S_MAX:
+            raise ConfigError(f"the interval is from {INTERVAL_S_MIN} to {INTERVAL_S_MAX} s", item="interval")
+        if self.budget is not None and min(self.budget.size_bytes, self.budget.period_s) < 1:
+            raise ConfigError("a budget needs a size and a period above 0", item="budget")
+
+    @property
+    def interval_ms(self) -> int:
+        """`interval_s` in ms."""
+        return int(self.interval_s * 1000)
+
+    def rank(self, lane: str) -> int | None:
+        """Return the place of a lane's route in `priority`, or `ORDINARY`. None if no route has priority."""
+        places = (
+            place for place, pattern in enumerate(self.priority) if pattern_covers(pattern, address_of(lane))
+        )
+        return next(places, ORDINARY) if self.priority else None

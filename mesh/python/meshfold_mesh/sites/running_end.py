@@ -1,0 +1,126 @@
+"""`RunningEnd`: an endpoint on a relay connection, with its timers. It knows nothing of a mesh."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.sites.endpoint import Endpoint, Now
+from meshfold_mesh.sites.journal import LinkJournal
+from meshfold_mesh.sites.notes import Note
+from meshfold_mesh.sites.relay_connection import RelayConnection
+from meshfold_mesh.sites.rules import Rules
+from meshfold_mesh.sites.window import WINDOW_BYTES_MAX
+from meshfold_security.tunnel import Tunnel
+
+__all__ = ("RunningEnd",)
+
+#: Bytes that wait for the endpoint, each message counted with 1 KiB more. What is dropped beyond that is repaired.
+INBOX_BYTES_MAX: Final = 4 * WINDOW_BYTES_MAX
+#: Seconds between two commits, at least.
+STEP_S: Final = 0.01
+
+
+class RunningEnd:
+    """Runs one end until its scope closes. An error of the journal fails the scope.
+
+    :param may_leave: `refusal` and `quota_bytes`, as in `Endpoint`
+    :param on_note: gets each note of the other end
+    :param on_step: is called after each commit of the journal
+    """
+
+    def __init__(
+        self,
+        scope: Scope,
+        clock: HybridClock,
+        relay: RelayConnection,
+        tunnel: Tunnel,
+        journal: LinkJournal,
+        rules: Rules,
+        *,
+        may_leave: Callable[[str], bool],
+        refusal: Callable[[str], str],
+        on_note: Callable[[Note], object],
+        on_step: Callable[[], object],
+        quota_bytes: int | None = None,
+    ) -> None:
+        journal.run_clock(clock.mono_ms)
+        self._clock = clock
+        self._relay = relay
+        self._totals = journal.totals
+        self._on_note = on_note
+        self._on_step = on_step
+        self._endpoint = Endpoint(
+            tunnel,
+            journal,
+            rules,
+            may_leave=may_leave,
+            refusal=refusal,
+            new_id=partial(os.urandom, 8),
+            quota_bytes=quota_bytes,
+        )
+        self._woken = asyncio.Event()
+        self._inbox: deque[bytes] = deque()
+        self._inbox_bytes = 0
+        self._name = relay.attach(scope, tunnel.ours if tunnel.joins else tunnel.theirs, self.take, self.wake)
+        scope.spawn("exchanging messages", self._run())
+
+    @property
+    def present(self) -> bool:
+        """Whether the other end answers."""
+        return self._endpoint.present(self._now())
+
+    @property
+    def meetings(self) -> int:
+        """See `Endpoint.meetings`."""
+        return self._endpoint.meetings
+
+    def wake(self) -> None:
+        """Take a step soon. Call it when a lane has grown, a parcel was stored, or a problem has changed."""
+        self._woken.set()
+
+    def post(self, kind: str, body: bytes, *, within_ms: int | None = None, urgent: bool = True) -> bool:
+        """Send a note. See `Endpoint.post`."""
+        posted = self._endpoint.post(kind, body, self._now(), within_ms=within_ms, urgent=urgent)
+        if posted:
+            self.wake()
+        return posted
+
+    def take(self, message: bytes) -> None:
+        """Take a message from the relay."""
+        self._inbox_bytes += len(message) + 1024
+        if self._inbox_bytes <= INBOX_BYTES_MAX:
+            self._inbox.append(message)
+        else:
+            self._totals.reject("limit")
+        self.wake()
+
+    def _now(self) -> Now:
+        return Now(self._clock.now_ms(), self._clock.mono_ms())
+
+    async def _run(self) -> None:
+        while True:
+            self._woken.clear()
+            pause_ms = self._step()
+            await asyncio.sleep(STEP_S)
+            await wait_for_event(self._woken, pause_ms / 1000)
+
+    def _step(self) -> int:
+        endpoint = self._endpoint
+        now = self._now()
+        while self._inbox:
+            endpoint.receive(self._inbox.popleft(), now)
+            while endpoint.notes:
+                self._on_note(endpoint.notes.popleft())
+        self._inbox_bytes = 0
+        for message in endpoint.poll(now, online=self._relay.online):
+            self._relay.send(self._name, message)
+        self._on_step()
+        return endpoint.pause_ms(now)

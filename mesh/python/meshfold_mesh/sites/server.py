@@ -1,0 +1,135 @@
+"""`LinkServer`: runs all links of a mesh in one node, while that node leads the election `links`.
+
+Another node whose name begins with `link-` is a standby. A node without one goes on while the voters are away, because nobody can
+take its place, and the other sites should hear what is wrong here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from meshfold_consensus import Lease
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_core.errors import ConfigError
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.authorization import administers, holds_action, require_action
+from meshfold_mesh.protocol.link_report import LinkReport
+from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.protocol.links import LINK_PLAN, LINK_SHOW, AskLinkPlan, AskSite, LinkPlan
+from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION
+from meshfold_mesh.rpc.voter_client import TRANSIENT
+from meshfold_mesh.sites.crossing_calls import CrossingCalls
+from meshfold_mesh.sites.crossing_spans import CrossingSpans
+from meshfold_mesh.sites.fleet import LinkFleet
+from meshfold_mesh.sites.link import RETRY_S, SiteLink
+from meshfold_mesh.sites.parts import LinkNode, Parts
+from meshfold_mesh.sites.queries import SiteQueries
+from meshfold_mesh.sites.relay_access import RelayAccess
+from meshfold_mesh.sites.revocations import CrossingRevocations
+from meshfold_security import Identity
+
+__all__ = ("run_links",)
+
+#: Seconds after which a standby takes over from a node that has died.
+LEASE_S: Final = 10.0
+#: Seconds between two questions whether the plan has changed.
+PLAN_S: Final = 1.0
+NO_PLAN: Final = LinkPlan("", has_standby=True)
+
+
+async def run_links(parts: Parts, node: LinkNode, access: RelayAccess | None) -> None:
+    """Run the links until cancelled. See `Node.run_links`."""
+    if not parts.me.name.startswith(LINK_PREFIX):
+        fix = f"use a node whose name begins with {LINK_PREFIX}"
+        raise ConfigError(f"{parts.me.name} cannot run the links", fix=fix, item="name")
+    access = access or RelayAccess.from_environment()
+    failures = asyncio.Queue[BaseException]()
+    async with Scope(
+        "links",
+        parts.records.problems,
+        exceptions=parts.records.exceptions,
+        on_failure=lambda _, error: failures.put_nowait(error),
+    ) as scope:
+        LinkServer(parts, node, scope, access)
+        raise await failures.get()
+
+
+class LinkServer:
+    """Runs until its scope closes."""
+
+    def __init__(self, parts: Parts, node: LinkNode, scope: Scope, access: RelayAccess) -> None:
+        self._parts = parts
+        self._scope = scope
+        self._election = node.election(LINKS_ELECTION)
+        self._lease: Lease | None = None
+        self._plan = self._followed = NO_PLAN
+        self._ask_now = asyncio.Event()
+        self._ask_now.set()
+        self._changed = asyncio.Event()
+        # The lease is given back when the links have stopped.
+        scope.defer(self._resign)
+        self._fleet = LinkFleet(parts, scope.child("fleet"), access, self._on_start, self._ask_now.set)
+        links = self._fleet.links
+        self._calls = CrossingCalls(parts, links)
+        self._spans = CrossingSpans(parts, node, scope.child("spans"), links)
+        self._queries = SiteQueries(parts, node, links, self._spans.of_trace)
+        self._revocations = CrossingRevocations(parts)
+        parts.responder.serve(LINK_SHOW, self._show)
+        parts.show_links(self._summaries)
+        scope.spawn("following the plan", self._follow())
+        scope.every("asking for the plan", 0, self._ask_for_plan, problem="the links wait", quiet=TRANSIENT)
+        scope.every("leading", RETRY_S / 4, self._lead, problem="this node cannot run the links")
+
+    def _on_start(self, link: SiteLink) -> None:
+        self._calls.serve(link)
+        self._queries.serve(link)
+        self._revocations.serve(link)
+
+    async def _lead(self) -> None:
+        self._lease = await self._election.campaign(lease=LEASE_S)
+        self._changed.set()
+        await self._lease.ended()
+        self._changed.set()
+
+    async def _resign(self) -> None:
+        if self._lease is not None:
+            await self._lease.resign()
+
+    async def _ask_for_plan(self) -> None:
+        await wait_for_event(self._ask_now, PLAN_S)
+        self._ask_now.clear()
+        known = self._plan
+        plan = await self._parts.voter_client.ask(LINK_PLAN, AskLinkPlan(known.version))
+        if plan.version == known.version:
+            plan = LinkPlan(plan.version, plan.has_standby, known.links, known.sites)
+        if (plan.version, plan.has_standby) != (known.version, known.has_standby):
+            self._plan = plan
+            self._changed.set()
+
+    async def _follow(self) -> None:
+        while True:
+            await self._changed.wait()
+            self._changed.clear()
+            leads = self._lease is not None and (self._lease.valid or not self._plan.has_standby)
+            plan = self._plan if leads else NO_PLAN
+            if plan is not self._followed:
+                self._followed = plan
+                await self._fleet.follow(plan)
+                await self._spans.follow(leads=leads)
+
+    def _summaries(self, sender: Identity) -> list[LinkSummary]:
+        book = self._parts.trust.book
+        sees_all = self._parts.me.is_ours(sender) or administers(book, sender)
+        if self._scope.closing or not (sees_all or holds_action(book, sender, Action.META_READ)):
+            return []
+        return self._fleet.summaries(sender, with_reasons=sees_all)
+
+    async def _show(self, sender: Identity, query: AskSite) -> LinkReport:
+        require_action(self._parts.trust.book, sender, Action.META_READ, "see a link")
+        link = self._fleet.links.get(query.site)
+        if link is None:
+            what = f"{self._parts.me.name} runs no link to {query.site}"
+            raise ConfigError(what, fix="see `meshfold link ls`", item="SITE")
+        return link.report(sender)

@@ -1,0 +1,39 @@
+"""`Acknowledgements`: how far readers, links and the partitions of consumers have acknowledged the events of one producer."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshfold_mesh.protocol.store import AcknowledgingPartitions
+
+__all__ = ("Acknowledgements",)
+
+#: Beyond so many consumers, the one that has been silent longest is forgotten.
+CONSUMERS_MAX: Final = 32
+
+
+class Acknowledgements:
+    """Those of one route."""
+
+    def __init__(self) -> None:
+        #: the highest event number that has reached each level
+        self.levels = {"stored": 0, "replicated": 0}
+        #: that of each partition, by the name of its consumer and the number of partitions
+        self._marks: dict[tuple[str, int], dict[int, int]] = {}
+
+    def add(self, level: str, seq: int, partitions: AcknowledgingPartitions | None) -> None:
+        """Learn that the events up to a number have reached a level, perhaps only in some partitions."""
+        if partitions is not None:
+            seq = self._add_partitions(partitions, seq)
+        for reached in (level, "stored"):
+            self.levels[reached] = max(self.levels[reached], seq)
+
+    def _add_partitions(self, partitions: AcknowledgingPartitions, seq: int) -> int:
+        """Return up to which number their consumer has the events."""
+        consumer = partitions.consumer, partitions.total
+        marks = self._marks[consumer] = self._marks.pop(consumer, {})
+        if len(self._marks) > CONSUMERS_MAX:
+            del self._marks[next(iter(self._marks))]
+        for number in partitions.numbers:
+            marks[number] = max(marks.get(number, 0), seq)
+        return min(marks.get(number, 0) for number in range(partitions.total))

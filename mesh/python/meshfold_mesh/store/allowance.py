@@ -1,0 +1,105 @@
+"""`Allowance`: keeps the writers of a node within its quota of the store.
+
+The voters tell the quota, how much of it is used up to some message, and a credit. What this node has stored behind that message is
+*uncounted*. Invariant: the uncounted bytes fit into the rest of the quota, and exceed the credit by one entry at most.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from meshfold_core.errors import StoreUnavailable
+from meshfold_mesh.protocol.store import CREDIT_BYTES, Quota
+
+__all__ = ("Allowance",)
+
+#: Entries that are remembered one by one. Further ones are added to the last.
+UNCOUNTED_MAX: Final = 4096
+#: Seconds between two questions: at the quota, and while the voters are behind with counting.
+FULL_S: Final = 1.0
+BEHIND_S: Final = 0.05
+#: Seconds after which voters that are behind are an error.
+BEHIND_S_MAX: Final = 10.0
+
+
+class Allowance:
+    """The quota of this node, as it knows it.
+
+    :param ask: asks the voters for it, naming a route that this node owns
+    """
+
+    def __init__(self, node: str, ask: Callable[[str], Awaitable[Quota]]) -> None:
+        self._node = node
+        self._ask = ask
+        # A node that restarts while the voters are away stores this much without them.
+        self._quota = Quota("", 0, 0, CREDIT_BYTES, CREDIT_BYTES)
+        #: number and size of the entries that the broker has acknowledged
+        self._uncounted: deque[tuple[int, int]] = deque()
+        #: their sizes, and those of the entries that are under way
+        self._uncounted_bytes = 0
+        self._asking = asyncio.Lock()
+        self._asked_at = -FULL_S
+
+    def learn(self, quota: Quota) -> None:
+        """Take what the voters have said, unless it is older than what is known."""
+        is_new_stream = quota.generation != self._quota.generation
+        if not is_new_stream and quota.counted_seq < self._quota.counted_seq:
+            return
+        self._quota = quota
+        while self._uncounted and (is_new_stream or self._uncounted[0][0] <= quota.counted_seq):
+            self._uncounted_bytes -= self._uncounted.popleft()[1]
+
+    def _fits(self, size_bytes: int) -> bool:
+        return self._quota.used_bytes + self._uncounted_bytes + size_bytes <= self._quota.limit_bytes
+
+    def _allows(self, size_bytes: int) -> bool:
+        return self._uncounted_bytes < self._quota.credit_bytes and self._fits(size_bytes)
+
+    async def require(self, address: str, size_bytes: int) -> None:
+        """Return when so many bytes of a route may be stored. It asks the voters only if that is not so yet.
+
+        :raises StoreUnavailable: with `because` `full` if they do not fit into the quota
+        :raises MeshfoldError: as `VoterClient.ask`
+        """
+        now = asyncio.get_running_loop().time
+        while not self._allows(size_bytes):
+            end = now() + BEHIND_S_MAX
+            async with self._asking:
+                pause_s = BEHIND_S if self._fits(size_bytes) else FULL_S
+                if not self._allows(size_bytes) and now() - self._asked_at >= pause_s:
+                    self.learn(await self._ask(address))
+                    self._asked_at = now()
+                while self._fits(size_bytes) and not self._allows(size_bytes):
+                    if now() >= end:
+                        what = "the voters are behind with counting stored events"
+                        raise StoreUnavailable(what, path="jetstream", because="unsure")
+                    await asyncio.sleep(BEHIND_S)
+                    self.learn(await self._ask(address))
+                if not self._fits(size_bytes):
+                    raise self._at_quota(size_bytes)
+
+    def _at_quota(self, size_bytes: int) -> StoreUnavailable:
+        used_bytes = self._quota.used_bytes + self._uncounted_bytes
+        return StoreUnavailable(
+            f"the store is full for {self._node}, which uses {used_bytes / 2**20:.1f} MiB of its quota"
+            f" of {self._quota.limit_bytes / 2**20:.1f} MiB, and needs {size_bytes} bytes more",
+            fix="see `meshfold store usage`; raise the quota with `store quota`, or free space with `route keep` or `route purge`",
+            path="jetstream",
+            because="full",
+        )
+
+    def begin(self, size_bytes: int) -> None:
+        """Count an entry that is sent now. Call `end` for it."""
+        self._uncounted_bytes += size_bytes
+
+    def end(self, size_bytes: int, seq: int) -> None:
+        """Note the number of that entry in the stream, or 0 if the broker has not acknowledged it."""
+        if not seq:
+            self._uncounted_bytes -= size_bytes
+            return
+        if len(self._uncounted) >= UNCOUNTED_MAX:
+            size_bytes += self._uncounted.pop()[1]
+        self._uncounted.append((seq, size_bytes))

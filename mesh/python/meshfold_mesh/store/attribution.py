@@ -1,0 +1,122 @@
+"""Finds the durable routes on which a handler may have published, so that its checkpoint waits for no others.
+
+`Node.publish` learns from a context variable which handler calls it. An event is **anonymous** if any handler could have published it:
+it comes from `graph.publish`, or from a thread without that variable. Each handler that had a call at the time waits for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
+from typing import Any, Final, TypeVar, Unpack
+
+from meshfold_core.graph import Graph
+from meshfold_core.model.envelope import Envelope
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.base.reply import is_inside
+
+__all__ = ("HandlerOutputs", "RouteAttribution")
+
+T = TypeVar("T")
+
+#: The addresses on which the calling handler has published.
+_ADDRESSES: Final[ContextVar[set[str] | None]] = ContextVar("addresses of a handler", default=None)
+
+
+class RouteAttribution:
+    """Counts the events of a shared route whose publisher is known. Any thread may use it."""
+
+    def __init__(self, graph: Graph, route: Route[Any], loop: asyncio.AbstractEventLoop) -> None:
+        self.route = route
+        self._graph = graph
+        self._loop = loop
+        self._lock = threading.Lock()
+        #: with and without those that a thread is publishing now. Earlier events count as known
+        self._begun = self._finished = graph.flow.published(route)
+
+    def publisher(self) -> RouteAttribution | Graph:
+        """Return what the caller has to publish with: this object if it is known who that is, else the graph."""
+        if (addresses := _ADDRESSES.get()) is not None:
+            addresses.add(self.route.address)
+            return self
+        return (
+            self
+            if is_inside(self._loop) or threading.current_thread() is threading.main_thread()
+            else self._graph
+        )
+
+    def try_publish(self, route: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
+        """Call `Graph.try_publish`, and count the event."""
+        self._add(1, 0)
+        try:
+            event = self._graph.try_publish(route, value, **envelope)
+        except BaseException:
+            self._add(-1, 0)
+            raise
+        self._add(0, 1)
+        return event
+
+    async def apublish(self, route: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
+        """Call `Graph.apublish`, and count the event. Await it in the node's event loop."""
+        event = await self._graph.apublish(route, value, **envelope)
+        self.count()
+        return event
+
+    def count(self) -> None:
+        """Count an event whose publisher is known. Call it in the node's event loop, with no `await` after publishing."""
+        self._add(1, 1)
+
+    def _add(self, begun: int, finished: int) -> None:
+        with self._lock:
+            self._begun += begun
+            self._finished += finished
+
+    def anonymous_min(self) -> int:
+        """Return a lower bound for the number of anonymous events. It is exact unless a thread is publishing."""
+        published = self._graph.flow.published(self.route)
+        return published - self._begun
+
+    def anonymous_max(self) -> int:
+        """Return an upper bound for that number."""
+        finished = self._finished
+        return self._graph.flow.published(self.route) - finished
+
+
+class HandlerOutputs:
+    """The routes on which the calls of one handler may have published.
+
+    :param shared: returns the routes that the node shares durably
+    """
+
+    def __init__(self, shared: Callable[[], Iterable[RouteAttribution]]) -> None:
+        self._shared = shared
+        self._addresses: set[str] = set()
+        #: the anonymous events before the first call that `take` has not covered; None if there is no such call
+        self._before: dict[RouteAttribution, int] | None = None
+
+    def begin_call(self) -> None:
+        """Attribute to the handler what the present task or thread publishes from now on."""
+        _ADDRESSES.set(self._addresses)
+        if self._before is None:
+            self._before = self._anonymous()
+
+    def _anonymous(self) -> dict[RouteAttribution, int]:
+        return {shared: shared.anonymous_min() for shared in self._shared()}
+
+    def take(self, *, is_calling: bool) -> set[str]:
+        """Return the addresses on which it may have published since the last time.
+
+        :param is_calling: whether a call has not returned yet
+        """
+        before = self._before
+        self._before = self._anonymous() if is_calling else None
+        if before is None:
+            return set()
+        return self._addresses | {
+            shared.route.address
+            for shared in self._shared()
+            if shared.anonymous_max() > before.get(shared, 0)
+        }

@@ -1,0 +1,82 @@
+"""`EarlierKeys`: fetches the key of an epoch that has ended, when a node meets a frame of it. The keys stay in memory."""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final, Literal
+
+from meshfold_core.errors import FrameRejected, GrantDenied
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.keys import EARLIER_KEY, FetchEarlierKey
+from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_security import Header, Keyring
+from meshfold_security.epochs import unpack_vector
+
+__all__ = ("EarlierKeys", "KeyResult")
+
+#: As in `EarlierKey`.
+KeyResult = Literal["given", "before_right", "gone", "not_ended"]
+#: Refusals that are remembered, so that the frames of one epoch cause one query.
+REFUSALS_MAX: Final = 1024
+
+
+class EarlierKeys:
+    """Asks the voters on behalf of one node."""
+
+    def __init__(self, me: ThisNode, trust: MeshTrust, keyring: Keyring, voters: VoterClient) -> None:
+        self._me = me
+        self._trust = trust
+        self._keyring = keyring
+        self._voters = voters
+        self._refusals: dict[FetchEarlierKey, KeyResult] = {}
+        #: hashes of the grants that this node had when it was refused
+        self._grants: list[bytes] = []
+
+    async def fetch(self, route: Route[Any], key_epochs: bytes, *, payloads: bool) -> KeyResult:
+        """Get the key for the epochs that a frame names, if they have ended. After `given`, the keyring has it.
+
+        :raises GrantDenied: if this node has no right to the route now
+        :raises MeshfoldError: as `VoterClient.ask`
+        """
+        keyring = self._keyring
+        vector = unpack_vector(key_epochs)
+        if keyring.is_shredded(route.addr, vector):
+            return "gone"
+        if vector >= keyring.epochs.vector(route.addr.tokens, self._me.clock.now_ms()):
+            return "not_ended"
+        grants = list(self._me.grants)
+        if grants != self._grants or len(self._refusals) >= REFUSALS_MAX:
+            self._grants = grants
+            self._refusals.clear()
+        query = FetchEarlierKey(route.address, vector, payloads)
+        if query in self._refusals:
+            return self._refusals[query]
+        answer = await self._voters.ask(EARLIER_KEY, query)
+        if answer.result == "given":
+            if answer.keys.keys() != ({"m", "d"} if payloads else {"m"}):
+                raise FrameRejected("format", "a voter sent other keys than those that were asked for")
+            keyring.add_past(route.addr, vector, answer.keys)
+        elif answer.result != "not_ended" and grants == self._grants:
+            self._refusals[query] = answer.result
+        return answer.result
+
+    def refusal(self, route: Route[Any], header: Header) -> GrantDenied:
+        """Return the error for a frame from before this node's right."""
+        identity = self._me.identity
+        day = time.strftime("%Y-%m-%d", time.gmtime(min(header.hlc >> 16, self._me.clock.now_ms()) // 1000))
+        # A grant to read since a time gives no key that began before, whatever may be replayed.
+        actions = (Action.META_READ, Action.PAYLOAD_OPEN)
+        is_limited = any(self._trust.book.opens_since(identity.tag, action, route.addr) for action in actions)
+        reading = " --action META_READ --action PAYLOAD_OPEN" if is_limited else ""
+        return GrantDenied(
+            f"{identity.name} may not read the events of {route.text} that were stored before it got its right",
+            fix=f"add `reads_since = {day}` to its role in rules.toml and run `meshfold apply`, or for a while:"
+            f" meshfold grant issue {identity.name} {route.text}{reading} --action REPLAY_READ",
+            principal=identity.name,
+            action="REPLAY_READ",
+            route=route.text,
+            because="their key was replaced before that",
+        )

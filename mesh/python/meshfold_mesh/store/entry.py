@@ -1,0 +1,229 @@
+"""Entries: the messages of a durable route in the stream. docs/reference/wire.md describes their bytes.
+
+An entry has one or more frames of one writer. Its label is a NATS header, from which the voters count and countersign it without
+receiving the frames.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import hmac
+import struct
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final, NamedTuple, Protocol
+
+from meshfold_core.errors import FrameRejected
+from meshfold_core.model.registry import FrameKind
+from meshfold_security import Header
+from meshfold_security.codec import Reader
+from meshfold_security.frame import HEADER_BYTES, Flags
+from meshfold_security.seal import TAG_BYTES
+
+__all__ = (
+    "ENTRY_BYTES_MAX",
+    "LABEL_HEADER",
+    "SNAPSHOT_SCHEMA",
+    "EntryHeader",
+    "Label",
+    "Origin",
+    "Sealable",
+    "Sections",
+    "events_in",
+    "fill_entries",
+    "is_for_reader",
+    "pack",
+    "ticket_for",
+    "unpack",
+)
+
+#: The broker's API returns a message in base64, and this much still fits into 1 MiB.
+ENTRY_BYTES_MAX: Final = 700 * 1024
+LABEL_HEADER: Final = "Mf-Label"
+#: The schema id of frames that hold a snapshot instead of events.
+SNAPSHOT_SCHEMA: Final = b"snapshot"
+MAC_BYTES: Final = 16
+TICKETS_CACHED: Final = 256
+_LABEL: Final = struct.Struct(">8sQQI32s8s")
+_ENVELOPE: Final = struct.Struct(">QB")
+#: Added to the length of the origin if a description follows it.
+_DESCRIBED: Final = 128
+
+
+class Sealable(Protocol):
+    """Consecutive events in two sections, as a tap returns them."""
+
+    @property
+    def first_seq(self) -> int:
+        """The number of the first event, from 1."""
+        ...
+
+    @property
+    def count(self) -> int:
+        """The number of events."""
+        ...
+
+    @property
+    def meta(self) -> bytes:
+        """The metadata section."""
+        ...
+
+    @property
+    def payload(self) -> bytes:
+        """The payload section."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Sections:
+    """A `Sealable` of any bytes."""
+
+    first_seq: int
+    count: int
+    meta: bytes
+    payload: bytes
+
+
+class Origin(NamedTuple):
+    """A producer that is not a node. Every owner of a route may continue its event numbers."""
+
+    seed: bytes
+    incarnation: bytes
+
+    @classmethod
+    def logical(cls, name: bytes, incarnation: bytes) -> Origin:
+        """Return the origin with a name of any length, and an incarnation of 8 bytes."""
+        return cls(hashlib.sha256(name).digest()[:8], incarnation)
+
+    @property
+    def producer(self) -> bytes:
+        """The producer id of its events. It is a hash, so that no writer can choose the id of a node."""
+        return hashlib.sha256(b"MF1 origin" + self.seed).digest()[:8]
+
+
+class EntryHeader(NamedTuple):
+    """What a stored frame has in front of the metadata of its batch."""
+
+    token: int = 0
+    origin: Origin | None = None
+    #: of the batch's schema, if the voters did not have it when the frame was sealed
+    description: bytes = b""
+
+    def wrap(self, meta: bytes) -> bytes:
+        """Return the metadata section of the frame."""
+        origin = b"".join(self.origin or ())
+        if not self.description:
+            return _ENVELOPE.pack(self.token, len(origin)) + origin + meta
+        head = _ENVELOPE.pack(self.token, len(origin) + _DESCRIBED) + origin
+        return head + len(self.description).to_bytes(2) + self.description + meta
+
+    @classmethod
+    def unwrap(cls, section: bytes) -> tuple[EntryHeader, bytes]:
+        """Return the envelope and the metadata of the batch.
+
+        :raises FrameRejected: if the section is malformed
+        """
+        reader = Reader(section)
+        token, size = reader.unpack(_ENVELOPE.format)
+        if size % _DESCRIBED not in (0, 16):
+            raise FrameRejected("format", "an origin that does not have 16 bytes")
+        origin = Origin(reader.take(8), reader.take(8)) if size % _DESCRIBED else None
+        description = reader.take(int.from_bytes(reader.take(2))) if size >= _DESCRIBED else b""
+        return cls(token, origin, description), section[reader.at :]
+
+
+def pack(frames: Iterable[bytes]) -> bytes:
+    """Join frames, each behind its length."""
+    return b"".join(part for frame in frames for part in (len(frame).to_bytes(4), frame))
+
+
+def unpack(data: bytes) -> list[bytes]:
+    """Return the frames that `pack` joined.
+
+    :raises FrameRejected: with reason `short` if these are no frames
+    """
+    frames = list[bytes]()
+    end = 0
+    while end < len(data) or not frames:
+        start = end + 4
+        end = start + int.from_bytes(data[end:start])
+        if end > len(data) or end - start < HEADER_BYTES:
+            raise FrameRejected("short", "a frame that is cut off, or has no header")
+        frames.append(data[start:end])
+    return frames
+
+
+def fill_entries(frames: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Divide frames, in order, into as few entries as possible."""
+    entry = list[bytes]()
+    size = 0
+    for frame in frames:
+        if entry and size + len(frame) + 4 > ENTRY_BYTES_MAX:
+            yield entry
+            entry = []
+            size = 0
+        entry.append(frame)
+        size += len(frame) + 4
+    if entry:
+        yield entry
+
+
+def events_in(frames: Iterable[bytes]) -> int:
+    """Count the events of frames. A batch in chunks is counted by the frame with its metadata, which follows them."""
+    headers = map(Header.parse, frames)
+    return sum(
+        header.n_events
+        for header in headers
+        if header.kind is FrameKind.EVENT and header.schema_id != SNAPSHOT_SCHEMA
+    )
+
+
+def is_for_reader(header: Header, *, payloads: bool) -> bool:
+    """Whether a reader of payloads, or one of metadata, takes a frame. A large batch is stored as chunks, and once more without its payload."""
+    if payloads:
+        return header.payload_len > (TAG_BYTES if header.flags & Flags.ENC else 0)
+    return header.kind is not FrameKind.CHUNK
+
+
+@lru_cache(TICKETS_CACHED)
+def _keyed(ticket: bytes) -> hmac.HMAC:
+    """`hmac.digest` would release the interpreter lock, and an entry would wait for the thread of the disk."""
+    return hmac.new(ticket, digestmod="sha256")
+
+
+@lru_cache(TICKETS_CACHED)
+def ticket_for(secret: bytes, writer: bytes) -> bytes:
+    """Derive the ticket of a writer from the secret of a route."""
+    return hmac.digest(secret, b"MF1 ticket" + writer, "sha256")
+
+
+class Label(NamedTuple):
+    """Says who stored a message. Its MAC keeps others from using up the space of a route; readers do not rely on it."""
+
+    writer: bytes
+    #: the start of the writer's process, and a counter in it; together they rise with every message
+    run: int
+    number: int
+    events: int
+    digest: bytes
+    #: that of the writer's process, so that a refused copy of the node gets no attestation
+    incarnation: bytes = bytes(8)
+
+    def encode(self, ticket: bytes, subject: str, size_bytes: int) -> str:
+        """Return the value of the header, for a message with this subject and size."""
+        fields = _LABEL.pack(*self)
+        mac = _keyed(ticket).copy()
+        mac.update(fields + size_bytes.to_bytes(8) + subject.encode())
+        return base64.b64encode(fields + mac.digest()[:MAC_BYTES]).decode()
+
+    @classmethod
+    def check(cls, text: str, secret: bytes, subject: str, size_bytes: int) -> Label | None:
+        """Return the label in a header, or None if no writer of the route made it for such a message."""
+        try:
+            label = cls(*_LABEL.unpack(base64.b64decode(text)[:-MAC_BYTES]))
+        except (ValueError, struct.error):
+            return None
+        expected = label.encode(ticket_for(secret, label.writer), subject, size_bytes)
+        return label if hmac.compare_digest(expected, text) else None

@@ -1,0 +1,45 @@
+"""`Mirrored`: a batch of a mirror, which holds original frames of another site.
+
+Their payloads are in the batch's payload section, so a reader of metadata never has them.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import msgspec
+
+from meshfold_core.errors import FrameRejected
+from meshfold_security.frame import SIGNATURE_BYTES
+
+__all__ = ("Mirrored", "unwrap")
+
+DIGEST_BYTES: Final = 32
+
+
+class Mirrored(NamedTuple):
+    """What a batch of a mirror has. Nothing in it is verified."""
+
+    voucher: bytes
+    frames: list[bytes]
+    #: whether the sender gave up earlier events, and none is still to come
+    after_gap: bool
+
+
+def unwrap(meta: bytes, payload: bytes | None) -> Mirrored:
+    """Return the frames of a batch. A reader of payloads gets whole frames, and so none of those that came without.
+
+    :raises FrameRejected: with reason `decode` if it is malformed
+    """
+    try:
+        mirrored = msgspec.msgpack.decode(meta, type=Mirrored)
+        if payload is None:
+            return mirrored
+        payloads = msgspec.msgpack.decode(payload, type=list[bytes])
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise FrameRejected("decode", str(error)) from None
+    frames = [
+        frame[: -DIGEST_BYTES - SIGNATURE_BYTES] + own + frame[-SIGNATURE_BYTES:] if own else frame
+        for frame, own in zip(mirrored.frames, payloads, strict=False)
+    ]
+    return mirrored._replace(frames=frames)

@@ -1,0 +1,102 @@
+"""How a durable route is stored and read."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Literal
+
+from meshfold_consensus import Token
+from meshfold_core.durations import to_seconds
+from meshfold_core.errors import WiringError
+from meshfold_core.model.route import Route
+from meshfold_mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN, Retention
+
+__all__ = ("ReadOptions", "ShareOptions", "require_durable")
+
+
+@dataclass(frozen=True, slots=True)
+class ShareOptions:
+    """How a route is stored."""
+
+    contract: str
+    retention: Retention
+    outbox_bytes: int
+    token: Token | None
+
+    @classmethod
+    def of(
+        cls, route: Route[Any], outbox_bytes: int | None = None, token: Token | None = None
+    ) -> ShareOptions:
+        """Return the options that follow from the declaration of a route.
+
+        :raises WiringError: if the route is live, or an argument is invalid or does not apply to it
+        """
+        require_durable(route, "it is not stored")
+        if route.latest and outbox_bytes is not None:
+            fix = "use keep_bytes= on the route"
+            raise WiringError("outbox_bytes= does not apply to latest values", fix=fix, item="outbox_bytes")
+        if token is not None and not route.latest:
+            raise WiringError("token= needs a route with latest=True", item="token")
+        if outbox_bytes is not None and outbox_bytes < SIZE_BYTES_MIN:
+            raise WiringError(f"outbox_bytes must be at least {SIZE_BYTES_MIN}", item="outbox_bytes")
+        age_s = None if route.keep is None or route.keep == "forever" else to_seconds(route.keep, "keep")
+        retention = Retention(age_s, route.keep_bytes or SIZE_BYTES, route.keep_events)
+        if route.latest:
+            # The store must never be full before a snapshot replaces its entries.
+            return cls("latest", retention, retention.size_bytes // 4, token)
+        return cls("at_least_once", retention, outbox_bytes or SIZE_BYTES, None)
+
+
+def require_durable(route: Route[Any], consequence: str) -> None:
+    """Return if a route is declared as durable.
+
+    :param consequence: ends the sentence "ROUTE is live, so ..."
+    :raises WiringError: if it is live
+    """
+    if not route.is_durable:
+        raise WiringError(
+            f"{route.text} is live, so {consequence}", fix='declare the route with keep="7d"', item=route.text
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class ReadOptions:
+    """How a route is read from the store.
+
+    :raises WiringError: if an option is invalid, or does not apply to the contract
+    """
+
+    contract: str
+    since: Literal["first", "last"] | int | datetime | None
+
+    def __post_init__(self) -> None:
+        since = self.since
+        if self.contract == "latest" and since is not None:
+            raise WiringError("since= does not apply to latest values", fix="leave it out", item="since")
+        if isinstance(since, datetime):
+            valid = since.tzinfo is not None and 0 <= since.timestamp() < 2**33
+        else:
+            valid = since in (None, "first", "last") or (type(since) is int and 0 < since < 2**63)
+        if not valid:
+            fix = 'use "first", "last", an event number from 1, or a datetime with a time zone'
+            raise WiringError(f"since={since!r} is not a place in a route", fix=fix, item="since")
+
+    def check_fit(self, route: Route[Any]) -> None:
+        """Return if a route can be read with these options.
+
+        :raises WiringError: if it has placeholders, and they ask for latest values
+        """
+        if route.placeholders and self.contract == "latest":
+            raise WiringError(
+                f"{route.text} has placeholders, which do not work with `latest`",
+                fix="read single routes, or read all events and use `graph.latest_by_key`",
+                item=route.text,
+            )
+
+    @property
+    def since_ns(self) -> int | None:
+        """As in `Position`."""
+        if isinstance(self.since, datetime):
+            return int(self.since.timestamp() * 10**6) * 1000
+        return None if self.since == "last" else 0

@@ -1,0 +1,273 @@
+"""`Position`: how far a reader has come. The event numbers decide what is new; the place in the stream only saves time."""
+
+from __future__ import annotations
+
+import hashlib
+from bisect import bisect_right
+from collections.abc import Sequence
+from operator import itemgetter
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from meshfold_core.errors import DecodeError
+from meshfold_core.model.route import Route
+from meshfold_mesh.member.route_claims import parse_address
+from meshfold_mesh.protocol.store import Anchor, RouteState
+
+__all__ = ("EARLIER_RUNS", "SOURCES_MAX", "TIMES", "Passed", "Position", "Seen", "Unfinished")
+
+#: Incarnations that a position remembers. Beyond that it forgets the one that has been silent longest.
+SOURCES_MAX: Final = 4096
+#: Gaps of one incarnation that can still be filled. Beyond that the oldest is given up.
+GAPS_MAX: Final = 256
+#: The source route tag + this + sender has no event numbers, but the times of that sender's frames with an origin.
+TIMES: Final = b"times of"
+#: The source route tag + this + producer has the times of that producer's earlier runs, whose numbers are forgotten.
+EARLIER_RUNS: Final = b"runs of "
+#: The newest runs of one producer whose numbers a position keeps.
+RUNS_MAX: Final = 4
+#: Entries whose unfinished events a position counts one by one. Further ones are added to the last.
+UNFINISHED_ENTRIES_MAX: Final = 64
+
+
+class Seen(msgspec.Struct, array_like=True):
+    """The event numbers of one incarnation that a reader has: a high-water mark and the gaps below it."""
+
+    #: (first, last), sorted, with a gap between any two
+    ranges: list[tuple[int, int]] = []
+    #: the store's number of the entry that was read last
+    entry_seq: int = 0
+    #: the hybrid clock of its writer at the earliest and at the latest batch
+    first_hlc: int = 0
+    last_hlc: int = 0
+    #: the lowest number that was read and has to come again; 0 if there is none
+    unfinished: int = 0
+    #: whether a skip has left out the events after these, so that the next gap is no loss
+    is_skipped: bool = False
+
+    @property
+    def last(self) -> int:
+        """The highest number; 0 if there is none."""
+        return self.ranges[-1][1] if self.ranges else 0
+
+    @property
+    def gapless(self) -> int:
+        """The number up to which the reader has all events that it was going to get; 0 if there is none."""
+        if not self.ranges or 0 < self.unfinished < self.ranges[0][0]:
+            return 0
+        return self.ranges[0][1]
+
+    def leading(self, first: int, last: int) -> int:
+        """Return how many numbers from `first` on, up to `last`, are here without a gap."""
+        after = bisect_right(self.ranges, first, key=itemgetter(0))
+        return max(0, min(self.ranges[after - 1][1], last) - first + 1) if after else 0
+
+    def add(self, first: int, last: int) -> None:
+        """Add the numbers from `first` to `last`."""
+        apart: list[tuple[int, int]] = []
+        for low, high in self.ranges:
+            if high + 1 < first or last + 1 < low:
+                apart.append((low, high))
+            else:
+                first = min(first, low)
+                last = max(last, high)
+        if first <= self.unfinished <= last:
+            self.unfinished = 0
+        is_new_gap = len(apart) == len(self.ranges)
+        ranges = self.ranges = sorted([*apart, (first, last)])
+        if is_new_gap and len(ranges) > GAPS_MAX + 1:
+            ranges[:2] = [(ranges[0][0], ranges[1][1])]
+
+    def without(self, spans: Sequence[tuple[int, int]]) -> Seen:
+        """Return a copy that lacks these (first, last), which are sorted."""
+        kept: list[tuple[int, int]] = []
+        at = 0
+        for low, high in self.ranges:
+            start = low
+            while at < len(spans) and spans[at][0] <= high:
+                first, last = spans[at]
+                if first > start:
+                    kept.append((start, first - 1))
+                start = max(start, last + 1)
+                if last > high:
+                    break
+                at += 1
+            if start <= high:
+                kept.append((start, high))
+        return msgspec.structs.replace(self, ranges=kept, unfinished=spans[0][0])
+
+
+class Passed(msgspec.Struct, array_like=True, frozen=True):
+    """How many events of a route are behind a reader, counted as the voters count them. So it learns how many it has never seen."""
+
+    #: of the stream; empty for a reader that began before the route was stored
+    generation: str
+    #: the last entry that is counted, and the events of all entries up to it
+    seq: int
+    events: int
+    #: expired events that are counted as missed, and that no gap in the numbers has shown yet
+    unclaimed: int = 0
+    #: when the entry `seq` was stored; 0 if that is not known
+    time_ns: int = 0
+
+
+def _sum_of(counts: Sequence[Passed]) -> Passed | None:
+    """Return the count of several routes together. None if they were counted in different generations."""
+    generations = {count.generation for count in counts} - {""}
+    if len(generations) > 1:
+        return None
+    newest_seq = max((count.seq for count in counts), default=0)
+    return Passed(min(generations, default=""), newest_seq, sum(count.events for count in counts))
+
+
+class Unfinished(NamedTuple):
+    """Consecutive events that were read, and must come again."""
+
+    source: bytes
+    first: int
+    last: int
+    #: the entry that has them; 0 if they came from an outbox
+    entry_seq: int
+
+
+class Position(msgspec.Struct, array_like=True):
+    """Where a reader continues. It stays valid when the broker loses data and is refilled."""
+
+    #: the last entry that was read completely
+    anchor: Anchor = Anchor()
+    #: where the reader began, by the broker's clock: 0 at the first entry; None at the newest, until the voters have named it
+    since_ns: int | None = 0
+    #: by route tag + producer + incarnation, the one that was heard last at the end
+    sources: dict[bytes, Seen] = {}
+    #: by address. A route is missing until the reader has come to an entry whose count it knows
+    passed: dict[str, Passed] = {}
+    #: all events that were missing since the reader began: expired, lost, or without a key
+    missed: int = 0
+    #: (route tag, entry, events) of what is counted in `passed`, and has to be read again
+    again: list[tuple[bytes, int, int]] = []
+    #: by address: the key epochs of the first frame that was opened
+    first_keys: dict[str, bytes] = {}
+    #: by the name of an outbox of the reader's node: the last row that was read, and when it was written in ms
+    rows: dict[str, tuple[int, int]] = {}
+    #: by address: the events that were read from outboxes, and that `passed` does not count yet
+    ahead: dict[str, int] = {}
+
+    def has(self, source: bytes, first: int, last: int) -> bool:
+        """Return whether the reader has all these numbers of a source."""
+        seen = self.sources.get(source)
+        return seen is not None and seen.leading(first, last) > last - first
+
+    def touch(self, source: bytes) -> Seen:
+        """Return the numbers of a source, to add to them."""
+        seen = self.sources[source] = self.sources.pop(source, Seen())
+        if len(self.sources) > SOURCES_MAX:
+            del self.sources[next(iter(self.sources))]
+        return seen
+
+    def is_of_earlier_run(self, source: bytes, hlc: int) -> bool:
+        """Return whether a batch of a source, sealed at this time, belongs to a run that was read and then forgotten."""
+        return source not in self.sources and self.has(source[:8] + EARLIER_RUNS + source[8:16], hlc, hlc)
+
+    def forget_earlier_runs(self, source: bytes) -> None:
+        """Keep the numbers of the newest runs of a source's producer, and of the others only the time that they cover."""
+        runs = [(seen.last_hlc, other) for other, seen in self.sources.items() if other[:16] == source[:16]]
+        for _, other in sorted(runs)[:-RUNS_MAX]:
+            if other != source and (seen := self.sources.pop(other)).last_hlc:
+                times = self.touch(source[:8] + EARLIER_RUNS + source[8:16])
+                times.add(min(times.last or seen.first_hlc, seen.first_hlc), seen.last_hlc)
+
+    def before(self, anchor: Anchor, source: bytes, first: int, last: int) -> Position:
+        """Return a copy that continues at an earlier entry, and lacks these numbers of a source."""
+        return self.without(anchor, [Unfinished(source, first, last, self.sources[source].entry_seq)])
+
+    def without(self, anchor: Anchor, unfinished: Sequence[Unfinished]) -> Position:
+        """Return a copy that continues at an earlier entry, and lacks some events. They are in the order of their entries."""
+        spans: dict[bytes, list[tuple[int, int]]] = {}
+        entries: dict[tuple[bytes, int], int] = {}
+        entry_seq = 0
+        for events in unfinished:
+            spans.setdefault(events.source, []).append((events.first, events.last))
+            if len(entries) < UNFINISHED_ENTRIES_MAX:
+                entry_seq = events.entry_seq
+            entry = events.source[:8], entry_seq
+            entries[entry] = entries.get(entry, 0) + events.last - events.first + 1
+        sources = dict(self.sources)
+        for source, lacking in spans.items():
+            lacking.sort()
+            sources[source] = sources.get(source, Seen([(1, lacking[-1][1])])).without(lacking)
+        again = [(tag, seq, count) for (tag, seq), count in entries.items()] + self.again
+        return msgspec.structs.replace(
+            self,
+            anchor=anchor,
+            sources=sources,
+            passed=dict(self.passed),
+            again=again,
+            rows=dict(self.rows),
+            ahead=dict(self.ahead),
+        )
+
+    def finished(self, route: Route[Any]) -> Passed | None:
+        """Return the count of a route without the events that have to be read again. None if it is not known."""
+        addresses = [route.addr]
+        passed = self.passed.get(route.address)
+        if route.placeholders:
+            addresses = list(filter(route.addr.covers, map(parse_address, self.passed)))
+            passed = _sum_of([self.passed[address.text] for address in addresses])
+        tags = {address.tag for address in addresses}
+        again = sum(count for tag, _, count in self.again if tag in tags)
+        ahead = sum(self.ahead.get(address.text, 0) for address in addresses)
+        return passed and msgspec.structs.replace(passed, events=max(0, passed.events + ahead - again))
+
+    def behind(self, route: Route[Any], state: RouteState) -> int | None:
+        """Return how many events of a route were stored behind this position, also expired ones. None if that is not known."""
+        passed = self.finished(route)
+        return None if passed is None else state.events_after(passed.events, passed.generation)
+
+    def rewound(self, since_ns: int) -> Position:
+        """Return the position after a rewind to a time. It is never ahead of this one."""
+        next_ns = self.anchor.time_ns + 1 if self.anchor.seq else self.since_ns or 0
+        return Position(since_ns=min(since_ns, next_ns), missed=self.missed)
+
+    def skipped_to(self, since_ns: int) -> Position:
+        """Return the position after a skip to a later time.
+
+        It keeps the numbers that came from the outboxes of its node, because the broker may store their events after that time.
+        """
+        if self.rows or self.ahead:
+            # A row has only milliseconds, so one that was stored right before that time would count as later.
+            since_ns += -since_ns % 10**6
+        own = {
+            source: msgspec.structs.replace(seen, is_skipped=True, unfinished=0)
+            for source, seen in self.sources.items()
+            if self.ahead and not seen.entry_seq
+        }
+        return Position(
+            since_ns=since_ns, sources=own, missed=self.missed, ahead=dict.fromkeys(self.ahead, 0)
+        )
+
+    def merge(self, other: Position) -> None:
+        """Add the event numbers of another position."""
+        for source, theirs in other.sources.items():
+            seen = self.touch(source)
+            for first, last in theirs.ranges:
+                seen.add(first, last)
+
+    def encode(self) -> bytes:
+        """Return the position as bytes."""
+        return msgspec.msgpack.encode(self)
+
+    def digest(self) -> bytes:
+        """Return a few bytes that tell it from other positions."""
+        return hashlib.sha256(self.encode()).digest()[:16]
+
+    @classmethod
+    def decode(cls, data: bytes) -> Position:
+        """Return the position that `encode` wrote.
+
+        :raises DecodeError: if it is something else
+        """
+        try:
+            return msgspec.msgpack.decode(data, type=cls)
+        except msgspec.MsgspecError as error:
+            raise DecodeError(f"not a position: {error}", reason="decode", schema="position") from None

@@ -1,0 +1,122 @@
+"""`RowLog`: a write-ahead log for small rows and notes, in front of the database of a `LocalStore`.
+
+It writes one block where a transaction of SQLite writes eight or more. A record is `salt 8 | length u32 | CRC-32 u32 | rows, notes`. It begins
+at a block, so a torn write damages no earlier one. Only records with the salt that is in the database count. So one transaction can
+take the rows and empty the log.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import struct
+import sys
+import zlib
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from meshfold_core.files import sync_path
+
+__all__ = ("SALT_BYTES", "Row", "RowLog")
+
+BLOCK_BYTES: Final = 4096
+#: No record begins beyond this size. The file is then written again from its start, which needs no new blocks.
+FILE_BYTES: Final = 256 * BLOCK_BYTES
+#: More is not worth writing twice.
+RECORD_BYTES_MAX: Final = 4 * BLOCK_BYTES
+SALT_BYTES: Final = 8
+_HEAD: Final = struct.Struct(f">{SALT_BYTES}sII")
+
+
+class Row(NamedTuple):
+    """A sealed batch in the outbox of a route."""
+
+    route: str
+    number: int
+    at_ms: int
+    events: int
+    #: as `entry.pack` joins them
+    frames: bytes
+
+
+class RowLog:
+    """The rows and notes that are not in the database yet. After an error, close it."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._salt: bytes | None = None
+        self._end = 0
+        self.rows: list[Row] = []
+        #: in the order in which they were last written
+        self.notes: dict[str, bytes] = {}
+
+    def recover(self, salt: bytes | None) -> None:
+        """Create the file, or read its rows. Blocks, and raises `OSError`.
+
+        It takes no more rows until `restart`, because those or the salt may be only in the system's cache.
+        """
+        self.path.touch(mode=0o600)
+        sync_path(self.path.parent)
+        data = self.path.read_bytes()
+        self.rows = []
+        self.notes = {}
+        for at in range(0, len(data) - _HEAD.size, BLOCK_BYTES):
+            written_salt, size, checksum = _HEAD.unpack_from(data, at)
+            body = data[at + _HEAD.size : at + _HEAD.size + size]
+            if written_salt == salt and zlib.crc32(written_salt + body) == checksum:
+                self._add(*msgspec.msgpack.decode(body, type=tuple[list[Row], dict[str, bytes]]))
+
+    def restart(self, salt: bytes) -> None:
+        """Begin again, after the database has committed the rows and a new salt."""
+        self._salt = salt
+        self._end = 0
+        self.rows = []
+        self.notes = {}
+
+    @property
+    def is_fresh(self) -> bool:
+        """Whether nothing was appended since `restart`."""
+        return self._salt is not None and not self._end
+
+    def _add(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> None:
+        self.rows += rows
+        for key, value in notes.items():
+            self.notes.pop(key, None)
+            self.notes[key] = value
+
+    def append(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> bool:
+        """Write a record, and wait for the disk. Return False if the database has to take it instead. Raises `OSError`."""
+        size = sum(len(row.frames) for row in rows) + sum(map(len, notes.values()))
+        if self._salt is None or self._end >= FILE_BYTES or size > RECORD_BYTES_MAX:
+            return False
+        body = msgspec.msgpack.encode((rows, notes))
+        record = _HEAD.pack(self._salt, len(body), zlib.crc32(self._salt + body)) + body
+        record += bytes(-len(record) % BLOCK_BYTES)
+        _write_synced(self.path, record, self._end)
+        self._end += len(record)
+        self._add(rows, notes)
+        return True
+
+    def close(self) -> None:
+        """Forget the rows, and take no more. Idempotent."""
+        self._salt = None
+        self.rows = []
+        self.notes = {}
+
+
+def _write_synced(path: Path, data: bytes, offset: int) -> None:
+    file = os.open(path, os.O_WRONLY)
+    try:
+        written = 0
+        while written < len(data):
+            written += os.pwrite(file, data[written:], offset + written)
+        if sys.platform == "darwin":
+            # There, `fsync` leaves the data in the cache of the disk.
+            fcntl.fcntl(file, fcntl.F_FULLFSYNC)
+        else:
+            os.fdatasync(file)
+    finally:
+        os.close(file)

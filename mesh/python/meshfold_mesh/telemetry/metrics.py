@@ -1,0 +1,389 @@
+"""Renders the reports of nodes as Prometheus metrics.
+
+All labels have a bounded number of values. Routes and members beyond `SERIES_MAX` are added up under `other`. Ids and subjects are never
+labels.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Final, Generic, TypeVar
+
+from prometheus_client import CollectorRegistry
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from prometheus_client.exposition import choose_encoder
+from prometheus_client.metrics_core import Metric
+from prometheus_client.samples import Exemplar
+
+from meshfold_core.model.registry import DROP_REASONS, REJECT_REASONS
+from meshfold_mesh.protocol.findings import findings
+from meshfold_mesh.protocol.problem import ProblemKind
+from meshfold_mesh.protocol.report import Report
+from meshfold_mesh.protocol.route_rows import BridgeRow, Latencies, QueueRow
+
+__all__ = ("METRIC_SECTIONS", "content_type", "render")
+
+R = TypeVar("R")
+_Labels = tuple[str, ...]
+
+#: The rows that a report needs for all metrics.
+METRIC_SECTIONS: Final = ("bridges", "queues", "outboxes")
+#: Maximum number of routes or members of a node with series of their own.
+SERIES_MAX: Final = 500
+OTHER: Final = "other"
+
+
+def content_type(accept: str) -> str:
+    """Return the type of what `render` returns for this Accept header."""
+    return choose_encoder(accept)[1]
+
+
+def render(reports: Iterable[Report], accept: str = "") -> bytes:
+    """Return the metrics page: OpenMetrics with exemplars if the Accept header asks for it, else the text format of Prometheus."""
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(_Collector(list(reports)))
+    return choose_encoder(accept)[0](registry)
+
+
+class _Collector:
+    def __init__(self, reports: list[Report]) -> None:
+        self._reports = reports
+
+    def collect(self) -> Iterator[Metric]:
+        yield from _node_metrics(self._reports)
+        yield _problem_metric(self._reports)
+        yield from _route_metrics(self._reports)
+        yield from _outbox_metrics(self._reports)
+        yield from _consumer_metrics(self._reports)
+        yield from _connector_metrics(self._reports)
+        yield from _link_metrics(self._reports)
+        yield from _mesh_metrics(self._reports)
+
+
+@dataclass(frozen=True)
+class _Table(Generic[R]):
+    """Rows, each with the values of its labels. A metric shows one figure of all rows.
+
+    Rows with equal labels are summed, such as those of `other`. A figure that is None is left out. With `by`, the figure is a
+    mapping, and its keys are the values of the further label `by`.
+    """
+
+    labels: _Labels
+    rows: list[tuple[_Labels, R]]
+
+    def gauge(
+        self, name: str, figure: Callable[[R], Mapping[str, float] | float | None], text: str, by: str = ""
+    ) -> Metric:
+        return self._filled(GaugeMetricFamily(name, text, labels=self._labels(by)), figure)
+
+    def counter(
+        self, name: str, figure: Callable[[R], Mapping[str, float] | float | None], text: str, by: str = ""
+    ) -> Metric:
+        return self._filled(CounterMetricFamily(name, text, labels=self._labels(by)), figure)
+
+    def _labels(self, by: str) -> _Labels:
+        return (*self.labels, by) if by else self.labels
+
+    def _filled(
+        self,
+        family: GaugeMetricFamily | CounterMetricFamily,
+        figure: Callable[[R], Mapping[str, float] | float | None],
+    ) -> Metric:
+        sums: defaultdict[_Labels, float] = defaultdict(float)
+        for key, row in self.rows:
+            value = figure(row)
+            if isinstance(value, int | float):
+                sums[key] += value
+            elif value is not None:
+                for label, part in value.items():
+                    sums[*key, label] += part
+        for key, total in sums.items():
+            family.add_metric(key, total)
+        return family
+
+
+def _from_zero(reasons: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]:
+    """Reasons have a series before they occur, because Prometheus sees no increase in the first sample of a series."""
+    return {**dict.fromkeys(reasons, 0), **counts}
+
+
+def _drops(row: BridgeRow | QueueRow) -> dict[str, int]:
+    return _from_zero(DROP_REASONS, row.dropped)
+
+
+def _with_exemplars(family: Metric, reports: list[Report]) -> Metric:
+    """Link the series of each route to the trace of one of its recent events."""
+    traces = {(report.name, row.route): row.trace for report in reports for row in report.rows.bridges}
+    for place, sample in enumerate(family.samples):
+        if trace := traces.get((sample.labels["node"], sample.labels["route"])):
+            family.samples[place] = sample._replace(exemplar=Exemplar({"trace_id": trace}, 1))
+    return family
+
+
+def _labels_of(names: Iterable[str]) -> dict[str, str]:
+    """Return the label of each route or member: its name, or `other` beyond `SERIES_MAX`."""
+    return {name: name if place < SERIES_MAX else OTHER for place, name in enumerate(sorted(set(names)))}
+
+
+def _node_metrics(reports: list[Report]) -> Iterator[Metric]:
+    info = _Table(
+        ("node", "mesh", "id", "incarnation"),
+        [((report.name, report.mesh, report.id, report.incarnation), report) for report in reports],
+    )
+    yield info.gauge("meshfold_node_info", lambda node: 1, "What runs.")
+    each = _Table(("node",), [((report.name,), report) for report in reports])
+    yield each.gauge(
+        "meshfold_start_time_seconds",
+        lambda node: node.started_ms / 1000,
+        "When the node started, Unix time.",
+    )
+    yield each.gauge(
+        "meshfold_broker_connected", lambda node: node.connected, "Whether the broker is connected."
+    )
+    yield each.gauge(
+        "meshfold_progress_age_seconds",
+        lambda node: node.echo_age_s,
+        "How long ago a heartbeat of the node's own came back through the broker.",
+    )
+    yield each.counter("meshfold_observer_failures", lambda node: node.failures, "Observers that raised.")
+    yield each.counter(
+        "meshfold_transport_events",
+        lambda node: node.transport,
+        "What the connection to the broker counted.",
+        by="what",
+    )
+    yield each.counter(
+        "meshfold_telemetry_spans", lambda node: node.spans, "Spans by what became of them.", by="result"
+    )
+    yield each.counter(
+        "meshfold_rejected",
+        lambda node: _from_zero(REJECT_REASONS, node.rejected),
+        "Frames refused, by reason; they are no events.",
+        by="reason",
+    )
+    yield each.gauge(
+        "meshfold_grant_expiry_timestamp_seconds",
+        lambda node: None if node.grants_expire_ms is None else node.grants_expire_ms / 1000,
+        "When the first of the node's grants expires, Unix time.",
+    )
+    yield each.gauge(
+        "meshfold_credential_expiry_timestamp_seconds",
+        lambda node: {kind: at_ms / 1000 for kind, at_ms in node.expires_ms.items()},
+        "When the first credential of a kind expires, Unix time.",
+        by="kind",
+    )
+    yield each.counter(
+        "meshfold_grant_denials",
+        lambda node: node.denials,
+        "Actions refused for lack of a grant, here or to others.",
+    )
+
+
+def _problem_metric(reports: list[Report]) -> Metric:
+    counts = Counter[_Labels]()
+    for report in reports:
+        # A node without problems has a series, too.
+        counts[report.name, "error", ProblemKind.NODE.value] += 0
+        for problem in findings({report.name: report}):
+            counts[report.name, problem.severity, str(problem.kind)] += problem.count
+    problems = _Table(("node", "severity", "kind"), list(counts.items()))
+    return problems.gauge(
+        "meshfold_problems", lambda count: count, "Open problems, as `meshfold status` names them."
+    )
+
+
+def _route_metrics(reports: list[Report]) -> Iterator[Metric]:
+    bridges = _Table[BridgeRow](("node", "route", "dir"), [])
+    queues = _Table[QueueRow](("node", "route", "kind"), [])
+    for report in reports:
+        own_queues = [row for row in report.rows.queues if row.task is None]
+        labels = _labels_of([*(row.route for row in report.rows.bridges), *(row.route for row in own_queues)])
+        bridges.rows.extend(
+            ((report.name, labels[row.route], row.direction), row) for row in report.rows.bridges
+        )
+        queues.rows.extend(((report.name, labels[row.route], row.kind), row) for row in own_queues)
+    yield _with_exemplars(
+        bridges.counter("meshfold_route_messages", lambda row: row.events, "Events moved."), reports
+    )
+    yield bridges.counter("meshfold_route_frames", lambda row: row.frames, "Frames moved.")
+    yield bridges.gauge("meshfold_route_pending", lambda row: row.pending, "Events that wait at the bridge.")
+    yield bridges.gauge(
+        "meshfold_route_stalled_seconds",
+        lambda row: row.stalled_s,
+        "How long events have been waiting without one leaving.",
+    )
+    yield bridges.counter(
+        "meshfold_route_keys_evicted",
+        lambda row: row.keys_evicted,
+        "Keys whose newest value is not kept any more, because there were too many.",
+    )
+    yield bridges.counter(
+        "meshfold_route_dropped", _drops, "Events lost at the bridge, by reason.", by="reason"
+    )
+    yield bridges.gauge(
+        "meshfold_bridge_state", lambda row: {row.state: 1}, "State of the bridge.", by="state"
+    )
+    yield _latencies(bridges.rows)
+    yield queues.gauge(
+        "meshfold_queue_depth",
+        lambda row: row.depth,
+        "Events that wait for local observers, streams and pipelines.",
+    )
+    yield queues.counter(
+        "meshfold_queue_dropped", _drops, "Events lost at local queues, by reason.", by="reason"
+    )
+
+
+def _outbox_metrics(reports: list[Report]) -> Iterator[Metric]:
+    each = _Table(
+        ("node", "route"),
+        [((report.name, row.route), row) for report in reports for row in report.rows.outboxes],
+    )
+    yield each.gauge(
+        "meshfold_outbox_bytes", lambda row: row.outbox_bytes, "Size of the outbox of a durable route."
+    )
+    yield each.gauge(
+        "meshfold_outbox_limit_bytes", lambda row: row.outbox_limit_bytes, "Size at which it is full."
+    )
+    yield each.gauge(
+        "meshfold_outbox_unsent_batches", lambda row: row.unsent, "Batches that the broker does not have yet."
+    )
+    yield each.gauge(
+        "meshfold_outbox_unconfirmed_batches",
+        lambda row: row.unconfirmed,
+        "Batches that the voters have not recorded.",
+    )
+    yield each.counter(
+        "meshfold_outbox_refilled_events", lambda row: row.refilled, "Events that the broker had lost."
+    )
+
+
+def _consumer_metrics(reports: list[Report]) -> Iterator[Metric]:
+    tasks = _Table(
+        ("node", "kind", "consumer", "task"),
+        [((report.name, row.kind, row.work, row.task), row) for report in reports for row in report.work],
+    )
+    yield tasks.counter(
+        "meshfold_consumer_events",
+        lambda row: row.counters,
+        "What the tasks that run here have counted, on any node.",
+        by="what",
+    )
+    yield tasks.gauge(
+        "meshfold_consumer_size",
+        lambda row: row.gauges,
+        "Dead letters, waiting events, jobs and workers of the tasks that run here, and 1 if a dead-letter store is full.",
+        by="what",
+    )
+
+
+def _connector_metrics(reports: list[Report]) -> Iterator[Metric]:
+    each = _Table(
+        ("node", "kind", "connector"),
+        [((report.name, row.kind, row.name), row) for report in reports for row in report.connectors],
+    )
+    yield each.gauge(
+        "meshfold_connector_state", lambda row: {row.state: 1}, "State of a source or a sink.", by="state"
+    )
+    yield each.counter(
+        "meshfold_connector_events",
+        lambda row: row.counters,
+        "What a source or a sink has counted.",
+        by="what",
+    )
+    yield each.gauge(
+        "meshfold_connector_success_timestamp_seconds",
+        lambda row: None if row.worked_ms is None else row.worked_ms / 1000,
+        "When its peer last gave or took something, Unix time.",
+    )
+
+
+def _link_metrics(reports: list[Report]) -> Iterator[Metric]:
+    links = _Table(
+        ("node", "site"), [((report.name, link.site), link) for report in reports for link in report.links]
+    )
+    # A stopped link has no counts. Zeros would look like a reset, and its old counts then like new events.
+    running = _Table(links.labels, [(key, link) for key, link in links.rows if link.state != "stopped"])
+    ways = _Table(
+        ("node", "site", "dir"),
+        [
+            ((*key, way), traffic)
+            for key, link in running.rows
+            for way, traffic in (("out", link.outgoing), ("in", link.incoming))
+        ],
+    )
+    yield links.gauge(
+        "meshfold_link_state", lambda link: {link.state: 1}, "State of the link to a site.", by="state"
+    )
+    yield links.gauge(
+        "meshfold_link_silent_seconds", lambda link: link.silent_s, "How long nothing has come from the site."
+    )
+    yield links.gauge(
+        "meshfold_link_overdue_seconds",
+        lambda link: link.overdue_s,
+        "How much longer that is than the rules allow.",
+    )
+    yield running.counter(
+        "meshfold_link_bytes",
+        lambda link: {"out": link.sent_bytes, "in": link.received_bytes},
+        "Bytes of all messages.",
+        by="dir",
+    )
+    yield links.gauge(
+        "meshfold_link_budget_bytes", lambda link: link.budget_bytes, "What may be sent in this period."
+    )
+    yield running.gauge("meshfold_link_spent_bytes", lambda link: link.spent_bytes, "What was sent in it.")
+    yield ways.counter(
+        "meshfold_link_delivered_events", lambda way: way.delivered, "Events that have crossed."
+    )
+    yield ways.counter("meshfold_link_missed_events", lambda way: way.missed, "Events that were given up.")
+    yield ways.gauge("meshfold_link_backlog_events", lambda way: way.backlog, "Events that wait.")
+    yield ways.gauge("meshfold_link_lag_seconds", lambda way: way.lag_s, "How long the oldest has waited.")
+
+
+def _latencies(rows: list[tuple[_Labels, BridgeRow]]) -> Metric:
+    family = HistogramMetricFamily(
+        "meshfold_bridge_latency_seconds", "From publish to delivery.", labels=("node", "route")
+    )
+    series: defaultdict[_Labels, list[Latencies]] = defaultdict(list)
+    for key, row in rows:
+        if row.latency is not None:
+            series[key[:2]].append(row.latency)
+    for key, parts in series.items():
+        counts = map(sum, zip(*(part.counts for part in parts), strict=True))
+        buckets = list(zip([*map(str, parts[0].bounds_s), "+Inf"], accumulate(counts), strict=True))
+        family.add_metric(key, buckets, sum(part.sum_s for part in parts))
+    return family
+
+
+def _mesh_metrics(reports: list[Report]) -> Iterator[Metric]:
+    nodes = _Table(("node",), [((report.name,), report) for report in reports])
+    ages_s = _Table[float](("node", "member"), [])
+    for report in reports:
+        labels = _labels_of(member.name for member in report.members)
+        named = (member for member in report.members if labels[member.name] != OTHER)
+        ages_s.rows.extend(((report.name, member.name), member.age_s) for member in named)
+    groups = _Table(
+        ("node", "group"),
+        [
+            ((report.name, row.group), (row.term, row.leader == report.name))
+            for report in reports
+            for row in (report.voter.groups if report.voter is not None else ())
+        ],
+    )
+    yield nodes.gauge("meshfold_members", _member_states, "Members heard of.", by="state")
+    yield ages_s.gauge(
+        "meshfold_heartbeat_age_seconds", lambda age_s: age_s, "How long ago a member was heard."
+    )
+    yield groups.gauge("meshfold_consensus_term", lambda group: group[0], "Term of a group.")
+    yield groups.gauge(
+        "meshfold_consensus_is_leader", lambda group: group[1], "Whether the node leads the group."
+    )
+
+
+def _member_states(report: Report) -> dict[str, int]:
+    alive = sum(member.alive for member in report.members)
+    return {"alive": alive, "silent": len(report.members) - alive}

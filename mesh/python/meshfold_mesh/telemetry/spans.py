@@ -1,0 +1,140 @@
+"""Describes span records by the OpenTelemetry conventions for messaging: name, kind and attributes.
+
+| record | span | kind | parent |
+|---|---|---|---|
+| publish | `publish ROUTE` | PRODUCER | the causing event's span here; none at a root |
+| operator | `OPERATOR ROUTE` | INTERNAL | the same |
+| bridge | `send ROUTE` | CLIENT | the event's span here |
+| broker | `forward ROUTE` | SERVER | the `send` span, or that of the server before |
+| process | `process ROUTE` | CONSUMER | the event's span where it was made |
+| handle | `handle ROUTE` | CONSUMER | the event's span where it was made |
+| call | `call NAME` | CLIENT | the application's active span |
+| serve | `serve NAME` | SERVER | the `call` span |
+| denied | `deny ACTION` | INTERNAL, error | none |
+| rejected | `reject frame` | INTERNAL, error | none |
+
+Span names contain routes, never subjects or ids, so that there are few different names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from meshfold_core.kernel.tracing import SpanRecord
+
+__all__ = ("SpanAttributes", "SpanView", "describe")
+
+#: kind of record -> (kind of span, messaging.operation.name, messaging.operation.type)
+_KINDS: Final = {
+    "publish": ("PRODUCER", "publish", "create"),
+    "bridge": ("CLIENT", "send", "send"),
+    "process": ("CONSUMER", "process", "process"),
+}
+Value = str | int | tuple[str, ...]
+
+
+def _nothing(*_: Any) -> dict[str, Value]:
+    return {}
+
+
+@dataclass(frozen=True)
+class SpanAttributes:
+    """Functions of the node that return further attributes."""
+
+    #: for a route: its subject and cipher
+    of_route: Callable[[str], dict[str, Value]] = _nothing
+    #: for a sender's tag and a route: the sender's name and grant
+    of_sender: Callable[[bytes, str], dict[str, Value]] = _nothing
+
+
+@dataclass(frozen=True)
+class SpanView:
+    """A span for exporters and the `trace` query."""
+
+    name: str
+    kind: str
+    attributes: dict[str, Value]
+    error: str | None
+    #: the NATS server that reported the span; None for a span of this node
+    server: str | None = None
+
+
+def describe(record: SpanRecord, extra: SpanAttributes) -> SpanView:
+    """Return the span of a record, with the node's extra attributes."""
+    attributes: dict[str, Value] = {
+        "meshfold.event.id": record.event,
+        "meshfold.route": record.route,
+        "meshfold.taints": tuple(record.taints),
+    }
+    kind = "INTERNAL"
+    name = f"{_operator(record)} {record.route}"
+    if record.kind in ("denied", "rejected"):
+        return _refusal(record)
+    if record.kind in ("call", "serve"):
+        return _call(record)
+    if record.kind == "handle":
+        return _handling(record)
+    if record.kind == "broker":
+        return SpanView(f"forward {record.route}", "SERVER", attributes, record.error, record.operator)
+    if record.kind in _KINDS:
+        kind, operation, operation_type = _KINDS[record.kind]
+        name = f"{operation} {record.route}"
+        attributes |= {
+            "messaging.system": "nats",
+            "messaging.operation.name": operation,
+            "messaging.operation.type": operation_type,
+            "messaging.destination.template": record.route,
+            "messaging.message.id": record.event,
+            "messaging.message.body.size": record.size,
+        }
+    if record.kind in ("bridge", "process"):
+        attributes |= extra.of_route(record.route)
+    if record.kind == "process":
+        attributes |= extra.of_sender(record.producer, record.route)
+    for key, value in (
+        ("meshfold.operator", record.operator),
+        ("messaging.message.conversation_id", record.correlation),
+        ("error.type", record.error),
+    ):
+        if value is not None:
+            attributes[key] = value
+    if record.inputs > 1:
+        attributes["meshfold.inputs"] = record.inputs
+    return SpanView(name, kind, attributes, record.error)
+
+
+def _call(record: SpanRecord) -> SpanView:
+    """The record has the name of the call in `operator`."""
+    attributes: dict[str, Value] = {"rpc.system": "meshfold", "rpc.method": record.operator or ""}
+    kind = "CLIENT" if record.kind == "call" else "SERVER"
+    return SpanView(f"{record.kind} {record.operator}", kind, attributes, record.error)
+
+
+def _handling(record: SpanRecord) -> SpanView:
+    """The record has the name of the handler in `operator`."""
+    attributes: dict[str, Value] = {
+        "meshfold.event.id": record.event,
+        "meshfold.route": record.route,
+        "meshfold.handler": record.operator or "",
+    }
+    return SpanView(f"handle {record.route}", "CONSUMER", attributes, record.error)
+
+
+def _refusal(record: SpanRecord) -> SpanView:
+    """Describe a denial or a rejected frame. The record has the action in `operator` and the principal in `correlation`."""
+    named = (
+        ("meshfold.route", record.route),
+        ("meshfold.action", record.operator),
+        ("meshfold.principal", record.correlation),
+    )
+    attributes: dict[str, Value] = {key: value for key, value in named if value}
+    attributes["error.type"] = record.error or "refused"
+    name = f"deny {record.operator}" if record.kind == "denied" else "reject frame"
+    return SpanView(name, "INTERNAL", attributes, record.error or "refused")
+
+
+def _operator(record: SpanRecord) -> str:
+    """Return the first word of the operator's name. The full name may contain routes and is an attribute."""
+    return (record.operator or record.kind).partition(" ")[0]

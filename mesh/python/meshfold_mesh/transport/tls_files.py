@@ -1,0 +1,84 @@
+"""`TlsFiles`: the certificates with which a client connects. Files that were replaced are used from the next connect on."""
+
+from __future__ import annotations
+
+import ssl
+from pathlib import Path
+
+from meshfold_core.errors import ConfigError
+from meshfold_core.logs import get_logger
+
+__all__ = ("TlsFiles",)
+
+_log = get_logger("meshfold.mesh.transport")
+
+
+class TlsFiles:
+    """The files of a TLS client. The certificate and the name of the server are always checked.
+
+    :param ca: file with the authorities to trust, instead of the system's
+    :param cert: file with this client's certificate, whose key is in `key`
+    :raises ConfigError: if a file cannot be used
+    """
+
+    def __init__(
+        self, ca: str | Path | None = None, cert: str | Path | None = None, key: str | Path | None = None
+    ) -> None:
+        self._ca = ca
+        self._cert = cert
+        self._key = key
+        self._contents = self._read()
+        self._context = self._load()
+
+    def context(self) -> ssl.SSLContext:
+        """Return the context for the next connection.
+
+        If the files cannot be used, as between the replacement of a key and of its certificate, it is the last one.
+        """
+        contents = self._read()
+        if contents != self._contents:
+            self._contents = contents
+            try:
+                self._context = self._load()
+            except ConfigError as error:
+                _log.warning("the earlier TLS files stay in use: %s", error)
+        return self._context
+
+    def certificate_period_s(self) -> tuple[int, int] | None:
+        """Return when the client certificate on the disk begins and ends, in seconds since 1970. None if there is none."""
+        if self._cert is None:
+            return None
+        from cryptography import x509
+
+        try:
+            certificate = x509.load_pem_x509_certificate(Path(self._cert).read_bytes())
+        except (OSError, ValueError):
+            return None
+        return int(certificate.not_valid_before_utc.timestamp()), int(
+            certificate.not_valid_after_utc.timestamp()
+        )
+
+    def _read(self) -> list[bytes]:
+        """The contents of the files; empty if one cannot be read."""
+        try:
+            return [
+                Path(path).read_bytes()
+                for path in (self._ca, self._cert, self._key)
+                if path and Path(path).is_file()
+            ]
+        except OSError:
+            return []
+
+    def _load(self) -> ssl.SSLContext:
+        for path in (self._ca, self._cert, self._key):
+            if path is not None and not Path(path).is_file():
+                raise ConfigError(f"no file {path}", item=str(path))
+        try:
+            context = ssl.create_default_context(cafile=str(self._ca) if self._ca else None)
+            if self._cert is not None:
+                context.load_cert_chain(str(self._cert), str(self._key) if self._key else None)
+        except (ssl.SSLError, OSError) as error:
+            raise ConfigError(
+                f"TLS files cannot be used: {error}", item=str(self._cert or self._ca)
+            ) from error
+        return context

@@ -1,0 +1,124 @@
+"""`BackupSchedule`: a voter writes backups into the folder `backups` by itself, and deletes the old ones.
+
+The names of the files are all its state, so restarts change nothing. A name has the voter, the time, and a digest of what no backup
+should be without: the revocations, the voters and the key epochs. A second digest is that of the shredded epochs.
+
+- A backup is due when the newest is a day old, or one of the digests has changed.
+- The newest backup of each of the last `DAYS_KEPT` days is kept, and the one before the newest.
+- A backup that still has a key that was shredded since is not kept.
+- Nothing is deleted before the new backup is on the disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import re
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import Backoff, uninterrupted
+from meshfold_mesh.base.files import write_private
+from meshfold_mesh.member.enrolment.backup_file import create_backup
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+
+__all__ = ("BACKUP_CHECK_S", "BackupSchedule")
+
+FOLDER: Final = "backups"
+#: Seconds between two checks, and so the shortest time between two backups.
+BACKUP_CHECK_S: Final = 300.0
+RETRIES: Final = Backoff(1.0, 15.0)
+DAY_MS: Final = 86_400_000
+DAYS_KEPT: Final = 7
+_TIME: Final = "%Y%m%dT%H%M%SZ"
+
+
+class _Saved(NamedTuple):
+    created_ms: int
+    policy: str
+    shredded: str
+    path: Path
+
+
+class BackupSchedule:
+    """The backups of one voter."""
+
+    def __init__(self, me: ThisNode, trust: MeshTrust) -> None:
+        self._me = me
+        self._trust = trust
+        self._folder = me.context.state_dir / FOLDER
+        self._names = re.compile(rf"{re.escape(me.name)}-(\d{{8}}T\d{{6}}Z)-(\w{{8}})-(\w{{8}})\.backup")
+
+    def start(self, scope: Scope) -> None:
+        """Check every `BACKUP_CHECK_S` from now on. A failure is a problem of the node, and is tried again until it has passed."""
+
+        async def check() -> None:
+            await scope.retrying("backup", self._write_if_due, RETRIES, problem="cannot write a backup")
+
+        scope.every("backups", BACKUP_CHECK_S, check, at_once=False)
+
+    async def _write_if_due(self) -> None:
+        """Write a backup if one is due, and delete those that are not kept. Raises as `create_backup`."""
+        record = self._trust.policy.record
+        raises = record.epochs.raises
+        policy = _digest((record.voters, *sorted(record.revoked), *(raised.encode() for raised in raises)))
+        shredded = _digest(raised.encode() for raised in raises if raised.shredded)
+        if (writer := self._me.store.restart_state.writer) is not None:
+            # It erases the shredded keys.
+            await writer.settled()
+        await uninterrupted(self._update(policy, shredded))
+
+    async def _update(self, policy: str, shredded: str) -> None:
+        now_ms = self._me.clock.now_ms()
+        name = (
+            f"{self._me.name}-{datetime.fromtimestamp(now_ms / 1000, UTC):{_TIME}}-{policy}-{shredded}.backup"
+        )
+        await asyncio.to_thread(self._write_and_prune, _Saved(now_ms, policy, shredded, self._folder / name))
+
+    def _write_and_prune(self, wanted: _Saved) -> None:
+        # A clock that was wrong may have dated some in the future. They are the first to go.
+        saved = sorted(self._saved(), key=lambda old: (old.created_ms <= wanted.created_ms, old.created_ms))
+        if not saved or not _is_current(saved[-1], wanted):
+            self._write(wanted)
+            saved = [*(old for old in saved if old.path != wanted.path), wanted]
+        usable = [old for old in saved if old.shredded == wanted.shredded]
+        recent = (old for old in usable if 0 <= wanted.created_ms - old.created_ms < DAYS_KEPT * DAY_MS)
+        kept = [*{old.created_ms // DAY_MS: old for old in recent}.values(), *usable[-2:]]
+        for old in saved:
+            if old not in kept:
+                old.path.unlink(missing_ok=True)
+
+    def _write(self, wanted: _Saved) -> None:
+        self._folder.mkdir(mode=0o700, exist_ok=True)
+        try:
+            write_private(wanted.path, create_backup(self._me.context.state_dir, wanted.created_ms))
+        finally:
+            # What a crash or a full disk has left must not take the room of the control log.
+            for path in self._folder.glob("*.new"):
+                if self._names.fullmatch(path.stem):
+                    path.unlink(missing_ok=True)
+
+    def _saved(self) -> list[_Saved]:
+        saved: list[_Saved] = []
+        for path in sorted(self._folder.glob("*.backup")):
+            match = self._names.fullmatch(path.name)
+            # A file with another name is not ours to delete.
+            with contextlib.suppress(ValueError):
+                if match is not None:
+                    created_ms = int(datetime.fromisoformat(match[1]).timestamp() * 1000)
+                    saved.append(_Saved(created_ms, match[2], match[3], path))
+        return saved
+
+
+def _is_current(newest: _Saved, wanted: _Saved) -> bool:
+    is_young = 0 <= wanted.created_ms - newest.created_ms < DAY_MS
+    return is_young and (newest.policy, newest.shredded) == (wanted.policy, wanted.shredded)
+
+
+def _digest(parts: Iterable[bytes]) -> str:
+    return hashlib.sha256(b"".join(parts)).hexdigest()[:8]

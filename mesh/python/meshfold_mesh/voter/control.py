@@ -1,0 +1,259 @@
+"""`Control`: a voter's control log, and the parts that keep policy, members and elections in it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import msgspec
+
+from meshfold_consensus import Elections, RaftLog
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import ConfigError, NoQuorum, NotLeader, WiringError
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.authorization import require_action, require_admin
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.member.enrolment.voter_state import VoterState
+from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, Nothing, RequestT
+from meshfold_mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
+from meshfold_mesh.protocol.replicas import member_of
+from meshfold_mesh.protocol.subjects import GROUP, Subjects
+from meshfold_mesh.protocol.voters import RAFT_CHANNEL
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.voter.credential_renewal import CredentialRenewal
+from meshfold_mesh.voter.dormancy import Dormancy
+from meshfold_mesh.voter.election_handlers import ElectionHandlers, election_row
+from meshfold_mesh.voter.enrol_keys import EnrolKeys
+from meshfold_mesh.voter.held_rights import HeldRights
+from meshfold_mesh.voter.log_handlers import LogHandlers
+from meshfold_mesh.voter.member_registry import MemberRegistry
+from meshfold_mesh.voter.policy_signing import PolicySigning
+from meshfold_mesh.voter.policy_store import VOTERS_KEY, PolicyStore
+from meshfold_mesh.voter.raft_transport import RaftTransport, raft_id
+from meshfold_mesh.voter.roster_handlers import RosterHandlers
+from meshfold_mesh.voter.rules_log import RulesLog
+from meshfold_mesh.voter.shared_keys import SharedKeys
+from meshfold_mesh.voter.voter_log import group_folder, open_group
+from meshfold_security import Grant, Identity, KeyStore, KeyTree
+
+__all__ = ("Control", "LeaderHandlers")
+
+#: Seconds that a stopping leader waits for another voter to lead.
+LEAVE_S: Final = 1.0
+
+
+class Control:
+    """The control log of one voter. Create it with `open`."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        subjects: Subjects,
+        authority: AuthorityFolder,
+        responder: Responder,
+        log: RaftLog,
+        signing: PolicySigning,
+        policy_store: PolicyStore,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self.log = log
+        self.policy_store = policy_store
+        self.members = MemberRegistry(trust.known_voters, log, lambda: policy_store.record.revoked)
+        self.log_handlers = LogHandlers(trust, responder, log)
+        elections = Elections(log, me.clock.physical, may_answer=log.may_answer, owner_of=member_of)
+        self._elections = ElectionHandlers(me.context, me.keys, trust, responder, elections)
+        RosterHandlers(me.clock, trust.book, responder, elections)
+        self.authority = authority
+        self.enrol_keys = EnrolKeys(authority.issuer, policy_store.tree.store, log)
+        self.rules = RulesLog(log, me.clock, is_open=authority.is_open)
+        self.renewal = CredentialRenewal(me.context, me.clock, trust, subjects, log, authority, self.rules)
+        self.dormancy = Dormancy(me.clock, trust, log, self.rules, self.members)
+        self.held_rights = HeldRights(me.clock, log, lambda: policy_store.record.revoked, self._is_renewed)
+        self.signing = signing
+        responder.serve(GROUP_LEADER, self.group_leader)
+        responder.serve(GROUP_STEP_DOWN, self.group_step_down)
+        responder.serve(RAFT_CHANNEL, self.raft_channel)
+
+    @classmethod
+    async def open(
+        cls,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        refusals: Refusals,
+        scope: Scope,
+        requester: Requester,
+        responder: Responder,
+        policy_sync: PolicySync,
+    ) -> Control:
+        """Open the log and the keys of this voter. They are created on first use, and closed with the scope, also after an error.
+
+        The voter that leads makes sure that it has the newest log and all keys before it decides anything.
+
+        :raises StoreDamaged: if acknowledged entries of the log are damaged
+        :raises ConfigError: if another process uses the log, or this identity has voted and its log is gone
+        :raises TransportClosed: if the transport was closed
+        """
+        state_dir = me.context.state_dir
+        authority = AuthorityFolder.open(me.context.authority_dir or state_dir / "authority")
+        grace_ms = authority.first_grace_ms()
+        raft = RaftTransport(GROUP, me, trust, sealing, connection, refusals, scope.child("raft"), requester)
+        group = await asyncio.to_thread(open_group, me, trust, raft)
+        scope.defer(group.close)
+        folder = group_folder(state_dir, me.identity)
+        path = folder / "keys"
+        store = KeyStore.load(path) if path.exists() else KeyStore.empty(path)
+        tree = KeyTree(me.context.cluster, store)
+        shared = SharedKeys(store, group)
+        signing = PolicySigning(
+            me, trust, scope, requester, responder, group, tree, shared, folder / "signed"
+        )
+        policy_store = PolicyStore(
+            me, trust, sealing.sealer, connection, policy_sync, group, tree, shared, signing, grace_ms
+        )
+        control = cls(me, trust, connection.subjects, authority, responder, group, signing, policy_store)
+        control.allow_replicas()
+        await raft.listen(group)
+        group.start()
+        if len(trust.known_voters.replicas) == 1 and group.has_members([raft_id(me.identity.tag)]):
+            await policy_store.restore_lost_record()
+            if trust.known_voters.owes_confirmation(me.keys.node_pub, me.clock.now_ms()):
+                trust.known_voters.confirm(me.keys, me.clock.now_ms())
+            # Nobody has to be waited for, so the policy is in force before the first query.
+            await policy_store.lead()
+        return control
+
+    def _is_renewed(self, grant: Grant) -> bool:
+        holder = self.members.by_tag(grant.tag)
+        terms = None if holder is None else self.renewal.terms_of(grant, holder)
+        return terms is not None and terms.lasts_beyond(self._me.clock.now_ms())
+
+    def allow_replicas(self) -> None:
+        """Accept Raft messages of the voters and learners that are known now. This voter's log may not name them yet."""
+        self.log.allow([raft_id(tag) for tag in self._trust.known_voters.replicas])
+
+    async def fetch_enrol_key(self) -> None:
+        """Fetch the keys that this voter has missed, if the current enrol key is one of them. Its backups need it.
+
+        :raises NoQuorum: if the voters that answer do not have them
+        """
+        if not self.enrol_keys.has(self.enrol_keys.current_id):
+            # First, or it would give the keys to a voter of whose removal it has not heard.
+            self._trust.known_voters.take(VoterState(self.log.state.values[VOTERS_KEY].value))
+            await self.signing.catch_up()
+
+    @property
+    def leads(self) -> bool:
+        """Whether this voter leads, as far as it knows."""
+        status = self.log.status()
+        return status.leader == status.node
+
+    def status(self) -> GroupRow:
+        """Who leads the control log."""
+        status = self.log.status()
+        token = f"{status.group}:{status.term}"
+        return GroupRow(
+            status.group, "log", status.leader, status.term, status.commit, token, tuple(status.voters)
+        )
+
+    async def elections(self) -> list[GroupRow] | None:
+        """The elections that have a leader. Only the leader of the voters knows them, if a majority answers it; otherwise None."""
+        with contextlib.suppress(NotLeader, NoQuorum):
+            return await self._elections.groups()
+        return None
+
+    async def raft_channel(self, sender: Identity, request: Nothing) -> Nothing:
+        """Answer `raft_channel`: this voter accepts Raft messages on the channel that the query has set up."""
+        self._trust.require_voter(sender)
+        return NOTHING
+
+    async def group_leader(self, sender: Identity, request: GroupName) -> GroupRow:
+        """Answer `group_leader`: who leads the control log, or an election.
+
+        :raises GrantDenied: if the sender holds no grant
+        """
+        if request.name != GROUP:
+            return election_row(request.name, await self._elections.current(sender, request))
+        if not self._trust.book.grants_of(sender.tag):
+            require_action(self._trust.book, sender, Action.META_READ, "see who leads")
+        # Only the leader can read the log, so the read proves that this voter still leads.
+        await self.log.get("policy")
+        return msgspec.convert(self.status(), GroupRow)
+
+    async def group_step_down(self, sender: Identity, request: StepDown) -> GroupRow:
+        """Answer `group_step_down`: make the leader of the control log or of an election step down. Returns who that was.
+
+        :raises GrantDenied: if the sender holds no grant with KEY_ADMIN
+        :raises WiringError: for the control log if it has one voter
+        :raises NoQuorum: if no other voter took over in time
+        """
+        if request.name != GROUP:
+            return election_row(request.name, await self._elections.step_down(sender, request.name))
+        require_admin(self._trust.book, sender, "make a voter step down")
+        if len(self._trust.voters) > 1:
+            before = msgspec.convert(self.status(), GroupRow)
+            await self._hand_over()
+            return before
+        raise WiringError(
+            f"{GROUP} has one voter, {self._me.identity.name}: nobody could take over",
+            fix="name an election; `meshfold status` lists them",
+            item=GROUP,
+        )
+
+    async def _hand_over(self) -> None:
+        """Transfer the leadership to the first voter that takes it. Voters that are alive are tried first.
+
+        The order begins after this voter, so that repeated calls reach every voter.
+        """
+        trust = self._trust
+        own = next((at for at, other in enumerate(trust.voters) if self._me.is_ours(other)), 0)
+        others = [
+            other for other in (*trust.voters[own:], *trust.voters[:own]) if not self._me.is_ours(other)
+        ]
+        others.sort(key=lambda other: not trust.directory.alive(other.tag))
+        for voter in others:
+            try:
+                await self.log.transfer(raft_id(voter.tag))
+                return
+            except NoQuorum:
+                if voter is others[-1]:
+                    raise
+
+    async def leave(self) -> None:
+        """Before this voter stops: let another one lead at once, instead of after an election timeout."""
+        if self.leads:
+            with contextlib.suppress(NotLeader, NoQuorum, ConfigError, TimeoutError):
+                async with asyncio.timeout(LEAVE_S):
+                    await self._hand_over()
+
+
+class LeaderHandlers:
+    """Registers handlers that only the leader runs. Other voters answer with `NotLeader`. A dormant member is refused."""
+
+    def __init__(self, responder: Responder, control: Control) -> None:
+        self._responder = responder
+        self._control = control
+
+    def serve(
+        self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]
+    ) -> None:
+        """Answer a call with `handler(sender, request)` from now on."""
+
+        async def lead_and_answer(sender: Identity, request: RequestT) -> AnswerT:
+            await self._control.policy_store.lead()
+            self._control.dormancy.require_awake(sender)
+            return await handler(sender, request)
+
+        self._responder.serve(call, lead_and_answer)

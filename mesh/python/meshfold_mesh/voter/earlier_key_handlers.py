@@ -1,0 +1,95 @@
+"""Hands out the keys of epochs that have ended, one route and epoch at a time."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.audit_log import AuditLog
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.keys import EARLIER_KEY, EarlierKey, FetchEarlierKey
+from meshfold_mesh.rpc.responder import Handlers
+from meshfold_mesh.rpc.voter_client import TRANSIENT
+from meshfold_mesh.voter.control import Control
+from meshfold_security import GrantBook, Identity
+from meshfold_security.earlier_keys import may_have, term_of
+
+__all__ = ("EarlierKeyHandlers",)
+
+#: Seconds between two removals of rights that have ended.
+FORGET_S: Final = 600.0
+
+
+class EarlierKeyHandlers:
+    """Answers `earlier_key` at the voter that leads."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        book: GrantBook,
+        audit: AuditLog,
+        scope: Scope,
+        handlers: Handlers,
+        control: Control,
+    ) -> None:
+        self._me = me
+        self._book = book
+        self._audit = audit
+        self._control = control
+        handlers.serve(EARLIER_KEY, self.earlier_key)
+        scope.every("forgetting ended rights", FORGET_S, self._forget_ended, at_once=False, quiet=TRANSIENT)
+
+    async def _forget_ended(self) -> None:
+        if self._control.leads:
+            await self._control.policy_store.lead()
+            await self._control.held_rights.forget_ended()
+
+    async def earlier_key(self, sender: Identity, request: FetchEarlierKey) -> EarlierKey:
+        """Answer `earlier_key`. The key of one route opens no other one.
+
+        :raises GrantDenied: if the sender neither owns the route nor may read it
+        """
+        address = Address.parse(request.route)
+        wanted = (
+            {"m": Action.META_READ, "d": Action.PAYLOAD_OPEN} if request.payloads else {"m": Action.META_READ}
+        )
+        if not self._book.probe(sender.tag, Action.OWN, address).allowed:
+            for action in wanted.values():
+                self._book.require(sender.tag, action, address)
+        store = self._control.policy_store
+        # A current key is sent only in a packet. The voters rely on that when they decide what an expired grant has had.
+        if request.epochs >= store.record.epochs.vector(address.tokens, self._me.clock.now_ms()):
+            return EarlierKey("not_ended")
+        term = term_of(store.history, address, request.epochs)
+        keys = {
+            key_class: key
+            for key_class in wanted
+            if (key := store.tree.route_key(key_class, address.tokens, request.epochs)) is not None
+        }
+        if term is None or len(keys) < len(wanted):
+            return EarlierKey("gone")
+        capabilities = [
+            capability for grant in store.grants_with_keys(sender.tag) for capability in grant.capabilities
+        ]
+        # A replica has had its rights for as long as its member.
+        member = self._control.members.member_behind(sender)
+        holders = dict.fromkeys((sender.node_pub, member.node_pub))
+        held = [right for holder in holders for right in self._control.held_rights.of(holder)]
+        allowed = self._has_present_values(address) or all(
+            may_have(key_class, address, term, capabilities, held) for key_class in wanted
+        )
+        self._audit.note(
+            sender.name, "earlier key", address.short, allowed, "" if allowed else "before its right"
+        )
+        return EarlierKey("given", keys) if allowed else EarlierKey("before_right")
+
+    def _has_present_values(self, address: Address) -> bool:
+        """Whether it is a `latest` route of another site. No owner encrypts those again after a rotation."""
+        from meshfold_mesh.voter.store.catalog import StoreCatalog
+
+        if address.site is None:
+            return False
+        record = StoreCatalog(self._control.log, self._control.rules).route(address.text)
+        return record is not None and record.contract == "latest"

@@ -1,0 +1,128 @@
+"""Answers the queries about elections.
+
+A candidate needs a grant with LEAD that names the election. Any grant allows to see who leads. KEY_ADMIN on the election allows
+to make the leader step down. The elections `work/NAME/TASK` need the grant of that consumer instead of LEAD.
+"""
+
+from __future__ import annotations
+
+from meshfold_consensus import Busy, Elections, Holder, Leadership, check_lease, election_address
+from meshfold_core.errors import WiringError
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.authorization import require_action, require_admin
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.member.work_names import TaskName, require_work
+from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.elections import (
+    ELECTION_CAMPAIGN,
+    ELECTION_CURRENT,
+    ELECTION_KEEP,
+    ELECTION_RESIGN,
+    Campaign,
+    CampaignResult,
+    GroupName,
+    GroupRow,
+    HeldLease,
+    Leader,
+    Resigned,
+    WonLease,
+)
+from meshfold_mesh.protocol.subjects import GROUP
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_security import Identity, NodeKeys
+from meshfold_security.leadership import sign_leadership
+
+__all__ = ("ElectionHandlers", "election_row")
+
+
+def _leader(leadership: Leadership | None) -> Leader:
+    if leadership is None:
+        return Leader()
+    return Leader(leadership.leader, leadership.leader_id, leadership.token.number)
+
+
+class ElectionHandlers:
+    """Answers candidates. This voter's key signs the tokens of the winners."""
+
+    def __init__(
+        self, context: Context, keys: NodeKeys, trust: MeshTrust, responder: Responder, elections: Elections
+    ) -> None:
+        self._context = context
+        self._keys = keys
+        self._trust = trust
+        self._book = trust.book
+        self._elections = elections
+        responder.serve(ELECTION_CAMPAIGN, self.campaign)
+        responder.serve(ELECTION_KEEP, self.keep)
+        responder.serve(ELECTION_RESIGN, self.resign)
+        responder.serve(ELECTION_CURRENT, self.current)
+
+    def _require_lead(self, sender: Identity, name: str) -> None:
+        """Return if the sender may lead the election.
+
+        :raises GrantDenied: if it may not
+        :raises WiringError: if the name is invalid, or that of the voters' own group
+        """
+        if name == GROUP:
+            raise WiringError(
+                f"{GROUP} is the group of the voters, and not an election",
+                fix="choose another name",
+                item="election",
+            )
+        if (task := TaskName.of_election(name)) is not None:
+            require_work(self._book, sender, task.work, Action.OWN)
+        else:
+            self._book.require(sender.tag, Action.LEAD, election_address(name), name)
+
+    async def campaign(self, sender: Identity, request: Campaign) -> CampaignResult:
+        """Answer `election_campaign`: a token with the times of its lease, or when to ask again."""
+        self._require_lead(sender, request.name)
+        holder = Holder(
+            sender.tag.hex(), sender.name, request.claim, int(check_lease(request.lease_s) * 1000)
+        )
+        outcome = await self._elections.campaign(request.name, holder)
+        if isinstance(outcome, Busy):
+            return CampaignResult(leader=outcome.leader, retry_ms=outcome.retry_ms)
+        timing = self._elections.timing.lasting(holder.lease_ms)
+        proof = sign_leadership(self._keys, self._context.cluster, sender.tag, request.name, outcome.number)
+        return CampaignResult(
+            WonLease(outcome.number, proof, timing.lease_ms, timing.keep_alive_ms, timing.election_ms)
+        )
+
+    async def keep(self, sender: Identity, request: HeldLease) -> Nothing:
+        """Answer `election_keep`: extend a lease. The grant is checked again, because it may have been revoked."""
+        self._require_lead(sender, request.name)
+        if request.signer and request.signer not in self._trust.known_voters.replicas:
+            # Nobody accepts the token of a removed voter. The lease ends, and the next one has a valid token.
+            await self._elections.resign(request.name, sender.tag.hex(), request.token)
+        await self._elections.keep_alive(request.name, sender.tag.hex(), request.token)
+        return NOTHING
+
+    async def resign(self, sender: Identity, request: HeldLease) -> Resigned:
+        """Answer `election_resign`: end a lease."""
+        return Resigned(await self._elections.resign(request.name, sender.tag.hex(), request.token))
+
+    async def current(self, sender: Identity, request: GroupName) -> Leader:
+        """Answer `election_current`: who leads."""
+        self._require_any_grant(sender)
+        return _leader(await self._elections.current(request.name))
+
+    def _require_any_grant(self, sender: Identity) -> None:
+        if not self._book.grants_of(sender.tag):
+            require_action(self._book, sender, Action.META_READ, "see who leads")
+
+    async def step_down(self, sender: Identity, name: str) -> Leader:
+        """Make the leader of an election step down. Return who that was."""
+        require_admin(self._book, sender, "make a leader step down", (election_address(name).text,))
+        return _leader(await self._elections.step_down(name))
+
+    async def groups(self) -> list[GroupRow]:
+        """Every election with a leader, as rows of `status`."""
+        return [election_row(held.token.election, _leader(held)) for held in await self._elections.all()]
+
+
+def election_row(name: str, leader: Leader) -> GroupRow:
+    """Return the row of an election among the groups of `meshfold status`."""
+    token = None if leader.name is None else f"{name}:{leader.token}"
+    return GroupRow(name, "election", leader.name, term=leader.token, commit=leader.token, token=token)

@@ -1,0 +1,59 @@
+"""`EnrolKeys`: the secrets that only voters have, and from which they derive link keys, link tokens and the key of stored invites.
+
+The first is `enrol.key` of the issuer. Each removal of a voter, and each rebuild, generates another one. The voters exchange these like all
+keys (`shared_keys`), and the control log names the current one. Whatever is created uses the current key, and records its id.
+
+Invariant: a key becomes current only if it was generated after the last removal, and a majority of the voters has it on disk.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from meshfold_consensus import RaftLog
+from meshfold_core.errors import KeyMissing
+from meshfold_security import Issuer, KeyStore
+
+__all__ = ("CURRENT_KEY", "FIRST_ID", "EnrolKeys")
+
+#: The log key with the id of the current enrol key.
+CURRENT_KEY: Final = "voters/enrol-key"
+FIRST_ID: Final = 0
+
+
+class EnrolKeys:
+    """The enrol keys at one voter."""
+
+    def __init__(self, issuer: Issuer, store: KeyStore, log: RaftLog) -> None:
+        self._issuer = issuer
+        self._store = store
+        self._log = log
+
+    @property
+    def current_id(self) -> int:
+        """The id of the key for all that is created now, as far as this voter has applied the log."""
+        saved = self._log.state.values.get(CURRENT_KEY)
+        return FIRST_ID if saved is None else int(saved.value)
+
+    def has(self, key_id: int) -> bool:
+        """Return whether this voter has a key. The leader lacks one only after a rebuild from a voter that had missed it."""
+        return key_id == FIRST_ID or key_id in self._store.enrol_keys()
+
+    def issuer(self, key_id: int) -> Issuer:
+        """Return this voter's issuer with an enrol key.
+
+        :raises KeyMissing: if this voter does not have it
+        """
+        if key_id == FIRST_ID:
+            return self._issuer
+        key = self._store.enrol_keys().get(key_id)
+        if key is None:
+            raise KeyMissing(f"this voter does not have the enrol key {key_id}", key_class="enrol")
+        return self._issuer.with_enrol_key(key)
+
+    def all(self) -> list[X25519PrivateKey]:
+        """Return all keys. Another site encrypts vouchers for the one that was current when it was linked."""
+        later = map(X25519PrivateKey.from_private_bytes, self._store.enrol_keys().values())
+        return [self._issuer.enrol_private, *later]

@@ -1,0 +1,60 @@
+"""One voter's part in renewing the issuers: it confirms the voter list, and collects the confirmations of the others.
+
+This needs no keys, no grant and no decision of the log, so it also works after every issuer has ended.
+"""
+
+from __future__ import annotations
+
+from meshfold_consensus import RaftLog
+from meshfold_mesh.member.known_voters import KnownVoters
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.voter_list_sync import VoterListSync
+from meshfold_mesh.rpc.clock_check import ClockCheck
+from meshfold_security.term import RENEW_BEFORE_MS
+
+__all__ = ("IssuerRenewal",)
+
+
+class IssuerRenewal:
+    """Extends the term of the issuers at one voter."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        known_voters: KnownVoters,
+        voter_list: VoterListSync,
+        log: RaftLog,
+        clock_check: ClockCheck,
+    ) -> None:
+        self._me = me
+        self._known = known_voters
+        self._voter_list = voter_list
+        self._log = log
+        self._clock_check = clock_check
+
+    async def renew_if_due(self) -> None:
+        """Confirm the voter list if that is due. Call it regularly at every voter.
+
+        :raises TransportClosed: if the transport was closed
+        """
+        if self._owes_confirmation() and len(self._known.voters) > 1:
+            # A confirmation cannot be taken back, so a clock that is ahead must not date it.
+            await self._clock_check.compare()
+        if self._owes_confirmation():
+            self._known.confirm(self._me.keys, self._now_ms())
+            await self._voter_list.publish()
+        if self._known.term_ends_ms - self._now_ms() < RENEW_BEFORE_MS:
+            # The confirmation of another voter may have been lost.
+            self._voter_list.ask()
+
+    def _owes_confirmation(self) -> bool:
+        """A voter that is out of touch with the majority confirms nothing: it may have been removed."""
+        return (
+            self._known.owes_confirmation(self._me.keys.node_pub, self._now_ms())
+            and self._log.status().leader is not None
+        )
+
+    def _now_ms(self) -> int:
+        """The time, by the clocks of the other voters if ours is ahead. Members are not asked, because they could end the term."""
+        ahead_ms = (self._clock_check.offset_ms or 0) if len(self._known.voters) > 1 else 0
+        return self._me.clock.now_ms() - max(0, ahead_ms)

@@ -1,0 +1,275 @@
+"""Answers the queries about keys (list, rotate, shred, declare, decide), rotates keys that are due, and publishes the policy.
+
+Changes need KEY_ADMIN. `PolicyStore` makes them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from typing import Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import (
+    FrameRejected,
+    KeyMissing,
+    MeshfoldError,
+    NoQuorum,
+    NotLeader,
+    TransportClosed,
+    WiringError,
+)
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.authorization import require_admin
+from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.member.route_claims import parse_address
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.credentials import SHREDDED, ShreddedEpoch
+from meshfold_mesh.protocol.keys import (
+    KEY_DECLARE,
+    KEY_LIST,
+    KEY_ROTATE,
+    KEY_SHRED,
+    DeclareShreddable,
+    EpochList,
+    EpochRow,
+    RotateKey,
+    Rotation,
+    Shredding,
+    ShredKey,
+)
+from meshfold_mesh.protocol.members import NODE_DECIDE, ChooseCopy, RefusedCopies
+from meshfold_mesh.protocol.policy import SignedChange
+from meshfold_mesh.protocol.records import Tally
+from meshfold_mesh.rpc.clock_check import ClockCheck
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Handlers
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.key_rotation import AGE_MS_MAX
+from meshfold_security import Identity, Opener
+from meshfold_security.capability import check_pattern
+from meshfold_security.key_tree import path_of
+from meshfold_security.policy_keeper import HEARTBEAT_MS
+
+__all__ = ("KeyHandlers",)
+
+#: How long a grantee is asked whether it has erased an epoch: seconds, and number of queries.
+CONFIRM_S: Final = 2.0
+CONFIRM_TRIES: Final = 10
+#: Time before the first removal of revocations that have ended, and between two.
+FIRST_PRUNE_MS: Final = 600_000
+PRUNE_MS: Final = 6 * 3_600_000
+
+
+class KeyHandlers:
+    """Answers queries about keys at one voter, and does what is regularly due."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        opener: Opener,
+        requester: Requester,
+        handlers: Handlers,
+        control: Control,
+        policy_sync: PolicySync,
+        clock_check: ClockCheck,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._opener = opener
+        self._requester = requester
+        self._control = control
+        self._store = control.policy_store
+        self._policy_sync = policy_sync
+        self._clock_check = clock_check
+        #: the tallies that the rotation plan has of each node
+        self._counted: dict[bytes, list[Tally]] = {}
+        #: a voter that is restarted often prunes, too
+        self._pruned_ms = me.clock.mono_ms() - PRUNE_MS + FIRST_PRUNE_MS
+        handlers.serve(KEY_LIST, self.listing)
+        handlers.serve(KEY_ROTATE, self.rotate)
+        handlers.serve(KEY_SHRED, self.shred)
+        handlers.serve(KEY_DECLARE, self.declare)
+        handlers.serve(NODE_DECIDE, self.decide)
+
+    def start(self, scope: Scope) -> None:
+        """Publish the policy, rotate keys and remove ended revocations from now on, whenever this voter leads."""
+        scope.every(
+            "publishing the policy",
+            HEARTBEAT_MS / 1000,
+            self._publish,
+            problem="the policy is not published",
+            quiet=(TransportClosed, KeyMissing, NotLeader, NoQuorum, FrameRejected),
+        )
+        scope.every(
+            "rotating keys",
+            HEARTBEAT_MS / 1000,
+            self._rotate_due,
+            problem="keys that are due are not rotated",
+            quiet=(NotLeader, NoQuorum),
+        )
+        scope.every(
+            "pruning revocations",
+            HEARTBEAT_MS / 1000,
+            self._prune_if_due,
+            problem="ended revocations not left out",
+            quiet=(NotLeader, NoQuorum),
+        )
+
+    async def _publish(self) -> None:
+        await self._store.lead()
+        await self._store.publish()
+
+    async def _prune_if_due(self) -> None:
+        clock = self._me.clock
+        # With a clock that is ahead, revocations that still hold would seem to have ended.
+        if (
+            self._control.leads
+            and clock.mono_ms() - self._pruned_ms > PRUNE_MS
+            and self._clock_check.confirmed
+        ):
+            await self._store.prune(clock.now_ms())
+            self._pruned_ms = clock.mono_ms()
+
+    def _count_frames(self) -> None:
+        """Add the frame counters of the last heartbeats to the rotation plan."""
+        directory = self._trust.directory
+        counted = self._counted
+        self._counted = {}
+        for tag in directory.tags():
+            heartbeat = directory.last(tag)
+            incarnation = directory.incarnation(tag)
+            if heartbeat is None or incarnation is None:
+                continue
+            self._counted[tag] = heartbeat.routes
+            if counted.get(tag) is heartbeat.routes:
+                continue
+            for route in heartbeat.routes:
+                frames = (route.generation << 24) + route.frame_ctr // 2
+                self._store.plan.sealed(parse_address(route.address).tokens, tag, incarnation, frames)
+
+    async def _rotate_due(self) -> None:
+        self._count_frames()
+        if self._control.leads:
+            await self._store.lead()
+            async with self._store.choosing_rotations:
+                root_age_ms = await self._store.root_age_ms()
+                for path in self._store.plan.due(self._me.clock.mono_ms(), root_age_ms):
+                    await self._store.rotate(path)
+
+    def _require_admin(self, sender: Identity, to: str, pattern: str = ">") -> None:
+        require_admin(self._trust.book, sender, to, (pattern,))
+
+    @staticmethod
+    def _path(text: str) -> tuple[str, ...]:
+        if text.endswith(">"):
+            check_pattern(text)
+            return path_of(text)
+        return parse_address(text).tokens
+
+    async def listing(self, sender: Identity, request: Nothing) -> EpochList:
+        """Answer `key_ls`: every node of the key tree with its epochs; of shreddable routes also the former ones."""
+        self._require_admin(sender, "list key epochs")
+        record = self._store.record
+        rows = [
+            EpochRow(
+                node=".".join(raised.path if len(raised.path) == 6 else (*raised.path, ">")),
+                epoch=raised.epoch,
+                epochs=list(raised.vector),
+                since_ms=raised.activate_ms,
+                policy_epoch=raised.policy_epoch,
+                shreddable=raised.shreddable,
+                shredded=raised.shredded,
+            )
+            for raised in self._store.listed()
+        ]
+        next_rotation_ms = self._me.clock.now_ms() + AGE_MS_MAX - await self._store.root_age_ms()
+        return EpochList(rows, record.policy_epoch, record.suite, next_rotation_ms)
+
+    async def rotate(self, sender: Identity, request: RotateKey) -> SignedChange[Rotation]:
+        """Answer `key_rotate`: begin a new epoch for a route, or for everything below a prefix."""
+        path = self._path(request.route)
+        self._require_admin(
+            sender, "rotate keys", ".".join((*path, ">") if request.route.endswith(">") else path)
+        )
+        before = self._store.packets
+        record = await self._store.rotate(path)
+        last = record.epochs.raises[-1]
+        rotation = Rotation(
+            ".".join(last.path) or ">", last.epoch, last.activate_ms, self._store.packets - before
+        )
+        return SignedChange(rotation, record.encode())
+
+    async def declare(self, sender: Identity, request: DeclareShreddable) -> Nothing:
+        """Answer `key_declare`: the owner of a route makes it shreddable."""
+        address = parse_address(request.route)
+        self._trust.book.require(sender.tag, Action.OWN, address)
+        await self._store.declare_shreddable(address)
+        return NOTHING
+
+    async def shred(self, sender: Identity, request: ShredKey) -> SignedChange[Shredding]:
+        """Answer `key_shred`: erase an epoch of a shreddable route here and at every grantee. The answer names who confirmed.
+
+        :raises WiringError: if the route is not shreddable
+        """
+        trust = self._trust
+        address = parse_address(request.route)
+        self._require_admin(sender, "shred keys", address.text)
+        record = await self._store.shred(address, request.epoch)
+        name = f"{address.text} {request.epoch}"
+        confirmed = [self._me.name] if await self._policy_sync.has_shredded(name) else []
+        missing: list[str] = []
+        for tag in trust.book.holders():
+            if tag == self._me.identity.tag or not self._had_keys(tag, address):
+                continue
+            identity = trust.directory.lookup(tag)
+            done = identity is not None and await self._confirms(identity, name)
+            (confirmed if done else missing).append(trust.directory.name_of(tag))
+        shredding = Shredding(address.short, request.epoch, sorted(set(confirmed)), sorted(set(missing)))
+        return SignedChange(shredding, record.encode())
+
+    async def _confirms(self, grantee: Identity, name: str) -> bool:
+        """Ask a grantee until it has erased an epoch. The policy may still be on its way."""
+        if not self._trust.directory.alive(grantee.tag):
+            return False
+        for _ in range(CONFIRM_TRIES):
+            try:
+                answer = await self._requester.ask(grantee, SHREDDED, ShreddedEpoch(name))
+            except MeshfoldError:
+                return False
+            if answer.done:
+                return True
+            await asyncio.sleep(CONFIRM_S / CONFIRM_TRIES)
+        return False
+
+    def _had_keys(self, tag: bytes, address: Address) -> bool:
+        actions = (Action.META_READ, Action.PAYLOAD_OPEN, Action.OWN, Action.DEBUG_READ)
+        return any(self._trust.book.probe(tag, action, address).allowed for action in actions)
+
+    async def decide(self, sender: Identity, request: ChooseCopy) -> SignedChange[RefusedCopies]:
+        """Answer `node_decide`: accept one incarnation of a node of which several copies were seen."""
+        self._require_admin(sender, "decide between two copies of a node")
+        name = request.node
+        identity = self._control.members.by_name(name)
+        if identity is None:
+            raise WiringError(f"no member named {name!r}", fix="`meshfold node ls` lists them", item=name)
+        if not re.fullmatch("[0-9a-fA-F]{16}", request.incarnation):
+            raise WiringError(
+                "an incarnation has 16 hex digits", fix="`meshfold status` shows them", item="incarnation"
+            )
+        incarnation = bytes.fromhex(request.incarnation)
+        refused = self._opener.starts.rivals(identity.tag, incarnation)
+        if not refused:
+            raise WiringError(
+                f"{incarnation.hex()} is not one of several copies of {name}",
+                fix="`meshfold status` names them. If a copy has restarted since, name the life that it had then",
+                item="incarnation",
+            )
+        record = await self._store.decide_clone(identity.tag, refused)
+        return SignedChange(
+            RefusedCopies([copy.hex() for copy in refused], record.policy_epoch), record.encode()
+        )

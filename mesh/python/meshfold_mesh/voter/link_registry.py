@@ -1,0 +1,113 @@
+"""`LinkRegistry`: the records about other sites in the control log.
+
+| key below `link/` | record |
+|---|---|
+| `site/NAME` | a site that is or was linked |
+| `token/ID` | a token that was written here, and who has used it |
+| `revoked/NAME` | the producers that a site has revoked, and when this one learned of it |
+"""
+
+from __future__ import annotations
+
+from typing import Final, TypeVar
+
+import msgspec
+
+from meshfold_consensus import RaftLog
+from meshfold_core.errors import VersionConflict
+from meshfold_mesh.protocol.links import LinkedSite
+
+__all__ = ("IssuedToken", "LinkRegistry", "Revoked")
+
+T = TypeVar("T")
+
+PREFIX: Final = "link/"
+#: By a hash of producer and route: key epochs, each with the time in ns after which no voucher below them may be used.
+Revoked = dict[str, list[tuple[tuple[int, ...], int]]]
+
+
+class IssuedToken(msgspec.Struct, frozen=True):
+    """A token of a link."""
+
+    link: str
+    #: what the sites that join call this one
+    our_name: str
+    until_ms: int
+    uses: int
+    #: the index of the control log at which it was written
+    written_at: int
+    #: the enrol key from which its secret, and the key of this end, are derived
+    key_id: int
+    #: the sites that it has admitted
+    sites: tuple[str, ...] = ()
+
+
+class LinkRegistry:
+    """Reads this voter's copy of the records. Changes raise as `ControlLog.put`."""
+
+    def __init__(self, log: RaftLog) -> None:
+        self._log = log
+
+    def _get(self, key: str, kind: type[T]) -> T | None:
+        saved = self._log.state.values.get(PREFIX + key)
+        return None if saved is None else msgspec.msgpack.decode(saved.value, type=kind)
+
+    def _all(self, prefix: str, kind: type[T]) -> dict[str, T]:
+        return {
+            key.removeprefix(PREFIX + prefix): msgspec.msgpack.decode(saved.value, type=kind)
+            for key, saved in sorted(self._log.state.snapshot(PREFIX + prefix).items())
+        }
+
+    @property
+    def index(self) -> int:
+        """The last index of the control log."""
+        return self._log.state.applied
+
+    @property
+    def sites_version(self) -> int:
+        """It changes with the record of any site."""
+        return max(
+            (saved.version for saved in self._log.state.snapshot(f"{PREFIX}site/").values()), default=0
+        )
+
+    def site(self, name: str) -> LinkedSite | None:
+        """A site, also if it was removed."""
+        return self._get(f"site/{name}", LinkedSite)
+
+    def sites(self) -> list[LinkedSite]:
+        """All sites by name, also those that were removed."""
+        return list(self._all("site/", LinkedSite).values())
+
+    def tokens(self) -> dict[str, IssuedToken]:
+        """The tokens by their ids in hex, also those that have ended."""
+        return self._all("token/", IssuedToken)
+
+    def revoked(self, site: str) -> Revoked:
+        """What a site has revoked."""
+        return self._get(f"revoked/{site}", Revoked) or {}
+
+    async def put_site(self, site: LinkedSite, before: LinkedSite | None) -> None:
+        """Save a site whose record was `before`.
+
+        :raises VersionConflict: if it has changed since
+        """
+        key = f"{PREFIX}site/{site.name}"
+        saved = self._log.state.values.get(key)
+        version = 0 if saved is None else saved.version
+        value = msgspec.msgpack.encode(site)
+        if self.site(site.name) != before or await self._log.compare_and_set(key, value, version) is None:
+            raise VersionConflict(
+                f"the record of the site {site.name} was changed meanwhile", fix="try again"
+            )
+
+    async def put_token(self, token_id: str, token: IssuedToken) -> None:
+        """Save a token."""
+        await self._log.put(f"{PREFIX}token/{token_id}", msgspec.msgpack.encode(token))
+
+    async def remove_token(self, token_id: str) -> None:
+        """Remove a token."""
+        await self._log.delete(f"{PREFIX}token/{token_id}")
+
+    async def put_revoked(self, site: str, revoked: Revoked) -> None:
+        """Save what a site has revoked."""
+        await self._log.put(f"{PREFIX}revoked/{site}", msgspec.msgpack.encode(revoked))

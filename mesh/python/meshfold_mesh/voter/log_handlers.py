@@ -1,0 +1,215 @@
+"""Answers the queries about the control log: the keys of applications, for nodes that were granted them.
+
+Keys of applications are `app/OWNER/...`. Writing one needs OWN, and reading one PAYLOAD_OPEN, on the address
+`state.internal.OWNER.control.log.state`. Each node has both for its own name. KEY_ADMIN on that address allows to delete keys.
+Keys of the mesh itself (members, grants, elections) can be read with KEY_ADMIN on `>`, and change only by their own commands.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import Counter, OrderedDict
+from dataclasses import dataclass
+from typing import Final
+
+from meshfold_consensus import Command, Op, RaftLog
+from meshfold_consensus.usage import APP_PREFIX, owner_of
+from meshfold_core.errors import GrantDenied, QueueFull, WiringError
+from meshfold_core.model.address import Address
+from meshfold_core.model.arguments import check_size
+from meshfold_core.model.registry import Action
+from meshfold_core.ports.control_log import Change, Versioned
+from meshfold_mesh.member.authorization import administers
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.call import Nothing
+from meshfold_mesh.protocol.control_log import (
+    LOG_GET,
+    LOG_SNAPSHOT,
+    LOG_SUBMIT,
+    LOG_USAGE,
+    LOG_WATCH,
+    ChangePage,
+    Committed,
+    LogChange,
+    LogCommand,
+    LogItem,
+    LogKey,
+    LogUsage,
+    LogValue,
+    OwnerUsage,
+    ReadSnapshot,
+    SnapshotPage,
+    WatchLog,
+)
+from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_security import Identity
+
+__all__ = ("LogHandlers",)
+
+#: The largest answer.
+PAGE_ITEMS_MAX: Final = 256
+PAGE_BYTES_MAX: Final = 512 * 1024
+#: Watches that wait for a change, of all nodes and of one. Further ones are answered at once, and ask again.
+HELD_MAX: Final = 128
+HELD_EACH_MAX: Final = 16
+HOLD_S_MAX: Final = 1.0
+#: Snapshots that are read page by page, of all nodes and of one. A new one replaces the oldest, whose reader starts again.
+SNAPSHOTS_MAX: Final = 64
+SNAPSHOTS_EACH_MAX: Final = 4
+
+
+def _address(owner: str) -> Address:
+    """The address that a grant names to allow access to the keys of an owner."""
+    return Address("state", "internal", owner, "control", "log", "state")
+
+
+@dataclass(frozen=True, slots=True)
+class _Snapshot:
+    reader: bytes
+    index: int
+    rest: list[tuple[str, Versioned]]
+
+
+class LogHandlers:
+    """Answers queries about the log of this voter."""
+
+    def __init__(self, trust: MeshTrust, responder: Responder, log: RaftLog) -> None:
+        self._log = log
+        self._book = trust.book
+        self._held: Counter[bytes] = Counter()
+        #: by cursor
+        self._snapshots: OrderedDict[str, _Snapshot] = OrderedDict()
+        responder.serve(LOG_GET, self.get)
+        responder.serve(LOG_SUBMIT, self.submit)
+        responder.serve(LOG_WATCH, self.watch)
+        responder.serve(LOG_SNAPSHOT, self.snapshot)
+        responder.serve(LOG_USAGE, self.usage)
+
+    def _require(self, sender: Identity, key: str, action: Action) -> None:
+        """Return if the sender may take the action on a key, or on all keys that begin with it.
+
+        :raises GrantDenied: if it may not
+        """
+        owner = owner_of(key)
+        if owner is None or key == f"{APP_PREFIX}{owner}":
+            if action == Action.OWN:
+                raise WiringError(
+                    f"{key[:60]!r} is not a key of an application",
+                    fix=f"begin it with {APP_PREFIX}OWNER/",
+                    item="key",
+                )
+            self._require_admin(sender, f"read keys beginning with {key[:60]!r}")
+            return
+        self._book.require(sender.tag, action, _address(owner))
+
+    def _may_delete(self, sender: Identity, key: str) -> bool:
+        """Whether the sender administers the keys of this owner."""
+        owner = owner_of(key)
+        return bool(owner) and self._book.probe(sender.tag, Action.KEY_ADMIN, _address(str(owner))).allowed
+
+    def _require_admin(self, sender: Identity, to: str) -> None:
+        if not administers(self._book, sender):
+            raise GrantDenied(
+                f"{sender.name} may not {to}: it holds no grant with KEY_ADMIN on >",
+                fix=f"a node may read and write its own keys, which begin with {APP_PREFIX}{sender.name}/",
+                principal=sender.name,
+                action="KEY_ADMIN",
+                route=">",
+            )
+
+    async def usage(self, sender: Identity, request: Nothing) -> LogUsage:
+        """Answer `log_usage`: bytes and number of the keys of each owner.
+
+        :raises GrantDenied: if the sender holds no grant with KEY_ADMIN
+        """
+        self._require_admin(sender, "see who takes up how much of the control log")
+        owners = self._log.state.usage.owners()
+        return LogUsage([OwnerUsage(owner, size, keys) for owner, (size, keys) in owners.items()])
+
+    async def get(self, sender: Identity, request: LogKey) -> LogValue:
+        """Answer `log_get`: the current value of a key."""
+        self._require(sender, request.key, Action.PAYLOAD_OPEN)
+        saved = await self._log.get(request.key)
+        return LogValue(b"", 0) if saved is None else LogValue(saved.value, saved.version)
+
+    async def submit(self, sender: Identity, request: LogCommand) -> Committed:
+        """Answer `log_submit`: commit a change. Its id makes a repeated query harmless."""
+        op = Op.__members__.get(request.op)
+        if op is None:
+            raise WiringError(f"no operation {request.op[:60]!r}", item="op")
+        key = request.key
+        if not (op is Op.DELETE and self._may_delete(sender, key)):
+            self._require(sender, key, Action.OWN)
+        check_size(
+            "the value", len(request.value), VALUE_BYTES_MAX, "keep only control state in the log", key
+        )
+        command = Command(op, key, request.value, request.version, sender.tag + request.id)
+        return Committed(await self._log.submit(command))
+
+    async def watch(self, sender: Identity, request: WatchLog) -> ChangePage:
+        """Answer `log_watch`: the changes after an index. Without any, wait for one for at most `HOLD_S_MAX`."""
+        self._require(sender, request.prefix, Action.PAYLOAD_OPEN)
+        changes, upto = self._page(request.prefix, request.after)
+        if not changes and self._held.total() < HELD_MAX and self._held[sender.tag] < HELD_EACH_MAX:
+            self._held[sender.tag] += 1
+            try:
+                async with asyncio.timeout(HOLD_S_MAX):
+                    # A closed log returns at once, so this would loop without end.
+                    while not changes and not self._log.state.ended:
+                        await self._log.state.grown(upto)
+                        changes, upto = self._page(request.prefix, upto)
+            except TimeoutError:
+                pass
+            finally:
+                self._held[sender.tag] -= 1
+                if not self._held[sender.tag]:
+                    del self._held[sender.tag]
+        return ChangePage([LogChange(change.index, change.key, change.value) for change in changes], upto)
+
+    def _page(self, prefix: str, after: int) -> tuple[list[Change], int]:
+        changes, upto = self._log.state.changes(prefix, after, PAGE_ITEMS_MAX)
+        size = 0
+        for at, change in enumerate(changes):
+            size += len(change.key) + len(change.value or b"")
+            if size > PAGE_BYTES_MAX and at > 0:
+                return changes[:at], changes[at - 1].index
+        return changes, upto
+
+    async def snapshot(self, sender: Identity, request: ReadSnapshot) -> SnapshotPage:
+        """Answer `log_snapshot`: one page. All pages of one cursor have the state of one index."""
+        prefix = request.prefix
+        self._require(sender, prefix, Action.PAYLOAD_OPEN)
+        if request.cursor:
+            known = self._snapshots.pop(request.cursor, None)
+            if known is None or known.reader != sender.tag:
+                raise QueueFull(
+                    "this snapshot is not kept any more", fix="read it again", capacity=SNAPSHOTS_MAX
+                )
+            index = known.index
+            rest = known.rest
+        else:
+            # The read proves that this voter still leads. Nothing is awaited between it and the status.
+            rest = list((await self._log.snapshot(prefix)).items())
+            index = self._log.status().commit
+        page: list[LogItem] = []
+        size = 0
+        while rest and len(page) < PAGE_ITEMS_MAX and (not page or size < PAGE_BYTES_MAX):
+            key, saved = rest[0]
+            size += len(key) + len(saved.value)
+            if page and size > PAGE_BYTES_MAX:
+                break
+            page.append(LogItem(key, saved.version, saved.value))
+            del rest[0]
+        return SnapshotPage(index, page, self._keep(sender, index, rest) if rest else "")
+
+    def _keep(self, sender: Identity, index: int, rest: list[tuple[str, Versioned]]) -> str:
+        own = [cursor for cursor, known in self._snapshots.items() if known.reader == sender.tag]
+        if len(own) >= SNAPSHOTS_EACH_MAX:
+            del self._snapshots[own[0]]
+        cursor = secrets.token_hex(8)
+        self._snapshots[cursor] = _Snapshot(sender.tag, index, rest)
+        if len(self._snapshots) > SNAPSHOTS_MAX:
+            self._snapshots.popitem(last=False)
+        return cursor

@@ -1,0 +1,254 @@
+"""Revokes logins at the broker, so that a node whose grant was revoked or has expired is disconnected before its login expires.
+
+The voter that leads does this, and keeps the revoked logins in the control log for the next one.
+It sends the servers a new account JWT that names login keys, each with a time: logins
+issued until then are refused. A node with grants left has `LEAD_S` to fetch a login for them first. All logins of a retired node
+are refused. A restarted server has lost the revocations, and gets them again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+import zlib
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_core.errors import MeshfoldError, NotLeader, TransportTimeout
+from meshfold_core.ports.transport import TransportEvent
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.enrolment.authority_folder import LOGIN_S_MAX
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.rpc.clock_check import ClockCheck
+from meshfold_mesh.transport import NatsTransport
+from meshfold_mesh.transport.broker import account_update_subject
+from meshfold_mesh.voter.control import Control
+from meshfold_security import Grant, GrantBook, Identity, PolicyRecord
+from meshfold_security.policy_record import GRACE_MS_MAX
+
+__all__ = ("LoginRevoker",)
+
+#: Seconds before anybody is disconnected, in which the policy with the revocation is published.
+POLICY_S: Final = 0.2
+#: Seconds in which a node with grants left can fetch a new login.
+LEAD_S: Final = 2.0
+RETRY_S: Final = 1.0
+TRIES_MAX: Final = 5
+ASK_S: Final = 5.0
+CLOSE_S: Final = 10.0
+#: The log key of the revoked logins.
+LOGINS_KEY: Final = "logins"
+PROBLEM: Final = "logins not revoked at the broker"
+
+
+class LoginRevoker:
+    """Revokes logins at the servers of the mesh."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        directory: Directory,
+        book: GrantBook,
+        transport: NatsTransport,
+        control: Control,
+        clock_check: ClockCheck,
+    ) -> None:
+        self._me = me
+        self._directory = directory
+        self._book = book
+        self._transport = transport
+        self._control = control
+        self._authority = authority = control.authority
+        self._log = control.log
+        #: the term in which this voter last took the revoked logins from the log
+        self._term = 0
+        self._clock_check = clock_check
+        self._wake = asyncio.Event()
+        #: whether the servers have the newest account
+        self._pushed = not authority.revokes_logins
+        #: the login keys that keep their old login for `LEAD_S`; None unless logins were revoked just now
+        self._spared: frozenset[bytes] | None = None
+        self._changing = asyncio.Lock()
+        self._closing = asyncio.Event()
+        #: how often a server accepted a newer account
+        self.pushed = 0
+
+    def start(self, scope: Scope) -> None:
+        """Revoke logins from now on, whenever this voter leads."""
+        self._wake.set()
+        # `check_lead` asks for the next attempt.
+        scope.when("revoking logins", self._wake, self._revoke_if_leading, backoff=None, problem=PROBLEM)
+        scope.defer(self._finish)
+
+    def check_lead(self) -> None:
+        """Take over if this voter has become the leader, or the last attempt failed. Call it regularly."""
+        if self._control.leads and self._log.status().term != self._term:
+            self._wake.set()
+
+    def on_policy(self, record: PolicyRecord) -> None:
+        """Apply the revocations of a newer policy soon."""
+        if record.revoked != self._authority.revocations_seen:
+            self._wake.set()
+
+    def on_transport_event(self, event: TransportEvent) -> None:
+        """Send the account again after a connect: the server may have been restarted."""
+        if event.kind == "connected" and self._authority.revokes_logins:
+            self._pushed = False
+            self._wake.set()
+
+    async def _revoke_if_leading(self) -> None:
+        try:
+            await self._revoke()
+        except NotLeader:
+            pass
+        except (MeshfoldError, OSError):
+            self._term = 0
+            raise
+
+    async def _take_over(self) -> None:
+        """Continue where the last leader stopped. It may have ended while a login was spared."""
+        term = self._log.status().term
+        saved = self._log.state.values.get(LOGINS_KEY)
+        if term != self._term and (saved is not None or self._authority.revokes_logins):
+            raw = self._authority.dump_revoked() if saved is None else zlib.decompress(saved.value)
+            await asyncio.to_thread(self._authority.load_revoked, raw)
+            self._pushed = not self._authority.revokes_logins
+        self._term = term
+
+    async def end_logins(self, until_s: Mapping[Identity, int]) -> None:
+        """Refuse the logins that members got until a time, in seconds since 1970. Call it after `PolicyStore.lead`.
+
+        It is in the log on return, and the servers are told soon. Raises as the log, and `OSError`.
+        """
+        async with self._changing:
+            try:
+                await self._take_over()
+                await self._record(self._authority.revocations_seen, until_s, ())
+            finally:
+                self._wake.set()
+
+    async def _revoke(self) -> None:
+        async with self._changing:
+            try:
+                await self._control.policy_store.lead()
+                await self._take_over()
+                await self._record_revocations()
+                if self._spared is not None:
+                    # The policy goes first, so that a node knows why it is disconnected.
+                    await wait_for_event(self._closing, POLICY_S)
+                    await self._transport.barrier()
+                    await self._push()
+                    if self._spared:
+                        await wait_for_event(self._closing, LEAD_S)
+            finally:
+                await self._end_sparing()
+            if not self._pushed:
+                await self._push()
+
+    async def _record_revocations(self) -> None:
+        """Record the logins that the policy revokes since the last call."""
+        revoked = self._control.policy_store.record.revoked
+        if revoked != self._authority.revocations_seen:
+            holders = self._holders(revoked - self._authority.revocations_seen)
+            retired = [holder for holder in holders if holder.node_pub in revoked]
+            until_s = {holder: int(time.time()) for holder in holders if holder.node_pub not in revoked}
+            await self._record(revoked, until_s, retired)
+
+    async def _record(
+        self, revoked: frozenset[bytes], until_s: Mapping[Identity, int], retired: Iterable[Identity]
+    ) -> None:
+        """Write revoked logins to the authority's folder and to the log. Those of nodes with grants left are spared for now."""
+        now_s = int(time.time())
+        with_grants = frozenset(holder.login_pub for holder in until_s if self._book.grants_of(holder.tag))
+        self._spared = with_grants | (self._spared or frozenset())
+        # With a clock that is ahead, logins that still hold would seem to have expired.
+        ended_s = now_s - GRACE_MS_MAX // 1000 if self._clock_check.confirmed else 0
+        await asyncio.to_thread(
+            self._authority.revoke_logins,
+            revoked,
+            {holder.login_pub: seconds for holder, seconds in until_s.items()},
+            ended_s,
+            retired={holder.login_pub: _ends_s(holder, now_s) for holder in retired},
+            spare=self._spared,
+        )
+        self._pushed = False
+        await self._log.put(LOGINS_KEY, zlib.compress(self._authority.dump_revoked()))
+
+    async def _end_sparing(self) -> None:
+        """Write an account that refuses the spared logins, too."""
+        if self._spared:
+            await asyncio.to_thread(self._authority.revoke_logins, self._authority.revocations_seen, {}, 0)
+            self._pushed = False
+        self._spared = None
+
+    def _holders(self, fresh: frozenset[bytes]) -> list[Identity]:
+        """The members that revocations concern: by their key, one of their grants, or a link above it."""
+        noted = [Identity.parse(entry.value) for entry in self._log.state.snapshot("member/").values()]
+        members = [self._directory.lookup(member.tag) or member for member in noted]
+        concerned = {member.tag for member in members if member.node_pub in fresh}
+        for saved in self._log.state.snapshot("grant/").values():
+            grant = Grant.parse(saved.value)
+            # The grants of a former issuer have copies, so their holders lose nothing.
+            copied = len(grant.links) == 2 and grant.links[0].subject_pub in fresh and grant.hash not in fresh
+            if not copied and any(link.hash in fresh or link.subject_pub in fresh for link in grant.links):
+                concerned.add(grant.tag)
+        concerned.discard(self._me.identity.tag)
+        return [member for member in members if member.tag in concerned]
+
+    async def _push(self) -> None:
+        """Send the newest account to the servers.
+
+        :raises MeshfoldError: if none accepts it; it is sent again after the next connect
+        """
+        inbox = f"_MF.issuer-{os.urandom(8).hex()}"
+        login = self._authority.system_login(inbox)
+        context = self._me.context
+        if login is None or context.login is not None:
+            self._pushed = True
+            return
+        transport = NatsTransport(
+            context.url,
+            name="issuer",
+            login=login.over(context.tls),
+            inbox_prefix=inbox,
+        )
+        accounts = self._authority.accounts
+        try:
+            await transport.connect()
+            if not transport.server["nonce"]:
+                # A server without authentication has no logins to revoke.
+                self._pushed = True
+                return
+            subject = account_update_subject(accounts.account_pub)
+            for _ in range(TRIES_MAX):
+                with contextlib.suppress(TransportTimeout):
+                    answer = await transport.request(subject, accounts.account_jwt.encode(), timeout_s=ASK_S)
+                    if b'"error"' not in answer.data:
+                        self._pushed = True
+                        self.pushed += 1
+                        return
+                await wait_for_event(self._closing, RETRY_S)
+                if self._closing.is_set():
+                    break
+        finally:
+            await transport.close()
+        raise TransportTimeout("no server takes the account", subject=subject, timeout_s=ASK_S)
+
+    async def _finish(self) -> None:
+        """Finish the current step without its pauses, or make a last one. Cancelling a connect would leave its connection open."""
+        self._closing.set()
+        with contextlib.suppress(MeshfoldError, OSError):
+            async with asyncio.timeout(CLOSE_S):
+                if not self._changing.locked():
+                    await self._revoke()
+                async with self._changing:
+                    pass
+
+
+def _ends_s(retired: Identity, now_s: int) -> int:
+    """When the identity of a retired node and its last login with an end have expired, in seconds since 1970."""
+    return max(retired.not_after_ms // 1000, now_s + LOGIN_S_MAX) + 1

@@ -1,0 +1,66 @@
+"""Publishes the signed member list and its changes. A voter knows who is alive, because it receives all heartbeats.
+
+A subscriber leaves a query open, which is answered at the next change. Without queries, the list costs nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.directory import HEARTBEAT_S
+from meshfold_mesh.member.member_list import WAIT_S, ListedMember, MemberList
+from meshfold_security import NodeKeys
+
+__all__ = ("MemberPublisher",)
+
+#: Open queries: of all nodes, and of one. Further ones are answered at once, so that other queries have room.
+WAITING_MAX: Final = 64
+WAITING_EACH_MAX: Final = 8
+
+
+class MemberPublisher:
+    """The member list of one voter.
+
+    :param members: returns the living and the silent members by hex tag
+    """
+
+    def __init__(
+        self, context: Context, keys: NodeKeys, members: Callable[[], dict[str, ListedMember]]
+    ) -> None:
+        self._context = context
+        self._keys = keys
+        self._loop = asyncio.get_running_loop()
+        self._members = members
+        self._list = MemberList()
+        self._updated_s = 0.0
+        self._waiting = Counter[bytes]()
+
+    def _update(self) -> None:
+        self._list.update(self._members())
+        self._updated_s = self._loop.time()
+
+    def changes(self, list_id: str, version: int) -> bytes:
+        """The signed changes from a version until now."""
+        self._update()
+        return self._list.changes(list_id, version).sign(self._keys, self._context.cluster)
+
+    async def changed(self, subscriber: bytes, list_id: str, version: int) -> None:
+        """Return when the list has another version, or after `WAIT_S`."""
+        if self._waiting.total() >= WAITING_MAX or self._waiting[subscriber] >= WAITING_EACH_MAX:
+            return
+        now = self._loop.time
+        own = Counter((subscriber,))
+        end_s = now() + WAIT_S
+        self._waiting += own
+        try:
+            while (list_id, version) == (self._list.id, self._list.version) and now() < end_s:
+                # No message tells that a member has fallen silent. One look serves all subscribers.
+                await asyncio.sleep(self._updated_s + HEARTBEAT_S - now())
+                if now() >= self._updated_s + HEARTBEAT_S:
+                    self._update()
+        finally:
+            self._waiting -= own

@@ -1,0 +1,123 @@
+"""The members in the control log: one record for each, and at most one member for each name.
+
+A name belongs to the key that joined under it. Another key can take it only after that member was retired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from meshfold_consensus import RaftLog
+from meshfold_core.errors import ConfigError
+from meshfold_mesh.member.known_voters import KnownVoters
+from meshfold_mesh.protocol.replicas import member_of
+from meshfold_security import Identity
+
+__all__ = ("LIVES", "PREFIX", "RESTORED", "RETIRED", "SEEN", "MemberRegistry")
+
+PREFIX: Final = "member/"
+#: Prefix of the log keys that mark retired nodes which the policy no longer names, before the public key in hex.
+RETIRED: Final = "retired/"
+#: Prefixes of the log keys with the last incarnations of a member, and with the time of its last restore, before its tag.
+LIVES: Final = "lives/"
+RESTORED: Final = "restored/"
+#: The same for the time when it was last here.
+SEEN: Final = "seen/"
+
+
+class MemberRegistry:
+    """The members, as this voter has them.
+
+    :param revoked: keys and grants that the policy in force revokes
+    """
+
+    def __init__(
+        self,
+        known_voters: KnownVoters,
+        log: RaftLog,
+        revoked: Callable[[], frozenset[bytes]],
+    ) -> None:
+        self._known_voters = known_voters
+        self._log = log
+        self._revoked = revoked
+        self._noting = asyncio.Lock()
+
+    async def all(self) -> list[Identity]:
+        """Every member that was not removed, including retired ones.
+
+        :raises NotLeader, NoQuorum: if this voter cannot prove that it leads
+        """
+        return [Identity.parse(saved.value) for saved in (await self._log.snapshot(PREFIX)).values()]
+
+    def by_name(self, name: str) -> Identity | None:
+        """The member that has a name, as far as this voter has applied the log."""
+        for voter in self._known_voters.voters:
+            if voter.name == name:
+                return voter
+        text = name.encode()
+        for saved in self._log.state.snapshot(PREFIX).values():
+            # Avoids parsing most of the other records.
+            if text in saved.value and self._holds(identity := Identity.parse(saved.value), name):
+                return identity
+        return None
+
+    def member_behind(self, node: Identity) -> Identity:
+        """The member of a replica. For any other node, and for a replica whose member is retired, the node itself."""
+        name = member_of(node.name)
+        return node if name == node.name else self.by_name(name) or node
+
+    def replicas_of(self, member: Identity) -> list[Identity]:
+        """The replicas of the member with this name that are not retired, as far as this voter has applied the log."""
+        text = f"{member.name}~".encode()
+        records = (saved.value for saved in self._log.state.snapshot(PREFIX).values() if text in saved.value)
+        return [
+            node
+            for node in map(Identity.parse, records)
+            if member_of(node.name) == member.name != node.name and not self.is_retired(node.node_pub)
+        ]
+
+    def by_tag(self, tag: bytes) -> Identity | None:
+        """The member with a tag, as far as this voter has applied the log."""
+        saved = self._log.state.values.get(PREFIX + tag.hex())
+        return None if saved is None else Identity.parse(saved.value)
+
+    def is_retired(self, node_pub: bytes) -> bool:
+        """Whether a key was ever retired, as far as this voter has applied the log."""
+        return node_pub in self._revoked() or RETIRED + node_pub.hex() in self._log.state.values
+
+    def _holds(self, identity: Identity, name: str) -> bool:
+        return identity.name == name and not self.is_retired(identity.node_pub)
+
+    async def note(self, identity: Identity) -> None:
+        """Write the identity of a member, if it is new and its key is not revoked. Call it after `PolicyStore.lead`.
+
+        :raises ConfigError: if another member has its name
+        :raises NotLeader, NoQuorum: if it could not be logged
+        """
+        key = f"{PREFIX}{identity.tag.hex()}"
+        async with self._noting:
+            known = self._log.state.values.get(key)
+            if (known is not None and known.value == identity.raw) or self.is_retired(identity.node_pub):
+                return
+            self.check_free(identity.name, identity.node_pub)
+            await self._log.put(key, identity.raw)
+
+    async def forget(self, member: Identity) -> None:
+        """Delete what the log has of a retired member. Raises as the log."""
+        for prefix in (LIVES, RESTORED, SEEN, PREFIX):
+            await self._log.delete(prefix + member.tag.hex())
+
+    def check_free(self, name: str, node_pub: bytes) -> None:
+        """Return if the key may have the name.
+
+        :raises ConfigError: if another member has it
+        """
+        holder = self.by_name(name)
+        if holder is not None and holder.node_pub != node_pub:
+            raise ConfigError(
+                f"the name {name} belongs to the member {holder.tag.hex()}",
+                fix=f"choose another name, or end that membership first: meshfold node retire {holder.tag.hex()}",
+                item=name,
+            )

@@ -1,0 +1,200 @@
+"""Rebuilds the control log from one stopped voter, after a majority of the voters was lost for good.
+
+The lost voters may have decided things that this one never saw, and nodes may know of them. So every counter that nodes compare
+skips ahead: log indexes, which are the fencing tokens, the policy's rank, key epochs, and the number of the voter list.
+
+The log is replaced in one step, and then the voter list. After a crash between the two, the voter finds the list in its log.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from meshfold_consensus import Command, Op
+from meshfold_consensus.key_values import KeyValues
+from meshfold_consensus.repair import read_replica, write_group
+from meshfold_core.errors import ConfigError, FrameRejected
+from meshfold_core.model.clocks import SystemClock
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.base.files import write_private
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.enrolment import (
+    AuthorityFolder,
+    Enrolment,
+    MemberFolder,
+    RootLock,
+    enrol_locally,
+    identity_of,
+)
+from meshfold_mesh.member.enrolment.voter_state import VOTER_LIST_FILE, VoterState
+from meshfold_mesh.member.known_voters import KnownVoters
+from meshfold_mesh.voter.enrol_keys import CURRENT_KEY
+from meshfold_mesh.voter.invite_log import INVITES
+from meshfold_mesh.voter.policy_rules import shreddable_below
+from meshfold_mesh.voter.policy_store import NEXT_KEY, POLICY_KEY, VOTERS_KEY
+from meshfold_mesh.voter.raft_transport import raft_id
+from meshfold_mesh.voter.shared_keys import PREFIX as KEYS
+from meshfold_mesh.voter.voter_log import group_folder
+from meshfold_security import Epochs, KeyStore, KeyTree, PolicyRecord, Raise, voters_hash
+from meshfold_security.voter_list import Voter, VoterList
+
+__all__ = ("MAY_BE_LOST", "Rebuilt", "rebuild")
+
+#: How far the counters skip ahead. Indexes and list numbers also follow the clock, so they never repeat.
+INDEXES_SKIPPED: Final = 1 << 32
+POLICIES_SKIPPED: Final = 1 << 16
+EPOCHS_SKIPPED: Final = 256
+
+MAY_BE_LOST: Final = (
+    "revocations, unless --policy has them: compare `meshfold grant ls` and `meshfold node ls` with what you know, and revoke again",
+    "grants and members: nodes that run show theirs again; others may have to join again",
+    "later revisions of the rules: compare with `meshfold plan`, and apply them again",
+    "values that applications wrote to the control log",
+    "keys of later epochs, and with them the stored events of that time",
+    "uses of join tokens, so all tokens are withdrawn",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Rebuilt:
+    """What a rebuild starts from. Whatever was decided after `last_index` is lost."""
+
+    voter: str
+    last_index: int
+    #: names of the other voters, which are retired
+    retired: tuple[str, ...]
+
+
+def rebuild(
+    context: Context, name: str, lock: RootLock, *, newer_policy: bytes = b"", dry_run: bool = False
+) -> Rebuilt:
+    """Make the stopped voter `name` the only voter of its mesh. It is on disk on return. Blocks.
+
+    :param newer_policy: the file `policy` of a node that has seen more than this voter. Its revocations are kept, and the counters
+        skip ahead of it. It is needed if the same copy was rebuilt before.
+    :param dry_run: change nothing
+    :raises ConfigError: if the node runs or is no voter, the lock is the wrong one, or the policy is not one of this mesh
+    :raises StoreDamaged: if its log is damaged
+    :raises OSError: if the disk cannot be written; call this again
+    """
+    if context.authority_dir is None:
+        raise _no_voter(name)
+    authority = AuthorityFolder.open(context.authority_dir)
+    now_ms = time.time_ns() // 1_000_000
+    root = authority.root(lock)
+    own = _enrolment(context, name, now_ms)
+    known = KnownVoters(Directory(own.trust, HybridClock(SystemClock())), own.voters)
+    known.load(context)
+    identity = own.identity
+    folder = group_folder(context.state_dir, own.identity)
+    with contextlib.closing(own.store.restart_state) as files:
+        files.acquire()
+        state, term = _read(context.state_dir, own, known)
+        lost = [voter for voter in known.replicas.values() if voter.tag != identity.tag]
+        rebuilt = Rebuilt(name, state.applied, tuple(voter.name for voter in lost))
+        seen = _policies(state, own, newer_policy)
+        if dry_run:
+            return rebuilt
+        voter = Voter(identity, authority.issuer.certificate)
+        voters = VoterList.propose(root, max(known.number + POLICIES_SKIPPED, now_ms), (), (voter,), now_ms)
+        tree = KeyTree(context.cluster, KeyStore.load(folder / "keys"))
+        record = _policy(seen, own, tree, {voter.node_pub for voter in lost}, now_ms)
+        _rewrite(state, record, voters, tree.store.draw_enrol())
+        # The original of a backup may have started again. With an incarnation in between, this copy is not taken for its clone.
+        files.begin(own.keys, context.cluster, os.urandom(8), now_ms << 16)
+        write_group(folder / "raft", raft_id(identity.tag), state, term + 1)
+        known.take(VoterState(voters.encode()))
+        write_private(files.folder / VOTER_LIST_FILE, known.state().encode())
+    return rebuilt
+
+
+def _no_voter(name: str) -> ConfigError:
+    return ConfigError(
+        f"{name} has no control log here", fix="name the folder of a voter, or of its backup", item="--dir"
+    )
+
+
+def _enrolment(context: Context, name: str, now_ms: int) -> Enrolment:
+    if name == context.member:
+        return MemberFolder.open(context.state_dir).enrolment()
+    return enrol_locally(context, identity_of(context, name).name, now_ms)
+
+
+def _read(state_dir: Path, own: Enrolment, known: KnownVoters) -> tuple[KeyValues, int]:
+    path = group_folder(state_dir, own.identity) / "raft"
+    if own.identity.tag not in known.by_tag or not path.exists():
+        raise _no_voter(own.identity.name)
+    state, term = read_replica(path, raft_id(own.identity.tag))
+    if POLICY_KEY not in state.values:
+        raise _no_voter(own.identity.name)
+    return state, term
+
+
+def _policies(state: KeyValues, own: Enrolment, newer: bytes) -> list[PolicyRecord]:
+    """The policies that are known. As a node, this voter may have received a newer one than its log has."""
+    raws = filter(None, (newer, state.values[POLICY_KEY].value, own.store.restart_state.policy()))
+    with contextlib.suppress(FrameRejected):
+        records = list(map(PolicyRecord.parse, raws))
+        if all(record.cluster == own.trust.cluster for record in records):
+            return records
+    raise ConfigError(
+        "the policy is damaged, or belongs to another mesh",
+        fix="copy the file `policy` from the folder of a node of this mesh",
+        item="--policy",
+    )
+
+
+def _policy(
+    seen: list[PolicyRecord], own: Enrolment, tree: KeyTree, lost: set[bytes], now_ms: int
+) -> PolicyRecord:
+    """The next policy."""
+    old = max(seen, key=lambda earlier: earlier.rank)
+    epoch = old.policy_epoch + POLICIES_SKIPPED
+    new = replace(
+        old,
+        voters=voters_hash((own.identity,)),
+        policy_epoch=epoch,
+        log_index=old.log_index + POLICIES_SKIPPED,
+        revoked=frozenset(lost).union(*(earlier.revoked for earlier in seen)),
+        epochs=_new_keys(tree, old.epochs, epoch, now_ms),
+    )
+    return replace(new, signatures=(new.sign(own.keys),))
+
+
+def _new_keys(tree: KeyTree, epochs: Epochs, policy_epoch: int, now_ms: int) -> Epochs:
+    """Replace every key. No older one is needed afterwards, so it does not matter which of them this voter has."""
+    store = tree.store
+    root = epochs.timeline(())[-1][1][0] + EPOCHS_SKIPPED
+    # The policy does not name the epoch of the members' key. It skips as far as the root, and so past every earlier rebuild.
+    skipped = root - max(
+        (epoch for epoch in range(root - EPOCHS_SKIPPED + 1) if store.has_root(epoch)), default=0
+    )
+    store.draw_members(max((members_key[0] for members_key in store.members()), default=0) + skipped, now_ms)
+    store.draw_roots(root)
+    raises = [Raise((), root, now_ms, policy_epoch, tree.commitments((), (root,)))]
+    for path in shreddable_below(epochs, [()]):
+        raised = Raise(
+            path, epochs.timeline(path)[-1][1][-1] + EPOCHS_SKIPPED, now_ms, policy_epoch, shreddable=True
+        )
+        store.draw_outside(path, raised.epoch)
+        raises.append(replace(raised, kc=tree.outside_commitments(path, raised.vector)))
+    return epochs.with_raises(raises, now_ms)
+
+
+def _rewrite(state: KeyValues, record: PolicyRecord, voters: VoterList, enrol_key_id: int) -> None:
+    """Change the state. The voter finishes the rebuild like any change of voters, and lists its keys again."""
+    values = {key: saved.value[:8] for key, saved in state.snapshot(INVITES).items()}
+    values |= {POLICY_KEY: record.encode(), VOTERS_KEY: voters.encode(), NEXT_KEY: voters.encode()}
+    values[CURRENT_KEY] = b"%d" % enrol_key_id
+    commands = [Command(Op.PUT, key, value) for key, value in values.items()]
+    commands += [Command(Op.DELETE, key) for key in state.snapshot(KEYS)]
+    # Each earlier rebuild may have skipped ahead of the clock. The policy tells how many there were, even if this log is older.
+    by_clock = (voters.issued_ms << 6) + record.policy_epoch // POLICIES_SKIPPED * INDEXES_SKIPPED
+    for index, command in enumerate(commands, max(state.applied + INDEXES_SKIPPED, by_clock)):
+        state.apply(index, command)

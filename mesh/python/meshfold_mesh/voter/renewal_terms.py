@@ -1,0 +1,50 @@
+"""`RenewalTerms`: why a grant is renewed, and until when. The control log has them beside each grant that is renewed.
+
+The grants of one holder with the same capabilities and the same terms are *generations* of one right. The voters renew the newest,
+and revoke all of them together.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from meshfold_consensus import RaftLog
+from meshfold_security import Grant
+
+__all__ = ("FOR_EVER", "RENEWABLE", "RenewalTerms", "logged_terms")
+
+#: Prefix of the log keys with the terms, before the hash of the grant.
+RENEWABLE: Final = "standing/"
+
+
+class RenewalTerms(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The terms of one right."""
+
+    #: whether the rules give it. If not, an invitation did
+    by_rules: bool = False
+    #: when it ends, in ms since 1970; None if it has no end
+    until_ms: int | None = None
+
+    def lasts_beyond(self, at_ms: int) -> bool:
+        """Whether the right ends after a time."""
+        return self.until_ms is None or at_ms < self.until_ms
+
+    def cut(self, end_ms: int) -> int:
+        """Return a time, or the end of the right if that is earlier."""
+        return end_ms if self.until_ms is None else min(end_ms, self.until_ms)
+
+    def encode(self) -> bytes:
+        """The value in the log."""
+        return msgspec.json.encode(self)
+
+
+#: The terms of what an invitation gives.
+FOR_EVER: Final = RenewalTerms()
+
+
+def logged_terms(log: RaftLog, grant: Grant) -> RenewalTerms | None:
+    """The terms of a grant, as far as this voter has applied the log. None if it has none."""
+    saved = log.state.values.get(RENEWABLE + grant.hash.hex())
+    return None if saved is None else msgspec.json.decode(saved.value, type=RenewalTerms)

@@ -1,0 +1,249 @@
+"""`StoreCatalog`: the records about durable routes in the control log.
+
+| key below `store/` | record |
+|---|---|
+| `head` | the stream, and how far it was counted |
+| `route/ADDRESS` | contract, retention and fencing token |
+| `usage/ADDRESS` | what the route has in the stream |
+| `writer/ADDRESS/TAG` | a node that declared it |
+| `capacity`, `quotas` | what the broker can hold, and the quotas that an operator has fixed |
+| `signer/KEY` | a voter that has signed attestations |
+| `revoked/ITEM` | when a link of a grant or a key was revoked |
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, TypeVar
+
+import msgspec
+
+from meshfold_consensus import RaftLog
+from meshfold_mesh.member.work_names import JOURNALS, TaskName
+from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
+from meshfold_mesh.protocol.store import Anchor, Retention, Writer
+from meshfold_mesh.voter.credential_renewal import GRANTS, logged_grant
+from meshfold_mesh.voter.policy_store import POLICY_KEY
+from meshfold_mesh.voter.rules_log import RulesLog
+from meshfold_mesh.voter.store.usage import RouteUsage
+from meshfold_security import Grant, Identity, PolicyRecord
+from meshfold_security.grant_book import Policy
+
+__all__ = ("PREFIX", "RouteRecord", "StoreCatalog", "StreamHead", "TaskRecord", "is_compacted", "task_key")
+
+T = TypeVar("T")
+
+PREFIX: Final = "durable/"
+
+
+class StreamHead(msgspec.Struct, frozen=True):
+    """The stream. Everything up to `counted` is in the usages and has its attestation."""
+
+    stream: str
+    generation: str
+    counted: Anchor = Anchor()
+    #: how often the broker has lost data
+    losses: int = 0
+    #: everything behind `counted` was stored after this time, by the clock of a voter
+    after_ms: int = 0
+    #: earlier generations have removed the foreign messages up to this time, by the broker's clock
+    cleaned_ns: int = 0
+
+
+class RouteRecord(msgspec.Struct, frozen=True):
+    """A durable route."""
+
+    contract: str
+    retention: Retention
+    secrecy: Literal["sealed", "group", "none"]
+    #: the writers' tickets are derived from it; it decrypts nothing
+    secret: bytes
+    #: the account that declared it first, and the one that has last added a schema. See `RecordQuotas`
+    founder: str
+    payer: str
+    election: str = ""
+    token: int = 0
+    #: the descriptions of the schemas that it was declared with, the latest last. They are not kept decoded, which takes 50 times the memory
+    schemas: tuple[bytes, ...] = ()
+    #: the outline of the latest schema, if that is too large to be listed
+    outline: bytes = b""
+    #: whether an operator has set the retention, so that writers do not change it
+    pinned: bool = False
+
+    def listed_schema(self) -> dict[str, object]:
+        """Return the descriptor of the latest schema, or its outline."""
+        return msgspec.json.decode(self.outline or self.schemas[-1], type=dict[str, object])
+
+
+class TaskRecord(msgspec.Struct, frozen=True):
+    """What a task has last reported. See `ConsumerRecords`."""
+
+    name: str
+    task: str
+    kind: ConsumerKind
+    #: of the lease of its node; 0 without failover
+    token: int
+    node: str
+    node_id: str
+    #: of its outputs
+    producer: bytes
+    progress: TaskProgress
+    #: whether its consumer no longer has it, or it has never run. The record stays, so that a late report does not bring it back
+    is_removed: bool = False
+
+    @property
+    def routes(self) -> list[str]:
+        """The addresses of its consumer's inputs."""
+        return [count.route for count in self.progress.inputs]
+
+
+def task_key(name: str, node: str, task: str) -> str:
+    """Return the key of a task's records. `node` is empty with failover."""
+    return f"{name} {node} {task}"
+
+
+def is_compacted(address: str, record: RouteRecord) -> bool:
+    """Whether a route holds a state, whose writer removes the entries that it has replaced."""
+    return record.contract == "latest" or address.startswith(JOURNALS)
+
+
+class StoreCatalog:
+    """Reads this voter's copy of the records, which may be behind unless it leads. Changes raise as `ControlLog.put`."""
+
+    def __init__(self, log: RaftLog, rules: RulesLog) -> None:
+        self._log = log
+        self.rules = rules
+
+    def _get(self, key: str, kind: type[T]) -> T | None:
+        saved = self._log.state.values.get(PREFIX + key)
+        return None if saved is None else msgspec.msgpack.decode(saved.value, type=kind)
+
+    def _all(self, prefix: str, kind: type[T]) -> dict[str, T]:
+        return {
+            key.removeprefix(PREFIX + prefix): msgspec.msgpack.decode(saved.value, type=kind)
+            for key, saved in self._log.state.snapshot(PREFIX + prefix).items()
+        }
+
+    async def _put(self, key: str, record: object) -> None:
+        known = self._log.state.values.get(PREFIX + key)
+        value = msgspec.msgpack.encode(record)
+        if known is None or known.value != value:
+            await self._log.put(PREFIX + key, value)
+
+    async def lead(self) -> int:
+        """Return the term, after proving that this voter leads and has every record."""
+        await self._log.get(PREFIX + "head")
+        return self._log.status().term
+
+    def leading_term(self) -> int | None:
+        """The term in which this voter leads, as far as it knows."""
+        status = self._log.status()
+        return status.term if status.leader == status.node else None
+
+    def head(self) -> StreamHead | None:
+        """The stream; None if the mesh never had one."""
+        return self._get("head", StreamHead)
+
+    def route(self, address: str) -> RouteRecord | None:
+        """A route, if it is durable."""
+        return self._get(f"route/{address}", RouteRecord)
+
+    def routes(self) -> dict[str, RouteRecord]:
+        """All routes by address."""
+        return self._all("route/", RouteRecord)
+
+    def addresses(self, prefix: str) -> list[str]:
+        """The addresses of the routes that begin with a text."""
+        keys = self._log.state.snapshot(f"{PREFIX}route/{prefix}")
+        return [key.removeprefix(f"{PREFIX}route/") for key in keys]
+
+    def usage(self, address: str, generation: str) -> RouteUsage:
+        """The usage of a route as it was saved last."""
+        usage = self._get(f"usage/{address}", RouteUsage) or RouteUsage(generation)
+        return usage if usage.generation == generation else RouteUsage(generation, mark=usage.mark)
+
+    def writer(self, address: str, tag: bytes) -> Writer | None:
+        """A writer of a route."""
+        return self._get(f"writer/{address}/{tag.hex()}", Writer)
+
+    def writers(self, address: str) -> dict[str, Writer]:
+        """The writers of a route, by hex tag."""
+        return self._all(f"writer/{address}/", Writer)
+
+    def capacity_bytes(self) -> int:
+        """What the broker could hold when that was measured last; 0 if it never was."""
+        return self._get("capacity", int) or 0
+
+    def fixed_quotas(self) -> dict[str, int]:
+        """The quotas that an operator has set, in bytes by node."""
+        return self._get("quotas", dict[str, int]) or {}
+
+    def signers(self) -> set[bytes]:
+        """The public keys of all voters that have signed attestations, also of former ones."""
+        return set(self._all("signer/", bytes).values())
+
+    def revoked_ms(self, item: bytes) -> int | None:
+        """When a link or a key was revoked, if that was saved."""
+        return self._get(f"revoked/{item.hex()}", int)
+
+    def dated_revocations(self) -> set[bytes]:
+        """The links and keys for which that was saved."""
+        return set(map(bytes.fromhex, self._all("revoked/", int)))
+
+    def policy(self) -> Policy | None:
+        """The revocations in the control log."""
+        saved = self._log.state.values.get(POLICY_KEY)
+        return None if saved is None else PolicyRecord.parse(saved.value).policy
+
+    def grants_of(self, holder: Identity) -> list[Grant]:
+        """The grants of a node in the control log, also those that have ended."""
+        records = (saved.value for saved in self._log.state.snapshot(GRANTS).values())
+        grants = (logged_grant(raw) for raw in records if holder.node_pub in raw)
+        return [grant for grant in grants if grant.tag == holder.tag]
+
+    async def put_revoked_ms(self, item: bytes, at_ms: int) -> None:
+        """Save when a link or a key was revoked."""
+        await self._put(f"revoked/{item.hex()}", at_ms)
+
+    async def remove_revoked_ms(self, item: bytes) -> None:
+        """Remove that time."""
+        await self._log.delete(f"{PREFIX}revoked/{item.hex()}")
+
+    async def put_head(self, head: StreamHead) -> None:
+        """Save the head."""
+        await self._put("head", head)
+
+    async def put_route(self, address: str, record: RouteRecord) -> None:
+        """Save a route."""
+        await self._put(f"route/{address}", record)
+
+    async def put_usage(self, address: str, usage: RouteUsage) -> None:
+        """Save the usage of a route."""
+        await self._put(f"usage/{address}", usage)
+
+    async def put_writer(self, address: str, tag: bytes, writer: Writer) -> None:
+        """Save a writer of a route."""
+        await self._put(f"writer/{address}/{tag.hex()}", writer)
+
+    async def put_capacity(self, size_bytes: int) -> None:
+        """Save what the broker can hold."""
+        await self._put("capacity", size_bytes)
+
+    async def put_fixed_quotas(self, quotas: dict[str, int]) -> None:
+        """Save the quotas that an operator has set."""
+        await self._put("quotas", quotas)
+
+    async def put_signer(self, node_pub: bytes) -> None:
+        """Save that a voter signs attestations."""
+        await self._put(f"signer/{node_pub.hex()}", node_pub)
+
+    async def remove(self, address: str) -> None:
+        """Remove all records of a route. With a journal goes the record of its task."""
+        writers = [f"writer/{address}/{tag}" for tag in self.writers(address)]
+        task = TaskName.of_journal(address)
+        of_task = (
+            [f"{kind}/{task_key(task.work, '', task.task)}" for kind in ("command", "consumer")]
+            if task
+            else []
+        )
+        for key in (*writers, *of_task, f"usage/{address}", f"route/{address}"):
+            await self._log.delete(PREFIX + key)

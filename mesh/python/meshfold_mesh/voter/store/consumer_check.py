@@ -1,0 +1,122 @@
+"""`ConsumerCheck`: deletes the consumers of nodes that may no longer read their routes.
+
+It compares the broker's consumers with the grants, and remembers nothing. So a new leader also finds what the last one left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from meshfold_consensus import RaftLog
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.registry import Action
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.enrolment.link_grants import carries
+from meshfold_mesh.voter.credential_renewal import is_revoked, logged_grants
+from meshfold_mesh.voter.member_registry import PREFIX as MEMBERS
+from meshfold_mesh.voter.store.catalog import StoreCatalog
+from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_security import Grant, GrantBook, Identity
+from meshfold_security.capability import pattern_covers
+from meshfold_security.identity import SKEW_MS
+
+__all__ = ("ConsumerCheck",)
+
+#: Seconds between two checks without a cause. They find a consumer that another voter created while its grant ended.
+CHECK_S: Final = 60.0
+
+
+class ConsumerCheck:
+    """Checks the consumers at the voter that leads: when it begins to lead, after a revocation, on request, and regularly."""
+
+    def __init__(
+        self, clock: HybridClock, book: GrantBook, log: RaftLog, catalog: StoreCatalog, stream: StoreStream
+    ) -> None:
+        self._clock = clock
+        self._book = book
+        self._log = log
+        self._catalog = catalog
+        self._stream = stream
+        #: term and policy epoch of the last check
+        self._checked = (0, 0)
+        #: when the next check is due, by the clock of the event loop
+        self._due_at = 0.0
+
+    def soon(self) -> None:
+        """Make a check due."""
+        self._due_at = 0.0
+
+    async def run_if_due(self) -> None:
+        """Check the consumers if that is due. Call it regularly. Raises as the log, and as `JetStream.request`."""
+        term = self._catalog.leading_term()
+        if term is None or self._catalog.head() is None:
+            return
+        state = term, self._book.policy.epoch
+        if state == self._checked and asyncio.get_running_loop().time() < self._due_at:
+            return
+        self._checked = state
+        self._due_at = asyncio.get_running_loop().time() + CHECK_S
+        try:
+            await self._check()
+        except MeshfoldError:
+            self._due_at = 0.0
+            raise
+
+    async def _check(self) -> None:
+        await self._catalog.lead()
+        stream = await self._stream.find()
+        if stream is None:
+            return
+        failure = None
+        for consumer in sorted(await self._stream.consumers(stream)):
+            try:
+                await self._check_consumer(stream, consumer)
+            except MeshfoldError as error:
+                # A consumer on a server that is away must not protect the others.
+                failure = error
+        if failure is not None:
+            raise failure
+
+    async def _check_consumer(self, stream: str, consumer: str) -> None:
+        reader = self._stream.reader_of(consumer)
+        if reader is None or ">" in _readable(self._book.grants_of(reader)):
+            return
+        subjects = await self._stream.consumer_subjects(stream, consumer)
+        # The address follows mesh, class and site.
+        addresses = [subject.split(".", 4)[-1] for subject in subjects]
+        if _may_follow(self._book.grants_of(reader), addresses):
+            return
+        # A voter that has just started does not have the grants of the log in its book.
+        if not _may_follow(self._valid_in_log(reader), addresses):
+            await self._stream.delete_consumer(stream, consumer)
+
+    def _valid_in_log(self, reader: bytes) -> list[Grant]:
+        member = self._log.state.values.get(MEMBERS + reader.hex())
+        if member is None:
+            return []
+        now_ms = self._clock.now_ms()
+        return [
+            grant
+            for grant in logged_grants(self._log, Identity.parse(member.value).node_pub)
+            if now_ms <= grant.not_after_ms + SKEW_MS and not is_revoked(grant, self._book.policy.revoked)
+        ]
+
+
+def _readable(grants: list[Grant]) -> set[str]:
+    """The patterns of the routes that the holder of these grants owns or may read."""
+    return {
+        capability.pattern
+        for grant in grants
+        for capability in grant.capabilities
+        if capability.actions & (Action.OWN | Action.META_READ)
+    }
+
+
+def _may_follow(grants: list[Grant], addresses: list[str]) -> bool:
+    """Whether the holder of these grants owns, may read, or carries to another site each of the routes."""
+    patterns = _readable(grants)
+    return all(
+        any(pattern_covers(pattern, address) for pattern in patterns) or carries(grants, address)
+        for address in addresses
+    )

@@ -1,0 +1,80 @@
+"""`ConsumerQuotas`: lets a member, together with its replicas, have half of the consumers that the others leave.
+
+Each voter creates consumers, and the server removes unused ones without telling anybody. So a voter counts those that it creates, and
+reads the server's list from time to time, and before it refuses a node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from typing import Final
+
+from meshfold_core.errors import MeshfoldError, WouldBlock
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.protocol.replicas import member_of
+from meshfold_mesh.voter.store.quotas import fair_share
+from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_security import Identity
+
+__all__ = ("ConsumerQuotas",)
+
+#: Consumers for all nodes. The stream allows more: for the voters' own, and for those that this voter has not heard of yet.
+CONSUMERS_MAX: Final = 24_576
+#: The list is read after so many new consumers, and for a refusal at most once in so many seconds.
+LIST_AFTER: Final = 256
+LIST_S: Final = 1.0
+
+
+class ConsumerQuotas:
+    """The consumers of each node, as far as this voter knows them."""
+
+    def __init__(self, stream: StoreStream, directory: Directory) -> None:
+        self._directory = directory
+        self._stream = stream
+        self._names: set[str] = set()
+        #: by the name of the member
+        self._counts: Counter[str] = Counter()
+        self._admitted = 0
+        self._listed_at = -LIST_S
+        self._lock = asyncio.Lock()
+
+    async def admit(self, stream: str, reader: Identity, inbox: str) -> None:
+        """Count a consumer that is about to be created.
+
+        :raises WouldBlock: if the node is at its quota
+        """
+        name = self._stream.consumer_name(reader.tag, inbox)
+        if self._is_list_due(reader):
+            async with self._lock:
+                if self._is_list_due(reader):
+                    await self._list(stream)
+        if name in self._names:
+            return
+        if self._is_at_quota(reader):
+            raise WouldBlock(
+                f"{member_of(reader.name)} has {self._counts[member_of(reader.name)]} readers of durable routes, which is its quota",
+                fix="close some of its readers",
+            )
+        self._names.add(name)
+        self._counts[member_of(reader.name)] += 1
+        self._admitted += 1
+
+    def _is_at_quota(self, reader: Identity) -> bool:
+        own = self._counts[member_of(reader.name)]
+        return own >= fair_share(CONSUMERS_MAX, len(self._names) - own)
+
+    def _is_list_due(self, reader: Identity) -> bool:
+        is_old = asyncio.get_running_loop().time() - self._listed_at >= LIST_S
+        return self._admitted >= LIST_AFTER or (is_old and self._is_at_quota(reader))
+
+    async def _list(self, stream: str) -> None:
+        # A cluster that misses a server may have no list. The count so far then holds.
+        with contextlib.suppress(MeshfoldError):
+            self._names = await self._stream.consumers(stream)
+            tags = filter(None, map(self._stream.reader_of, self._names))
+            readers = filter(None, map(self._directory.lookup, tags))
+            self._counts = Counter(member_of(reader.name) for reader in readers)
+        self._admitted = 0
+        self._listed_at = asyncio.get_running_loop().time()

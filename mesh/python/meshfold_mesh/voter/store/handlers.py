@@ -1,0 +1,518 @@
+"""Answers the queries about durable routes. Any voter creates consumers; the leader does everything else."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from typing import Final
+
+import msgspec
+
+from meshfold_consensus import RaftLog, Token
+from meshfold_core.concurrency.scope import Scope, error_text
+from meshfold_core.errors import Fenced, FrameRejected, PayloadGone, TooLarge, WiringError
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_core.payloads.chunks import INDEX
+from meshfold_core.payloads.reference import Reference
+from meshfold_core.schema.codec import identity_of
+from meshfold_core.schema.descriptor import parse_description
+from meshfold_mesh.live.payloads.server import authorize
+from meshfold_mesh.member.authorization import grants_about, require_action, require_admin
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.enrolment.link_grants import carried, carries
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.member.work_names import JOURNALS, TaskName
+from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.site_names import LINK_PREFIX, account_of, is_mirror
+from meshfold_mesh.protocol.store import (
+    DURABLE_CHECK,
+    DURABLE_CHUNK,
+    DURABLE_DECLARE,
+    DURABLE_FOLLOW,
+    DURABLE_GENERATION,
+    DURABLE_PROVE,
+    DURABLE_PULL,
+    DURABLE_PURGE,
+    DURABLE_ROUTES,
+    DURABLE_SCHEMA,
+    DURABLE_STATE,
+    DURABLE_STORE,
+    DURABLE_TRIM,
+    WRITERS_TOLD_MAX,
+    AskGeneration,
+    AskSchema,
+    AskState,
+    Checked,
+    CheckStream,
+    ChunkWriter,
+    Declare,
+    Declared,
+    Described,
+    FetchChunk,
+    Following,
+    FollowRoutes,
+    Generation,
+    ListRoutes,
+    Proof,
+    Prove,
+    PullEntries,
+    Purge,
+    Purged,
+    Retention,
+    RoutePage,
+    RouteState,
+    StateAnswer,
+    StoreSummary,
+    Trim,
+    Trimmed,
+    Writer,
+    chunk_id,
+)
+from meshfold_mesh.rpc.responder import Handlers
+from meshfold_mesh.voter.rules_log import RulesLog
+from meshfold_mesh.voter.store.catalog import RouteRecord, StoreCatalog, is_compacted
+from meshfold_mesh.voter.store.consumer_check import ConsumerCheck
+from meshfold_mesh.voter.store.consumer_quotas import ConsumerQuotas
+from meshfold_mesh.voter.store.consumer_records import ConsumerRecords
+from meshfold_mesh.voter.store.gauge import Gauge
+from meshfold_mesh.voter.store.keeper import StreamKeeper
+from meshfold_mesh.voter.store.ledger import Ledger
+from meshfold_mesh.voter.store.limit_handlers import LimitHandlers
+from meshfold_mesh.voter.store.listing import StoredRoutes
+from meshfold_mesh.voter.store.record_quotas import RecordQuotas, account_for
+from meshfold_mesh.voter.store.revocation_times import RevocationTimes
+from meshfold_mesh.voter.store.schemas import admit_schema, description_of
+from meshfold_mesh.voter.store.scrubber import Scrubber
+from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.usage import RouteUsage
+from meshfold_security import Identity
+from meshfold_security.capability import matches
+from meshfold_security.leadership import check_leadership
+from meshfold_security.stored import Attestation
+
+__all__ = ("StoreHandlers",)
+
+#: The writers of one route.
+WRITERS_MAX: Final = 4096
+#: Grants that are recorded of a writer.
+GRANTS_MAX: Final = 4
+#: Messages that one search for an attestation reads.
+SEARCH_MAX: Final = 32
+
+
+class StoreHandlers:
+    """The durable routes at one voter."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        connection: BrokerConnection,
+        records: Records,
+        handlers: Handlers,
+        log: RaftLog,
+        rules: RulesLog,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._connection = connection
+        self._records = records
+        self._catalog = StoreCatalog(log, rules)
+        self._quotas = RecordQuotas(log, rules)
+        self._stored = StoredRoutes(self._catalog, self._usage)
+        self._stream = StoreStream(me, connection)
+        self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
+        self._keeper = StreamKeeper(
+            me, trust, connection, records, self._catalog, self._stream, self._revocations
+        )
+        self._scrubber = Scrubber(me, connection, records.problems, self._keeper, self._stream)
+        self.consumer_check = ConsumerCheck(me.clock, trust.book, log, self._catalog, self._stream)
+        self._consumers = ConsumerQuotas(self._stream, trust.directory)
+        self._gauge = Gauge(records.problems, self._catalog, self._keeper, self._stream)
+        LimitHandlers(trust.book, handlers, self._catalog, self._keeper, self._gauge, self._require)
+        handlers.serve(DURABLE_DECLARE, self.declare)
+        handlers.serve(DURABLE_FOLLOW, self.follow)
+        handlers.serve(DURABLE_PULL, self.pull)
+        handlers.serve(DURABLE_CHUNK, self.chunk)
+        handlers.serve(DURABLE_PROVE, self.prove)
+        handlers.serve(DURABLE_STATE, self.state)
+        handlers.serve(DURABLE_SCHEMA, self.schema)
+        handlers.serve(DURABLE_ROUTES, self.routes)
+        handlers.serve(DURABLE_GENERATION, self.generation)
+        handlers.serve(DURABLE_CHECK, self.check)
+        handlers.serve(DURABLE_TRIM, self.trim)
+        handlers.serve(DURABLE_PURGE, self.purge)
+        handlers.serve(DURABLE_STORE, self.store)
+        self._tasks = ConsumerRecords(
+            trust.book, records.audit, handlers, log, rules, self._quotas, self._require, self._stored.state
+        )
+
+    def journals(self) -> list[str]:
+        """Return the addresses of the journals of all tasks that consumers have. Empty unless this voter leads."""
+        if self._catalog.leading_term() is None:
+            return []
+        tasks = {address: TaskName.of_journal(address) for address in self._catalog.addresses(JOURNALS)}
+        return [address for address, task in tasks.items() if task is not None and self._tasks.has_task(task)]
+
+    def start(self, scope: Scope) -> None:
+        """Keep the stream from now on, whenever this voter leads."""
+
+        def on_failure(name: str, error: BaseException) -> None:
+            scope.report(name, f"{name} has failed: {error_text(error)}; see the log, and restart this voter")
+
+        scope.defer(self._keeper.leave)
+        self._revocations.start(scope)
+        # These read what any writer has stored. If that ended the node, one entry could end all voters, at each start.
+        reading = scope.child("stream", on_failure=on_failure)
+        reading.spawn("keeping durable routes", self._keeper.run())
+        reading.spawn("checking stored entries", self._scrubber.run())
+        reading.spawn("measuring the store", self._gauge.run())
+
+    def on_policy(self) -> None:
+        """Note the time of new revocations."""
+        self._revocations.notice()
+
+    def _require(self, sender: Identity, action: Action, route: str) -> Address:
+        """Return the address of a route if the sender owns it, or may take the action. A link reads without keys."""
+        address = Address.parse(route)
+        book = self._trust.book
+        held = (capability for grant in book.grants_of(sender.tag) for capability in grant.capabilities)
+        owns = any(
+            capability.actions & Action.OWN and matches(capability.pattern, address) for capability in held
+        )
+        if action is Action.META_READ and carries(book.grants_of(sender.tag), address.text):
+            action = Action.REPLAY_READ
+        book.require(sender.tag, Action.OWN if owns else action, address)
+        return address
+
+    async def declare(self, sender: Identity, query: Declare) -> Declared:
+        """Answer `durable_declare`. See `DurableLog.declare`."""
+        address = self._require(sender, Action.OWN, query.route)
+        text = address.text
+        if address.placeholders:
+            raise WiringError(f"{address.short} has placeholders, so nobody can store it", item=address.short)
+        async with self._keeper.checked(text) as ledger:
+            known = ledger.routes.get(text)
+            if known is not None:
+                self._check_writers(sender, text)
+            record = self._record(sender, query, known)
+            writer = self._writer(sender, address)
+            with self._quotas.reserved(
+                (f"route/{text}", record), (f"writer/{text}/{sender.tag.hex()}", writer)
+            ):
+                await self._catalog.put_route(text, record)
+                ledger.routes[text] = record
+                await self._catalog.put_writer(text, sender.tag, writer)
+            return msgspec.structs.replace(
+                ledger.declared(text, sender.tag),
+                schema_id=query.large_schema_id or identity_of(parse_description(query.description)),
+                retention=record.retention,
+                quota=ledger.quota(account_of(text, sender.name)),
+                last_run=ledger.last_run(text, sender.tag),
+                key_epochs=self._trust.policy.record.epochs.vector(address.tokens, self._me.clock.now_ms()),
+            )
+
+    def _writer(self, identity: Identity, address: Address) -> Writer:
+        grants = sorted(self._trust.book.grants_of(identity.tag), key=lambda grant: -grant.not_after_ms)
+        owning = [
+            grant
+            for grant in grants
+            if any(capability.actions & Action.OWN for capability in grant.capabilities)
+        ]
+        return Writer(identity.raw, grants_about(owning, (address,))[:GRANTS_MAX])
+
+    def _check_writers(self, sender: Identity, address: str) -> None:
+        is_new = self._catalog.writer(address, sender.tag) is None
+        if is_new and len(self._catalog.writers(address)) >= WRITERS_MAX:
+            raise TooLarge(
+                f"a durable route can have at most {WRITERS_MAX} writers, including former ones",
+                fix="use another route, or remove this one with `meshfold route purge`",
+                item=address,
+            )
+
+    def _record(self, sender: Identity, query: Declare, known: RouteRecord | None) -> RouteRecord:
+        token = Token.parse(query.token) if query.token else Token("", 0)
+        if known is not None:
+            _check_fits(query, token, known)
+        if query.token and (known is None or token.number > known.token):
+            check_leadership(query.proof, self._trust.voters, sender.tag, token.election, token.number)
+        # The voters of its own site have judged the schemas of a mirror, and its vouchers describe them.
+        earlier = () if known is None or is_mirror(query.route) else known.schemas
+        schemas, outline = admit_schema(query, earlier)
+        account = account_for(Address.parse(query.route).text, sender.name)
+        secret, founder = (os.urandom(32), account) if known is None else (known.secret, known.founder)
+        # One writer must not fill the quota of another.
+        is_unchanged = known is not None and (set(schemas), outline) == (set(known.schemas), known.outline)
+        payer = known.payer if known is not None and is_unchanged else account
+        retention = Retention(*msgspec.structs.astuple(query.retention))
+        if known is not None:
+            retention = known.retention if known.pinned else known.retention.longest(retention)
+        return RouteRecord(
+            query.contract,
+            retention,
+            query.secrecy,
+            secret,
+            founder,
+            payer,
+            token.election,
+            token.number,
+            schemas=schemas,
+            outline=outline,
+            pinned=known is not None and known.pinned,
+        )
+
+    async def follow(self, sender: Identity, query: FollowRoutes) -> Following:
+        """Answer `durable_follow`: create a consumer for a node that owns the routes or may read them."""
+        addresses = {self._require(sender, Action.META_READ, route) for route in query.routes}
+        head = self._catalog.head()
+        name = await self._stream.find_promptly(None if head is None else head.stream)
+        if name is None:
+            async with self._keeper.checked(None) as ledger:
+                name = ledger.head.stream
+        if query.replaces:
+            await self._stream.discard_pull_consumer(name, sender.tag, query.replaces)
+        await self._consumers.admit(name, sender, query.inbox)
+        states: dict[str, RouteState] = {}
+        for address in sorted(addresses, key=str):
+            if (state := self._stored.state(address.text)) is not None:
+                states[address.text] = state
+            if address.placeholders:
+                # It can match thousands of routes.
+                await asyncio.sleep(0)
+        since_ns = query.since_ns
+        if since_ns is None:
+            # The newest entry that was counted. The subject's last message could be a foreign one.
+            since_ns = min(
+                states[address.text].newest.time_ns if address.text in states else 0 for address in addresses
+            )
+        for action in (Action.META_READ, Action.PAYLOAD_OPEN):
+            since_ns = max(
+                since_ns,
+                *(self._trust.book.opens_since(sender.tag, action, address) * 10**6 for address in addresses),
+            )
+        seq, from_ns = await self._stream.start_after(name, query.after, since_ns)
+        subjects = sorted(self._stream.entries_subject(address.pattern) for address in addresses)
+        backlog = await self._stream.consume(
+            name, sender.tag, query.inbox, subjects, seq=seq, since_ns=from_ns
+        )
+        is_pulled = query.pushed_max is not None and backlog > query.pushed_max and self._stream.can_pull
+        if is_pulled:
+            # Nobody subscribes to the push consumer, so the server removes it.
+            token = self._stream.pull_token(query.inbox)
+            await self._consumers.admit(name, sender, token)
+            backlog = await self._stream.consume(
+                name, sender.tag, token, subjects, seq=seq, since_ns=from_ns, pulled=True
+            )
+        writers = [writer for address in states for writer in self._catalog.writers(address).values()]
+        return Following(backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:], name if is_pulled else "")
+
+    async def pull(self, sender: Identity, query: PullEntries) -> Nothing:
+        """Answer `durable_pull`. The name of a consumer has the tag of its reader, so a node reaches only its own."""
+        await self._stream.pull(sender.tag, query)
+        return NOTHING
+
+    async def chunk(self, sender: Identity, query: FetchChunk) -> ChunkWriter:
+        """Answer `durable_chunk` with the identity of the producer. The broker sends the chunk.
+
+        :raises PayloadGone: if the producer has stored nothing of the route, or the grant has limits, which only the owner enforces
+        """
+        address = Address.parse(query.chunk.route)
+        chunk = query.chunk
+        decision = authorize(self._trust.book, sender, address, Reference.parse(chunk.reference))
+        head = self._catalog.head()
+        writer = self._catalog.writer(address.text, query.producer)
+        if head is None or writer is None or decision.limits:
+            raise PayloadGone(f"the store has no payload for {sender.name}", event="", route=address.short)
+        if chunk.number == INDEX and not chunk.offset:
+            self._records.audit.note(sender.name, "open payload", address.short, True, chunk.reference)
+        subject = self._connection.subjects.chunk(chunk_id(query.producer, chunk), address)
+        await self._stream.send_message(
+            head.stream, subject, query.after, f"{self._connection.subjects.inbox(sender.tag)}.{query.inbox}"
+        )
+        return ChunkWriter(writer.identity)
+
+    def _usage(self, address: str) -> RouteUsage:
+        if (ledger := self._keeper.current) is not None and address in ledger.routes:
+            return ledger.usage(address)
+        head = self._catalog.head()
+        return self._catalog.usage(address, "" if head is None else head.generation)
+
+    async def state(self, sender: Identity, query: AskState) -> StateAnswer:
+        """Answer `durable_state`: contract, retention and usage of a route."""
+        address = self._require(sender, Action.META_READ, query.route)
+        await self._catalog.lead()
+        state = self._stored.state(address.text)
+        gap_after = None if address.placeholders else query.gap_after
+        if state is not None and gap_after is not None and gap_after >= state.expired_seq:
+            self._scrubber.suspect(address.text)
+        return StateAnswer(state)
+
+    async def schema(self, sender: Identity, query: AskSchema) -> Described:
+        """Answer `durable_schema`."""
+        address = self._require(sender, Action.META_READ, query.route)
+        await self._catalog.lead()
+        record = self._catalog.route(address.text)
+        return Described(description_of(query.schema_id, () if record is None else record.schemas))
+
+    async def routes(self, sender: Identity, query: ListRoutes) -> RoutePage:
+        """Answer `durable_routes`: the durable routes that the sender may read."""
+        book = self._trust.book
+        held = (capability for grant in book.grants_of(sender.tag) for capability in grant.capabilities)
+        patterns = {capability.pattern for capability in held if capability.actions & Action.META_READ}
+        patterns.update(carried(book.grants_of(sender.tag)))
+        return self._stored.page(query, patterns)
+
+    async def generation(self, sender: Identity, query: AskGeneration) -> Generation:
+        """Answer `durable_generation`."""
+        self._require(sender, Action.META_READ, query.route)
+        ledger = await self._keeper.ledger()
+        return Generation(ledger.head.generation, ledger.quota(account_of(query.route, sender.name)))
+
+    async def check(self, sender: Identity, query: CheckStream) -> Checked:
+        """Answer `durable_check`. A link names its last entries, because the ledger misses only what it has counted."""
+        lost = list[str]()
+        if not sender.name.startswith(LINK_PREFIX):
+            require_admin(self._trust.book, sender, "check the store")
+        for route in sorted({entry.route for entry in query.entries}):
+            self._require(sender, Action.OWN, route)
+        await self._keeper.check()
+        ledger = await self._keeper.ledger()
+        head = ledger.head
+        counted = ledger.counted
+        for entry in query.entries:
+            if entry.route not in lost and await ledger.lacks(entry.route, entry.seq, entry.digest):
+                lost.append(entry.route)
+        return Checked(head.generation, lost, counted.seq, ledger.saved_seq)
+
+    async def prove(self, sender: Identity, query: Prove) -> Proof:
+        """Answer `durable_prove`: the writer of an entry, and the attestation that should name it."""
+        address = self._require(sender, Action.META_READ, query.route)
+        await self._catalog.lead()
+        ledger = await self._keeper.ledger()
+        writer = self._catalog.writer(address.text, query.producer)
+        if writer is None:
+            return Proof("none")
+        identity = Identity.parse(writer.identity)
+        # Its grants may have been renewed since it declared the route.
+        renewed = self._writer(identity, address)
+        proof = await self._search(ledger, address, identity, query)
+        return msgspec.structs.replace(proof, writer=renewed if renewed.grants else writer)
+
+    async def _search(self, ledger: Ledger, address: Address, writer: Identity, query: Prove) -> Proof:
+        name = ledger.head.stream
+        signed = ledger.signed.seq
+        after = query.after
+        subject = self._connection.subjects.attestations(writer.tag, address)
+        signers = self._catalog.signers()
+        for _ in range(SEARCH_MAX):
+            message = await self._stream.message(name, seq=after + 1, next_by_subj=subject)
+            if message is None or message.seq <= after:
+                break
+            after = message.seq
+            with contextlib.suppress(FrameRejected):
+                attestation = Attestation.parse(message.data)
+                attestation.verify(self._me.context.cluster, address, writer.node_pub, signers)
+                if attestation.first_seq > query.seq:
+                    break
+                if attestation.last_seq >= query.seq:
+                    is_saved = message.seq <= ledger.saved_seq
+                    self._keeper.is_save_due |= query.is_urgent and not is_saved
+                    return Proof("found", attestation=attestation.raw, is_saved=is_saved)
+        else:
+            return Proof("more", after=after)
+        if query.seq < (floor_seq := ledger.usage(address.text).floor_seq):
+            return Proof("expired", after=floor_seq - 1)
+        pending = signed < query.seq <= (await self._stream.info(name)).state.last_seq
+        if pending and query.digest:
+            pending = not await ledger.lacks(address.text, query.seq, query.digest)
+        return Proof("pending" if pending else "none")
+
+    async def trim(self, sender: Identity, query: Trim) -> Trimmed:
+        """Answer `durable_trim`: an owner removes the entries of a state that it has replaced.
+
+        :raises WiringError: if the route holds events, which only its retention removes
+        """
+        address = self._require(sender, Action.OWN, query.route).text
+        async with self._keeper.checked(address) as ledger:
+            if address in ledger.routes and not is_compacted(address, ledger.routes[address]):
+                raise WiringError(
+                    f"only its retention removes events of {query.route}",
+                    fix="see `meshfold route keep`",
+                    item=query.route,
+                )
+            end = (await self._stream.info(ledger.head.stream)).state.last_seq + 1
+            valid = (
+                address in ledger.routes
+                and query.generation == ledger.head.generation
+                and query.before_seq <= end
+            )
+            if valid:
+                await ledger.trim(address, query.before_seq, query.mark)
+            return Trimmed(valid)
+
+    async def purge(self, sender: Identity, query: Purge) -> Purged:
+        """Answer `durable_purge`: an administrator removes everything of a route, and frees its space.
+
+        :raises WiringError: if the route is not durable
+        """
+        address = Address.parse(query.route)
+        require_admin(self._trust.book, sender, "purge a durable route", (address.text,))
+        await self._catalog.lead()
+        state = self._stored.state(address.text)
+        if state is None or address.placeholders:
+            raise WiringError(f"{address.short} is not a durable route", item=address.short)
+        async with self._keeper.checked(address.text) as ledger:
+            if address.text in ledger.routes:
+                await ledger.trim(
+                    address.text, (await self._stream.info(ledger.head.stream)).state.last_seq + 1
+                )
+                await ledger.remove(address.text)
+        return Purged(address.short, state.events, state.size_bytes)
+
+    async def store(self, sender: Identity, query: Nothing) -> StoreSummary:
+        """Answer `durable_store`: the stream's settings and size."""
+        require_action(self._trust.book, sender, Action.META_READ, "see the store")
+        name = await self._stream.find()
+        head = self._catalog.head()
+        routes = len(self._catalog.routes())
+        losses = head.losses if head else 0
+        if name is None:
+            return StoreSummary(routes, losses)
+        info = await self._stream.info(name)
+        return StoreSummary(
+            routes,
+            losses,
+            stream=name,
+            replicas=info.settings.num_replicas,
+            max_bytes=info.settings.max_bytes,
+            size_bytes=info.state.size_bytes,
+            away=tuple(info.replicas_away),
+        )
+
+
+def _check_fits(query: Declare, token: Token, known: RouteRecord) -> None:
+    if (query.contract == "latest") != (known.contract == "latest") and not is_mirror(query.route):
+        stored_with = "latest=True" if known.contract == "latest" else "keep="
+        declared_with = "latest=True" if query.contract == "latest" else "keep="
+        raise WiringError(
+            f"{query.route} is stored with {stored_with}, but declared with {declared_with}",
+            fix="declare it as it is stored, or remove its events with `meshfold route purge`",
+            item=query.route,
+        )
+    if known.election not in ("", token.election):
+        raise WiringError(
+            f"{query.route} is written by the leader of {known.election}",
+            fix="share it with that election's token",
+            item=query.route,
+        )
+    if token.number < known.token:
+        raise Fenced(
+            f"{query.route} has a writer with token {known.token}, which is newer than {token.number}",
+            name=known.election,
+            token=token.number,
+            highest=known.token,
+        )

@@ -1,0 +1,87 @@
+"""`HeldEntries`: the last entries of writers that did not own their routes. They wait a moment before they count as foreign.
+
+Invariant: each entry is either released to its writer's next accepted entry, or becomes a foreign message.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from meshfold_core.model.address import Address
+from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.store.entry import Label
+from meshfold_mesh.store.entry_reader import StreamMessage
+from meshfold_mesh.voter.store.foreign import ForeignMessages
+from meshfold_security.stored import DIGESTS_MAX
+
+__all__ = ("HeldEntries", "HeldEntry", "Place")
+
+#: If a writer owns its route again, its entries of this time before are signed, too. It may not have noticed the revocation, and
+#: would store them again behind later ones. So the entries of a former owner are removed only after this time.
+REGRANTED_NS: Final = 2 * 10**9
+
+
+class Place(NamedTuple):
+    """Where another leader can continue to count. See `Head`."""
+
+    counted: Anchor
+    after_ms: int
+
+
+class HeldEntry(NamedTuple):
+    """An entry of a former owner, which waits for its removal."""
+
+    message: StreamMessage
+    label: Label
+    before: Place
+    #: by the clock of the event loop
+    remove_at: float
+
+
+class HeldEntries:
+    """At most `DIGESTS_MAX` entries for each route and writer, oldest first.
+
+    :param now_s: returns the time of the event loop
+    """
+
+    def __init__(self, foreign: ForeignMessages, now_s: Callable[[], float]) -> None:
+        self._foreign = foreign
+        self._now_s = now_s
+        self._held: dict[tuple[Address, bytes], deque[HeldEntry]] = {}
+
+    def hold(self, key: tuple[Address, bytes], message: StreamMessage, label: Label, before: Place) -> None:
+        """Keep an entry for `REGRANTED_NS`."""
+        held = self._held.setdefault(key, deque())
+        if len(held) >= DIGESTS_MAX:
+            self._give_up_oldest(held)
+        held.append(HeldEntry(message, label, before, self._now_s() + REGRANTED_NS / 1e9))
+
+    def just_before(self, key: tuple[Address, bytes], time_ns: int) -> list[HeldEntry]:
+        """Return the entries of a writer that were stored within `REGRANTED_NS` before a time. Give up older ones."""
+        held = self._held.get(key, deque())
+        while held and held[0].message.time_ns < time_ns - REGRANTED_NS:
+            self._give_up_oldest(held)
+        return list(held)
+
+    def release(self, key: tuple[Address, bytes]) -> None:
+        """Forget the entries of a writer, because they were accepted."""
+        self._held.pop(key, None)
+
+    def expire(self) -> None:
+        """Give up the entries whose time is over."""
+        for key, held in list(self._held.items()):
+            while held and held[0].remove_at <= self._now_s():
+                self._give_up_oldest(held)
+            if not held:
+                del self._held[key]
+
+    def earliest(self) -> Place | None:
+        """The place before the first entry that is held. Call it after `expire`."""
+        places = (held[0].before for held in self._held.values())
+        return min(places, key=lambda place: place.counted.seq, default=None)
+
+    def _give_up_oldest(self, held: deque[HeldEntry]) -> None:
+        message = held.popleft().message
+        self._foreign.add(message.seq, message.subject)

@@ -1,0 +1,320 @@
+"""`Ledger`: the leading voter's account of one generation of the stream. It counts, countersigns and removes messages.
+
+A message is counted only if its writer was entitled to store it, and had room for it. All others are foreign: they are removed, and push nothing out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import OrderedDict
+from typing import Final
+
+from msgspec import structs
+
+from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.model.address import Address
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.replicas import member_of
+from meshfold_mesh.protocol.site_names import is_mirror
+from meshfold_mesh.protocol.store import Declared, Quota
+from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.store.entry import LABEL_HEADER, Label, ticket_for
+from meshfold_mesh.store.entry_reader import StreamMessage
+from meshfold_mesh.voter.store.attester import Attester
+from meshfold_mesh.voter.store.catalog import StoreCatalog, StreamHead
+from meshfold_mesh.voter.store.foreign import ForeignMessages
+from meshfold_mesh.voter.store.held_entries import HeldEntries, Place
+from meshfold_mesh.voter.store.owners import Owners
+from meshfold_mesh.voter.store.quotas import Quotas
+from meshfold_mesh.voter.store.revocation_times import RevocationTimes
+from meshfold_mesh.voter.store.route_usages import RouteUsages
+from meshfold_mesh.voter.store.store_times import StoreTimes
+from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.usage import RouteUsage
+
+__all__ = ("Ledger",)
+
+#: Bytes that the server stores with each message, besides subject, headers and data.
+MESSAGE_BYTES: Final = 34
+#: Headers of a message with a label: that, its size, and the expected stream.
+HEADERS: Final = frozenset((LABEL_HEADER, "Nats-Msg-Size", "Nats-Expected-Stream"))
+#: Routes that are checked at once.
+AT_ONCE: Final = 64
+#: Routes whose entries one check of the stream compares. Each takes a call.
+CHECKED_MAX: Final = 256
+#: While nothing is stored, the head is saved again after this time.
+IDLE_HEAD_MS: Final = 600_000
+#: Entries from other sites whose digests are remembered, so that `lacks` need not fetch them.
+MIRRORED_MAX: Final = 4096
+
+
+class Ledger:
+    """Valid while this voter leads in `term`, and the broker loses nothing."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        subjects: Subjects,
+        records: Records,
+        catalog: StoreCatalog,
+        stream: StoreStream,
+        revocations: RevocationTimes,
+        head: StreamHead,
+        term: int,
+    ) -> None:
+        self._clock = me.clock
+        self._catalog = catalog
+        self._stream = stream
+        self.head = head
+        self.term = term
+        self.routes = catalog.routes()
+        self._usages = RouteUsages(subjects, catalog, stream, head, self.routes)
+        #: the last message that was counted, and the last one up to which all attestations are stored
+        self.counted = self.signed = head.counted
+        #: up to here, all foreign messages are removed as well
+        self._settled = Place(head.counted, head.after_ms)
+        self._times = StoreTimes(head.after_ms)
+        self._owners = Owners(me.clock, trust.directory, trust.book, trust.starts, catalog, revocations)
+        self._attester = Attester(
+            me, trust.directory, subjects, catalog, stream, head, self.routes, self.declared
+        )
+        self._mirrored: OrderedDict[int, bytes] = OrderedDict()
+        self._addresses: dict[str, Address] = {}
+        self._foreign = ForeignMessages(
+            me.name, records.audit, records.refusals, catalog, stream, head.stream, term
+        )
+        self._held = HeldEntries(self._foreign, asyncio.get_running_loop().time)
+        #: the routes that this round of checks has not reached
+        self._unchecked: list[str] = []
+        #: whether `settle` should not wait for its time
+        self.urgent = False
+        #: whether the stream has entries that cannot be read
+        self.damaged = False
+
+    @property
+    def saved_seq(self) -> int:
+        """The last message that the control log has counted. The next leader notices a loss only up to here."""
+        head = self._catalog.head()
+        return head.counted.seq if head is not None and head.generation == self.head.generation else 0
+
+    def usage(self, address: str) -> RouteUsage:
+        """The usage of a route."""
+        return self._usages.of(address)
+
+    @property
+    def quotas(self) -> Quotas:
+        """What each node uses, and may use."""
+        return self._usages.quotas
+
+    def quota(self, node: str) -> Quota:
+        """What a node needs to stay within its quota."""
+        quotas = self.quotas
+        return Quota(
+            self.head.generation,
+            self.counted.seq,
+            quotas.used[member_of(node)],
+            quotas.limit_bytes(member_of(node)),
+            quotas.credit_bytes,
+        )
+
+    def declared(self, address: str, writer: bytes) -> Declared:
+        """What a writer needs to store entries of a route."""
+        return Declared(
+            self.head.stream, self.head.generation, ticket_for(self.routes[address].secret, writer)
+        )
+
+    def last_run(self, address: str, writer: bytes) -> int:
+        """The highest run in the labels that a writer has used on a route."""
+        labels = self.usage(address).labels
+        return max((run for sender, (run, _) in labels.items() if sender.endswith(writer)), default=0)
+
+    async def count(self, message: StreamMessage) -> None:
+        """Count the next message of the stream, of which only the headers are here. Raises as `StoreStream`, and has not counted it then."""
+        self._times.reach(message.seq - 1)
+        if not await self._count(message):
+            self._foreign.add(message.seq, message.subject)
+        self.counted = message.anchor
+        self.urgent |= self._foreign.is_due
+
+    async def _count(self, message: StreamMessage) -> bool:
+        """Return False if the message is to be removed at once."""
+        *prefix, address = message.subject.split(".", 4)
+        label = self._label(message, address)
+        if label is None:
+            return False
+        kind = prefix[2]
+        if kind == "sc":
+            return label.writer in self._attester.signers and self._add(address, kind, message, label)
+        if kind == "s" and message.subject != self._stream.entries_subject(address):
+            return False
+        if address not in self._addresses:
+            self._addresses[address] = Address.parse(address)
+        key = (self._addresses[address], label.writer)
+        is_refused_copy = self._owners.is_refused_copy(label)
+        owned = not is_refused_copy and self._owners.owned(*key, self._times.stored_ms(message.time_ns))
+        if owned and self._has_room(address, message, label):
+            return self._accept(key, kind, message, label)
+        was_accepted = (
+            message.time_ns <= self.head.cleaned_ns or message.seq <= await self._attester.last_signed(key)
+        )
+        if address not in self.routes:
+            return False  # It was purged meanwhile.
+        if was_accepted and owned:
+            # It may be confirmed, so it stays beyond any quota.
+            return self._accept(key, kind, message, label)
+        if was_accepted:
+            # It gets no new attestation, because only the broker says that it is the same message.
+            return self._add(address, kind, message, label)
+        if owned or is_refused_copy or kind != "s":
+            return False
+        self._held.hold(key, message, label, self._place())
+        return True
+
+    def _has_room(self, address: str, message: StreamMessage, label: Label) -> bool:
+        """Whether a message is counted already, or its writer's quota admits it."""
+        node = self._usages.name_of(address, label.writer)
+        return message.seq <= self.usage(address).last_seq or self.quotas.admit(node, _size_of(message))
+
+    def _label(self, message: StreamMessage, address: str) -> Label | None:
+        """Return the label of a message, or None if no writer of the route has made one for it."""
+        record = self.routes.get(address)
+        headers = message.headers
+        size = headers.get("Nats-Msg-Size", "")
+        if record is None or not (size.isdecimal() and len(size) < 10):
+            return None
+        # The server appends the size. After an unfinished line it is part of another header, and `size` is the writer's word.
+        stream = self.head.stream
+        if not headers.keys() <= HEADERS or headers.get("Nats-Expected-Stream", stream) != stream:
+            return None
+        return Label.check(headers.get(LABEL_HEADER, ""), record.secret, message.subject, int(size))
+
+    def _add(
+        self, address: str, kind: str, message: StreamMessage, label: Label, more_bytes: int = 0
+    ) -> bool:
+        """Add a message to the usage of its route, unless that has it. Return False if it is a copy of an earlier one."""
+        usage = self.usage(address)
+        if message.seq <= usage.last_seq or message.seq < usage.floor_seq:
+            return True
+        sender = kind.encode() + label.writer
+        if (label.run, label.number) <= usage.labels.get(sender, (0, 0)):
+            return False
+        usage.labels[sender] = label.run, label.number
+        retention = self.routes[address].retention
+        events = label.events if kind == "s" else None
+        payer = _attested_writer(message, label) if kind == "sc" else label.writer
+        self._usages.add(address, payer, message.anchor, _size_of(message) + more_bytes, events)
+        self.urgent |= usage.limited_bytes > retention.size_bytes * 9 // 8
+        return True
+
+    def _accept(self, key: tuple[Address, bytes], kind: str, message: StreamMessage, label: Label) -> bool:
+        """Count a message of an owner. An entry gets an attestation, and so do those that were refused just before it."""
+        address = key[0].text
+        if kind != "s":
+            return self._add(address, kind, message, label)
+        held = self._held.just_before(key, message.time_ns)
+        if not self._add(address, kind, message, label, sum(_size_of(entry.message) for entry in held)):
+            return False
+        self._held.release(key)
+        entries = [(entry.message.seq, entry.label.digest) for entry in held]
+        entries.append((message.seq, label.digest))
+        self._attester.add(key, entries)
+        if is_mirror(address):
+            self._mirrored[message.seq] = label.digest
+            if len(self._mirrored) > MIRRORED_MAX:
+                self._mirrored.popitem(last=False)
+        return True
+
+    async def settle(self) -> None:
+        """Remove foreign messages and what exceeds a size or count, then store the attestations that are due."""
+        self.urgent = False
+        self._held.expire()
+        await self._foreign.remove(self.routes)
+        await self.expire(self._usages.unsaved, 0)
+        await self._attester.sign_all()
+        self.signed = self.counted
+        self._settled = self._held.earliest() or self._place()
+
+    def _place(self) -> Place:
+        return Place(self.counted, self._times.after_ms)
+
+    async def expire(self, addresses: set[str], now_ns: int) -> None:
+        """See `RouteUsages.expire`."""
+        await self._usages.expire(addresses, now_ns)
+
+    async def trim(self, address: str, before_seq: int, mark: int = 0) -> None:
+        """See `RouteUsages.trim`."""
+        await self._usages.trim(address, before_seq, mark)
+
+    async def remove(self, address: str) -> None:
+        """Forget a route whose messages were removed."""
+        await self._catalog.remove(address)
+        del self.routes[address]
+        self._usages.forget(address)
+        self._addresses.pop(address, None)
+
+    async def save(self) -> None:
+        """Save the usages and the head, so that the next leader continues here."""
+        await self._usages.save()
+        counted, after_ms = self._settled
+        if counted != self.head.counted or abs(after_ms - self.head.after_ms) >= IDLE_HEAD_MS:
+            self.head = structs.replace(self.head, counted=counted, after_ms=after_ms)
+        await self._catalog.put_head(self.head)
+
+    async def lacks(self, address: str, seq: int, digest: bytes) -> bool:
+        """Whether an entry that the broker acknowledged was lost before it was counted. `is_intact` finds later losses."""
+        if self._mirrored.get(seq) == digest:
+            return False
+        message = await self._stream.message(self.head.stream, seq=seq)
+        if message is not None:
+            return hashlib.sha256(message.data).digest() != digest
+        return address not in self.routes or seq >= self.usage(address).floor_seq
+
+    async def is_intact(self, address: str | None) -> bool:
+        """Whether the stream has the last message that was counted, and the entries of a route; with None, of the next routes in turn."""
+        name = self.head.stream
+        counted = self.counted
+        asked_ms = self._clock.now_ms()
+        info = await self._stream.info(name)
+        if self.damaged or info.state.last_seq < counted.seq:
+            return False
+        self.quotas.stream_limit_bytes = max(0, info.settings.max_bytes or 0)
+        self._times.observe(info, asked_ms, self._clock.now_ms())
+        self._times.reach(counted.seq)
+        if not await self._has_entries(self._next_to_check() if address is None else [address]):
+            return False
+        message = await self._stream.message(name, seq=counted.seq) if counted.seq else None
+        return message is None or message.time_ns == counted.time_ns
+
+    def _next_to_check(self) -> list[str]:
+        addresses = self._unchecked or list(self.routes)
+        self._unchecked = addresses[CHECKED_MAX:]
+        return addresses[:CHECKED_MAX]
+
+    async def _has_entries(self, addresses: list[str]) -> bool:
+        async def has_entries(address: str) -> bool:
+            expected = self.usage(address).entries if address in self.routes else 0
+            return not expected or await self._stream.entries(self.head.stream, address) >= expected
+
+        for start in range(0, len(addresses), AT_ONCE):
+            if not all(await all_of(map(has_entries, addresses[start : start + AT_ONCE]))):
+                return False
+        return True
+
+
+def _size_of(message: StreamMessage) -> int:
+    """The bytes that a message with a valid label takes in the stream. The header with its size is not stored."""
+    size = message.headers["Nats-Msg-Size"]
+    headers_bytes = message.headers_bytes - len(f"Nats-Msg-Size: {size}\r\n")
+    return MESSAGE_BYTES + len(message.subject.encode()) + headers_bytes + int(size)
+
+
+def _attested_writer(message: StreamMessage, label: Label) -> bytes:
+    """The writer whose entries an attestation names; its signer if the subject names none."""
+    try:
+        return bytes.fromhex(message.subject.split(".")[3][:16])
+    except ValueError:
+        return label.writer

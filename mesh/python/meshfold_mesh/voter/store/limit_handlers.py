@@ -1,0 +1,146 @@
+"""Answers the queries about the limits of the store: the quotas of nodes, and the retention that an operator sets."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable
+from typing import Final
+
+from msgspec import structs
+
+from meshfold_core.errors import TooLarge, WiringError
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.authorization import require_admin
+from meshfold_mesh.protocol.call import Nothing
+from meshfold_mesh.protocol.site_names import account_of
+from meshfold_mesh.protocol.store import (
+    DURABLE_KEEP,
+    DURABLE_QUOTA,
+    DURABLE_SET_QUOTA,
+    DURABLE_USAGE,
+    AskGeneration,
+    Keep,
+    NodeUsage,
+    Quota,
+    Retention,
+    SetQuota,
+    StoreUsage,
+)
+from meshfold_mesh.rpc.responder import Handlers
+from meshfold_mesh.voter.store.catalog import StoreCatalog, is_compacted
+from meshfold_mesh.voter.store.gauge import Gauge
+from meshfold_mesh.voter.store.keeper import StreamKeeper
+from meshfold_mesh.voter.store.quotas import Quotas
+from meshfold_security import GrantBook, Identity
+
+__all__ = ("LimitHandlers",)
+
+#: Nodes with a fixed quota, and other nodes in one answer.
+FIXED_MAX: Final = 256
+LISTED_MAX: Final = 1024
+
+
+class LimitHandlers:
+    """The limits of the store, at the voter that leads.
+
+    :param require: returns the address of a route if a node owns it, or may take an action
+    """
+
+    def __init__(
+        self,
+        book: GrantBook,
+        handlers: Handlers,
+        catalog: StoreCatalog,
+        keeper: StreamKeeper,
+        gauge: Gauge,
+        require: Callable[[Identity, Action, str], Address],
+    ) -> None:
+        self._book = book
+        self._catalog = catalog
+        self._keeper = keeper
+        self._gauge = gauge
+        self._require = require
+        handlers.serve(DURABLE_QUOTA, self.quota)
+        handlers.serve(DURABLE_USAGE, self.usage)
+        handlers.serve(DURABLE_SET_QUOTA, self.set_quota)
+        handlers.serve(DURABLE_KEEP, self.keep)
+
+    async def quota(self, sender: Identity, query: AskGeneration) -> Quota:
+        """Answer `durable_quota`, for a writer whose credit is used up."""
+        self._require(sender, Action.OWN, query.route)
+        ledger = await self._keeper.ledger()
+        if not ledger.quotas.measured_bytes:
+            await self._gauge.measure_if_due(ledger)
+        return ledger.quota(account_of(query.route, sender.name))
+
+    async def usage(self, sender: Identity, query: Nothing) -> StoreUsage:
+        """Answer `durable_usage`: the nodes that use most, and all with a fixed quota."""
+        require_admin(self._book, sender, "see who uses the store")
+        ledger = await self._keeper.ledger()
+        await self._gauge.measure_if_due(ledger)
+        quotas = ledger.quotas
+        largest = heapq.nlargest(LISTED_MAX, sorted(quotas.used), key=quotas.used.__getitem__)
+        nodes = [_usage_of(quotas, node) for node in dict.fromkeys((*largest, *quotas.fixed))]
+        return StoreUsage(quotas.pool_bytes, quotas.used.total(), nodes)
+
+    async def set_quota(self, sender: Identity, query: SetQuota) -> NodeUsage:
+        """Answer `durable_set_quota`. It removes no events.
+
+        :raises TooLarge: if the fixed quotas would not fit into the store, or be too many
+        """
+        require_admin(self._book, sender, "set a quota")
+        await self._gauge.measure_if_due(await self._keeper.ledger())
+        async with self._keeper.checked(None) as ledger:
+            quotas = ledger.quotas
+            fixed = {node: size_bytes for node, size_bytes in quotas.fixed.items() if node != query.node}
+            if query.size_bytes is not None:
+                left_bytes = max(0, quotas.pool_bytes - sum(fixed.values()))
+                if query.size_bytes > left_bytes or len(fixed) >= FIXED_MAX:
+                    raise TooLarge(
+                        f"{left_bytes} bytes of the store are left for fixed quotas, of at most {FIXED_MAX} nodes",
+                        fix="lower another one (see `meshfold store usage`), or give the broker more space",
+                        item=query.node,
+                    )
+                fixed[query.node] = query.size_bytes
+            await self._catalog.put_fixed_quotas(fixed)
+            quotas.fixed = fixed
+            return _usage_of(quotas, query.node)
+
+    async def keep(self, sender: Identity, query: Keep) -> Retention:
+        """Answer `durable_keep`: an administrator pins the retention of a route, or unpins it.
+
+        :raises WiringError: if the route is not durable, or holds a state
+        """
+        address = Address.parse(query.route)
+        require_admin(self._book, sender, "set the retention of a route", (address.text,))
+        await self._catalog.lead()
+        _check_keepable(address, self._catalog)
+        async with self._keeper.checked(address.text) as ledger:
+            _check_keepable(address, self._catalog)
+            known = ledger.routes[address.text]
+            retention = Retention(*structs.astuple(query.retention or known.retention))
+            if retention.size_bytes < known.retention.size_bytes:
+                usage = ledger.usage(address.text)
+                usage.mark_coarse()
+                await self._catalog.put_usage(address.text, usage)
+            record = structs.replace(known, retention=retention, pinned=query.retention is not None)
+            await self._catalog.put_route(address.text, record)
+            ledger.routes[address.text] = record
+            return retention
+
+
+def _usage_of(quotas: Quotas, node: str) -> NodeUsage:
+    return NodeUsage(node, quotas.used[node], quotas.limit_bytes(node), node in quotas.fixed)
+
+
+def _check_keepable(address: Address, catalog: StoreCatalog) -> None:
+    record = catalog.route(address.text)
+    if record is None:
+        raise WiringError(f"{address.short} is not a durable route", item=address.short)
+    if is_compacted(address.text, record):
+        raise WiringError(
+            f"{address.short} holds a state, of which a shorter retention would remove parts",
+            fix="its writer removes what is not needed; `meshfold route purge` removes all of it",
+            item=address.short,
+        )

@@ -1,0 +1,102 @@
+"""`Quotas`: how many bytes of the store each node may use. Nodes are known by their names.
+
+A node is *charged* for what it has in the stream. Its *quota* is half of the space that the others leave, or the `store` of its role.
+A node without a role has a small share. An operator can *fix* a quota instead, which is then kept free for its node.
+
+The broker takes an entry before any voter sees it. So a writer stops by itself at its quota, and stores at most its *credit* beyond what
+the voters have counted. A node that goes on uses up its *overdraft*, and then its messages are removed.
+
+Invariant: the overdraft is larger than the credit, so nothing is removed of a node that follows the rules.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from meshfold_mesh.protocol.store import CREDIT_BYTES
+
+__all__ = ("Quotas", "fair_share")
+
+#: The credit is this part of the capacity.
+CREDIT_PARTS: Final = 32
+#: The capacity that is assumed until it is measured.
+UNMEASURED_BYTES: Final = CREDIT_PARTS * CREDIT_BYTES
+
+
+def fair_share(pool: int, used_by_others: int) -> int:
+    """Return how much of a pool one node may use. It leaves as much free as it takes, so there is some for the next one."""
+    return max(0, pool - used_by_others) // 2
+
+
+class Quotas:
+    """The quotas of one ledger.
+
+    :param measured_bytes: what the server can hold; 0 if that is not known
+    :param fixed: the fixed quotas by node
+    :param by_rules: as `RulesLog.store_limit_bytes`
+    """
+
+    def __init__(
+        self, measured_bytes: int, fixed: dict[str, int], by_rules: Callable[[str, int], tuple[int, bool]]
+    ) -> None:
+        self._by_rules = by_rules
+        self.measured_bytes = measured_bytes
+        self.fixed = fixed
+        #: the limit that an operator has set on the stream; 0 if there is none
+        self.stream_limit_bytes = 0
+        self.used: Counter[str] = Counter()
+        self._used_bytes = 0
+        self._overdrawn: Counter[str] = Counter()
+
+    @property
+    def capacity_bytes(self) -> int:
+        """What the stream can hold."""
+        return self.stream_limit_bytes or self.measured_bytes or UNMEASURED_BYTES
+
+    @property
+    def pool_bytes(self) -> int:
+        """The space for all quotas. The rest is for overdrafts, and for foreign messages until they are removed."""
+        return self.capacity_bytes * 7 // 8
+
+    @property
+    def credit_bytes(self) -> int:
+        """What a node may store beyond the last message that was counted."""
+        return self.capacity_bytes // CREDIT_PARTS
+
+    def charge(self, node: str, size_bytes: int) -> None:
+        """Charge a node for a message."""
+        self.used[node] += size_bytes
+        self._used_bytes += size_bytes
+
+    def refund(self, sizes: Mapping[str, int]) -> None:
+        """Give nodes the bytes of removed messages back."""
+        for node, size_bytes in sizes.items():
+            self.charge(node, -size_bytes)
+            if not self.used[node]:
+                del self.used[node]
+                del self._overdrawn[node]
+
+    def limit_bytes(self, node: str) -> int:
+        """The quota of a node, as it is now."""
+        if node in self.fixed:
+            return self.fixed[node]
+        kept_free = sum(max(0, size_bytes - self.used[name]) for name, size_bytes in self.fixed.items())
+        pool_bytes = self.pool_bytes - kept_free
+        others_bytes = self._used_bytes - self.used[node]
+        limit_bytes, is_stated = self._by_rules(node, self.pool_bytes)
+        return min(
+            limit_bytes,
+            max(0, pool_bytes - others_bytes) if is_stated else fair_share(pool_bytes, others_bytes),
+        )
+
+    def admit(self, node: str, size_bytes: int) -> bool:
+        """Whether a node's next message may stay. Beyond its quota, the message is taken from its overdraft."""
+        if self.used[node] + size_bytes <= self.limit_bytes(node):
+            del self._overdrawn[node]
+            return True
+        if self._overdrawn[node] + size_bytes > 2 * self.credit_bytes + CREDIT_BYTES:
+            return False
+        self._overdrawn[node] += size_bytes
+        return True

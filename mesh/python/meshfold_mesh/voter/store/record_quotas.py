@@ -1,0 +1,141 @@
+"""`RecordQuotas`: how much of the voters' memory each member can fill with the records of its routes, writers, readers and tasks.
+
+Each record is charged to an *account*: a member together with its replicas, or `@SITE` for the routes of another site. An account may use
+half of what the others leave: of the bytes, of the routes and of the readers. A member without a role gets at most `NO_ROLE_BYTES`.
+
+The charges follow from the records alone, so they are the same after a restart and at the next leader. An account at its quota can still
+declare and update what it has.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Generator
+from typing import Final, NamedTuple
+
+import msgspec
+
+from meshfold_consensus import RaftLog
+from meshfold_core.errors import TooLarge
+from meshfold_mesh.protocol.paging import ROUTES_MAX
+from meshfold_mesh.protocol.replicas import member_of
+from meshfold_mesh.protocol.site_names import account_of
+from meshfold_mesh.protocol.store import Writer
+from meshfold_mesh.voter.rules_log import RulesLog
+from meshfold_mesh.voter.store.catalog import PREFIX, RouteRecord, TaskRecord
+from meshfold_mesh.voter.store.quotas import fair_share
+from meshfold_security import Identity
+
+__all__ = ("RecordQuotas", "account_for")
+
+#: What all accounts together can have. With its copies and caches, a record takes up to seven times its size in the leader's memory.
+POOL_BYTES: Final = 128 * 1024 * 1024
+READERS_MAX: Final = 32_768
+NO_ROLE_BYTES: Final = 6 * 1024 * 1024
+#: The charge for a route without its schemas, for a task, and for each of its inputs. Their counters vary in size.
+ROUTE_BYTES: Final = 512
+READER_BYTES: Final = 512
+INPUT_BYTES: Final = 128
+#: Up to this size the record of a writer is always replaced, because renewed grants must not stop it.
+WRITER_BYTES: Final = 4096
+
+
+class _Charge(NamedTuple):
+    account: str
+    #: `bytes`, `routes` or `readers`
+    resource: str
+    amount: int
+
+
+def account_for(address: str, node: str) -> str:
+    """Return the account that pays for what a node declares about a route."""
+    return account_of(address, member_of(node))
+
+
+def _charges(key: str, value: bytes) -> list[_Charge]:
+    """Return what a record below `PREFIX` costs."""
+    kind, _, name = key.removeprefix(PREFIX).partition("/")
+    if kind == "route":
+        route = msgspec.msgpack.decode(value, type=RouteRecord)
+        schemas_bytes = sum(map(len, (*route.schemas, route.outline)))
+        return [
+            _Charge(route.founder, "routes", 1),
+            _Charge(route.payer, "bytes", ROUTE_BYTES + schemas_bytes),
+        ]
+    if kind == "writer":
+        writer = Identity.parse(msgspec.msgpack.decode(value, type=Writer).identity)
+        return [_Charge(account_for(name.rpartition("/")[0], writer.name), "bytes", len(key) + len(value))]
+    if kind == "consumer":
+        task = msgspec.msgpack.decode(value, type=TaskRecord)
+        member = member_of(task.node)
+        size_bytes = READER_BYTES + sum(INPUT_BYTES + len(route) for route in task.routes)
+        return [_Charge(member, "readers", 1), _Charge(member, "bytes", size_bytes)]
+    return []
+
+
+class RecordQuotas:
+    """The accounts, as far as this voter has applied the log."""
+
+    def __init__(self, log: RaftLog, rules: RulesLog) -> None:
+        self._log = log
+        self._rules = rules
+        #: by account and resource, and by resource. Both include the records that are being written
+        self._used: Counter[tuple[str, str]] = Counter()
+        self._totals: Counter[str] = Counter()
+        log.state.observe(PREFIX, lambda key, value, times: self._add(_charges(key, value), times))
+
+    def _add(self, charges: list[_Charge], times: int) -> None:
+        for account, resource, amount in charges:
+            self._totals[resource] += times * amount
+            self._used[account, resource] += times * amount
+            if not self._used[account, resource]:
+                del self._used[account, resource]
+
+    @contextlib.contextmanager
+    def reserved(self, *records: tuple[str, object]) -> Generator[None]:
+        """Reserve space for records until they are written: for all of them, or for none.
+
+        :param records: each with its key below `PREFIX`
+        :raises TooLarge: if an account would exceed its quota
+        """
+        growth: Counter[tuple[str, str]] = Counter()
+        for name, record in records:
+            key = PREFIX + name
+            value = msgspec.msgpack.encode(record)
+            known = self._log.state.values.get(key)
+            if known is not None and isinstance(record, Writer) and len(value) <= WRITER_BYTES:
+                continue
+            for account, resource, amount in _charges(key, value):
+                growth[account, resource] += amount
+            for account, resource, amount in () if known is None else _charges(key, known.value):
+                growth[account, resource] -= amount
+        charges = [_Charge(*whose, amount) for whose, amount in growth.items() if amount > 0]
+        for charge in charges:
+            self._check(charge)
+        self._add(charges, 1)
+        try:
+            yield
+        finally:
+            self._add(charges, -1)
+
+    def _check(self, charge: _Charge) -> None:
+        account, resource, amount = charge
+        used = self._used[account, resource]
+        pool = {"bytes": POOL_BYTES, "routes": ROUTES_MAX, "readers": READERS_MAX}[resource]
+        limit = fair_share(pool, self._totals[resource] - used)
+        reason = f"a member and its replicas may use half of what the others leave of {pool}"
+        fix = "use keys instead of routes, or remove unused ones with `meshfold route purge` and `meshfold consumer forget`"
+        if resource == "bytes" and limit > NO_ROLE_BYTES and not self._rules.is_trusted(account):
+            limit = NO_ROLE_BYTES
+            reason = "that is the quota of a member without a role, and its replicas"
+            fix = f"give {account} a role in rules.toml, {fix}"
+        if used + amount > limit:
+            what = {"bytes": "bytes of records", "routes": "durable routes", "readers": "durable consumers"}[
+                resource
+            ]
+            raise TooLarge(
+                f"{account} would have {used + amount} {what} at the voters, and may have {limit}: {reason}",
+                fix=fix,
+                item=account,
+            )

@@ -1,0 +1,129 @@
+"""`RouteUsages`: what each route has in the stream, and the removal of what exceeds its retention.
+
+Invariant: the stream has at least what the saved usages say. So a usage is saved before its messages are removed, and a stream
+that has less has lost data. The quotas are charged with the sum of all usages.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Mapping
+from typing import Final
+
+from meshfold_core.concurrency.tasks import all_of
+from meshfold_mesh.protocol.replicas import member_of
+from meshfold_mesh.protocol.site_names import account_of, is_mirror
+from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.voter.store.catalog import RouteRecord, StoreCatalog, StreamHead
+from meshfold_mesh.voter.store.quotas import Quotas
+from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.usage import RouteUsage
+from meshfold_security import Identity
+
+__all__ = ("RouteUsages",)
+
+#: Usages that are saved at once.
+AT_ONCE: Final = 64
+#: Writers whose names are remembered.
+NAMES_MAX: Final = 16_384
+
+
+class RouteUsages:
+    """The usages of one ledger.
+
+    :param routes: the ledger's routes, as they change
+    """
+
+    def __init__(
+        self,
+        subjects: Subjects,
+        catalog: StoreCatalog,
+        stream: StoreStream,
+        head: StreamHead,
+        routes: Mapping[str, RouteRecord],
+    ) -> None:
+        self._subjects = subjects
+        self._catalog = catalog
+        self._stream = stream
+        self._head = head
+        self._routes = routes
+        self._usages: dict[str, RouteUsage] = {}
+        #: the routes whose usages have changed since they were saved
+        self.unsaved: set[str] = set()
+        #: an earlier leader may have ended between saving and purging
+        self._unpurged = set(routes)
+        self._names: dict[bytes, str] = {}
+        self.quotas = Quotas(
+            catalog.capacity_bytes(), catalog.fixed_quotas(), catalog.rules.store_limit_bytes
+        )
+        for address in routes:
+            for node, size_bytes in self.of(address).charges.items():
+                self.quotas.charge(node, size_bytes)
+
+    def of(self, address: str) -> RouteUsage:
+        """The usage of a route."""
+        if address not in self._usages:
+            self._usages[address] = self._catalog.usage(address, self._head.generation)
+        return self._usages[address]
+
+    def name_of(self, address: str, tag: bytes) -> str:
+        """The name of a writer of a route, under which it is charged. For a replica, that of its member; for a link, that of the site."""
+        if is_mirror(address):
+            return account_of(address, "")
+        if tag not in self._names:
+            writer = self._catalog.writer(address, tag)
+            if writer is None:
+                return tag.hex()
+            if len(self._names) >= NAMES_MAX:
+                self._names.clear()
+            self._names[tag] = member_of(Identity.parse(writer.identity).name)
+        return self._names[tag]
+
+    def add(self, address: str, tag: bytes, at: Anchor, size_bytes: int, events: int | None) -> None:
+        """Count a message of a route, and charge a writer for it. See `RouteUsage.add`."""
+        usage = self.of(address)
+        node = self.name_of(address, tag)
+        usage.add(at, size_bytes, events, self._routes[address].retention)
+        usage.charges[node] = usage.charges.get(node, 0) + size_bytes
+        self.quotas.charge(node, size_bytes)
+        self.unsaved.add(address)
+
+    async def expire(self, addresses: set[str], now_ns: int) -> None:
+        """Remove what is beyond the retention of these routes at a time."""
+        for address in addresses:
+            usage = self.of(address)
+            if usage.expire(self._routes[address].retention, now_ns):
+                self.quotas.refund(usage.refund())
+                self._unpurged.add(address)
+        for address in sorted(self._unpurged):
+            await self._purge(address)
+
+    async def trim(self, address: str, before_seq: int, mark: int = 0) -> None:
+        """Remove the messages of a route before a number."""
+        usage = self.of(address)
+        usage.trim(before_seq)
+        self.quotas.refund(usage.refund())
+        usage.mark = max(usage.mark, mark)
+        self._unpurged.add(address)
+        await self._purge(address)
+
+    async def _purge(self, address: str) -> None:
+        usage = self.of(address)
+        await self._catalog.put_usage(address, usage)
+        pattern = self._subjects.pattern("*", address, own_site=False)
+        await self._stream.purge(self._head.stream, pattern, usage.floor_seq)
+        self._unpurged.discard(address)
+
+    async def save(self) -> None:
+        """Save the usages that have changed."""
+        while some := heapq.nsmallest(AT_ONCE, self.unsaved):
+            await all_of(self._catalog.put_usage(address, self.of(address)) for address in some)
+            self.unsaved.difference_update(some)
+
+    def forget(self, address: str) -> None:
+        """Forget a route whose messages were removed."""
+        if (usage := self._usages.pop(address, None)) is not None:
+            self.quotas.refund(usage.charges)
+        self.unsaved.discard(address)
+        self._unpurged.discard(address)

@@ -1,0 +1,79 @@
+"""The schemas that a durable route has had: which one may follow, and their descriptions for readers."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from meshfold_core.errors import SchemaMismatch
+from meshfold_core.model.address import Address
+from meshfold_core.schema.changes import StepBudget
+from meshfold_core.schema.codec import canonical, identity_of, said
+from meshfold_core.schema.contract import check_successor
+from meshfold_core.schema.descriptor import parse_description
+from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX, outline_of
+from meshfold_mesh.protocol.store import Declare
+
+__all__ = ("admit_schema", "description_of")
+
+#: The descriptions of one route, and their bytes. Beyond these the oldest are forgotten, and readers have to accept those.
+ROUTE_SCHEMAS_MAX: Final = 128
+ROUTE_BYTES_MAX: Final = 32 * 1024
+#: A larger description is listed by its outline.
+LISTED_BYTES_MAX: Final = 4096
+KIND_CHARACTERS_MAX: Final = 64
+
+
+def admit_schema(query: Declare, earlier: tuple[bytes, ...]) -> tuple[tuple[bytes, ...], bytes]:
+    """Return `RouteRecord.schemas` and `RouteRecord.outline` with the schema of a producer.
+
+    :raises SchemaMismatch: if it is no descriptor, or is not compatible with an earlier one of the same version
+    """
+    description = query.description
+    descriptor = _parse(description)
+    route = Address.parse(query.route).short
+    known = {text: parse_description(text) for text in earlier}
+    if query.large_schema_id is not None:
+        _check_new_version(route, descriptor, [old["version"] for old in known.values()])
+        return earlier, outline_of(descriptor)
+    check_successor(route, descriptor, known.values(), StepBudget())
+    schema_id = identity_of(descriptor)
+    others = (text for text, old in known.items() if identity_of(old) != schema_id)
+    kept = (*others, description)[-ROUTE_SCHEMAS_MAX:]
+    while sum(map(len, kept)) > ROUTE_BYTES_MAX:
+        kept = kept[1:]
+    return kept, outline_of(descriptor) if len(description) > LISTED_BYTES_MAX else b""
+
+
+def _parse(description: bytes) -> dict[str, Any]:
+    descriptor = parse_description(description)
+    # Other members get it in answers, so it must not have what their JSON cannot represent.
+    try:
+        is_valid = canonical(msgspec.json.decode(description)) == description
+    except ValueError:
+        is_valid = False
+    if not is_valid or len(descriptor["kind"]) > KIND_CHARACTERS_MAX:
+        raise SchemaMismatch(
+            "not the description of a schema", expected="Schema.description", found=said(description)
+        )
+    return descriptor
+
+
+def _check_new_version(route: str, outline: dict[str, Any], versions: list[int]) -> None:
+    if outline["version"] in versions:
+        name = said(f"{outline['name']} v{outline['version']}")
+        raise SchemaMismatch(
+            f"the description of {name} has more than {DESCRIPTION_BYTES_MAX} bytes,"
+            f" so the voters cannot compare it with the earlier schemas of {route}",
+            fix=f"make it smaller, or declare it with version={max(versions) + 1} and let its readers accept the old one",
+            reason="compat",
+            route=route,
+            expected=f"at most {DESCRIPTION_BYTES_MAX} bytes",
+            found=name,
+        )
+
+
+def description_of(schema_id: bytes, descriptions: tuple[bytes, ...]) -> bytes:
+    """Return the description with an id, or nothing."""
+    return next((text for text in descriptions if identity_of(parse_description(text)) == schema_id), b"")

@@ -1,0 +1,120 @@
+"""`Scrubber`: finds entries that the server counts, but can no longer read.
+
+A server skips a message with a wrong checksum, and tells nobody. So the leading voter reads the headers of a route again: when a reader
+has found a gap, and else a few times a day.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from bisect import bisect_left
+from typing import Final
+
+from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_core.errors import MeshfoldError, StoreDamaged
+from meshfold_core.model.problems import Problems
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.store import Anchor, Following
+from meshfold_mesh.store.entry_reader import EntryReader
+from meshfold_mesh.voter.store.keeper import StreamKeeper
+from meshfold_mesh.voter.store.ledger import Ledger
+from meshfold_mesh.voter.store.stream import StoreStream
+
+__all__ = ("Scrubber",)
+
+#: Seconds between two passes over all routes, and at least between any two passes.
+EVERY_S: Final = 6 * 3600.0
+PAUSE_S: Final = 60.0
+#: So many headers are read between two pauses of so many seconds.
+TURN_MESSAGES: Final = 64
+TURN_S: Final = 0.02
+#: Heartbeats without a message after which no more will come. A replica may be a little behind.
+IDLE_BEATS: Final = 2
+
+
+class Scrubber:
+    """Marks the ledger as damaged if entries are missing. The keeper then begins a new generation."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        connection: BrokerConnection,
+        problems: Problems,
+        keeper: StreamKeeper,
+        stream: StoreStream,
+    ) -> None:
+        self._me = me
+        self._connection = connection
+        self._problems = problems
+        self._keeper = keeper
+        self._stream = stream
+        self._due: set[str] = set()
+        self._wake = asyncio.Event()
+
+    def suspect(self, address: str) -> None:
+        """Check a durable route soon."""
+        self._due.add(address)
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Check routes while this voter leads, until cancelled."""
+        loop = asyncio.get_running_loop()
+        all_at = loop.time() + EVERY_S
+        while True:
+            await wait_for_event(self._wake, all_at - loop.time())
+            self._wake.clear()
+            due = self._due
+            self._due = set()
+            everything = loop.time() >= all_at
+            if (ledger := self._keeper.current) is not None:
+                for address in list(ledger.routes) if everything else sorted(due):
+                    with contextlib.suppress(MeshfoldError):  # The keeper reports a store that does not work.
+                        if address in ledger.routes and not await self._is_readable(ledger, address):
+                            ledger.damaged = True
+            all_at = loop.time() + EVERY_S if everything else all_at
+            await asyncio.sleep(PAUSE_S)
+
+    async def _is_readable(self, ledger: Ledger, address: str) -> bool:
+        usage = ledger.usage(address)
+        ends = [span.last_seq for span in usage.spans]
+        missing = [span.entries for span in usage.spans]
+        starts = [usage.floor_seq, *(end + 1 for end in ends)]
+        newest = usage.newest.seq
+        reader = self._reader(ledger, address)
+        seq = 0
+        count = 0
+        idle = 0
+        try:
+            while ends and seq < newest and idle <= IDLE_BEATS:
+                if (message := await reader.poll()) is None:
+                    idle += reader.caught_up
+                    continue
+                seq = message.seq
+                count = count + 1
+                idle = 0
+                if seq <= ends[-1]:
+                    missing[bisect_left(ends, seq)] -= 1
+                if not count % TURN_MESSAGES:
+                    await asyncio.sleep(TURN_S)
+        finally:
+            await reader.close()
+        # Spans below the floor were removed meanwhile.
+        return all(left <= 0 or start < usage.floor_seq for start, left in zip(starts, missing, strict=False))
+
+    def _reader(self, ledger: Ledger, address: str) -> EntryReader:
+        name = ledger.head.stream
+        subjects = [self._stream.entries_subject(address)]
+
+        async def create(inbox: str, after: Anchor) -> Following:
+            if self._keeper.current is not ledger:
+                raise StoreDamaged("the ledger was replaced")
+            tag = self._me.identity.tag
+            return Following(
+                await self._stream.consume(name, tag, inbox, subjects, seq=after.seq + 1, headers_only=True)
+            )
+
+        return EntryReader(
+            self._me, self._connection, self._problems, self._stream.jetstream, create, Anchor()
+        )

@@ -1,0 +1,45 @@
+"""`StoreTimes`: when a message was stored, by the clock of the voters.
+
+The broker dates each message, but its clock may be wrong, and it may lie. So the leader notes from time to time where the stream ends.
+What comes behind that place was stored later, whatever date it has.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from meshfold_mesh.voter.store.stream import StreamInfo
+
+__all__ = ("StoreTimes",)
+
+
+class _End(NamedTuple):
+    seq: int
+    at_ms: int
+
+
+class StoreTimes:
+    """Dates the messages of the stream while they are counted. Times are in ms since 1970."""
+
+    def __init__(self, after_ms: int) -> None:
+        #: all messages that are not counted yet were stored after this time
+        self.after_ms = after_ms
+        #: an end of the stream that counting has not reached
+        self._end: _End | None = None
+        self._broker_ahead_ms = 0
+
+    def observe(self, info: StreamInfo, asked_ms: int, answered_ms: int) -> None:
+        """Take the state that the broker had between two times."""
+        self._broker_ahead_ms = max(0, info.now_ns // 10**6 - answered_ms)
+        if self._end is None:
+            self._end = _End(info.state.last_seq, asked_ms)
+
+    def reach(self, seq: int) -> None:
+        """Note that no message up to this number is left to count."""
+        if self._end is not None and seq >= self._end.seq:
+            self.after_ms = self._end.at_ms
+            self._end = None
+
+    def stored_ms(self, broker_ns: int) -> int:
+        """Return the earliest time at which the next message can have been stored, given the broker's date."""
+        return max(self.after_ms, broker_ns // 10**6 - self._broker_ahead_ms)

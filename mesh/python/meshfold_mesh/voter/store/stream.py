@@ -1,0 +1,442 @@
+"""`StoreStream`: the calls of JetStream's API. Only voters may make them.
+
+A cluster that has lost a server is degraded: its API may have no leader while the stream has one, and for minutes it assigns new consumers
+to the dead server. Consumers are then created as `direct` ones, for which the leader of the stream is enough.
+
+Members can store any number of subjects of any length, also beside those of a route. So no call asks for the subjects that match a
+wildcard, and a consumer has either exact subjects or a window. A server drops a client to which it has too much to send.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import Callable, Coroutine, Sequence
+from datetime import UTC, datetime
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.errors import StoreUnavailable, TransportTimeout
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.store import PULL_UNUSED_S, Anchor, PullEntries
+from meshfold_mesh.store.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES
+from meshfold_mesh.store.jetstream import (
+    NO_CONSUMER,
+    NO_MESSAGE,
+    NO_STREAM,
+    TOO_MANY_CONSUMERS,
+    JetStream,
+    not_enabled,
+)
+
+__all__ = ("StoreStream", "StoredMessage", "StreamInfo")
+
+T = TypeVar("T")
+
+#: Timeout of one call, in seconds.
+CALL_S: Final = 3.0
+#: Seconds after which the server removes a consumer that nobody listens to.
+UNUSED_S: Final = 5
+#: Seconds after which the window of a consumer moves on, if all its acknowledgements were lost.
+UNACKNOWLEDGED_S: Final = 30
+#: Copies of the stream on a cluster.
+REPLICAS: Final = 3
+#: A replica that was silent for so long is away.
+AWAY_NS: Final = 5 * 10**9
+#: Consumers of the stream. Without a number, the server allows 1,000.
+STREAM_CONSUMERS_MAX: Final = 32_768
+#: A cluster that does not answer a call for a reader within the first time counts as degraded for the second, in seconds.
+PROMPT_S: Final = 0.3
+DEGRADED_S: Final = 180.0
+#: Seconds after which such a call to a degraded cluster is sent again. It drops calls during an election.
+AGAIN_S: Final = 0.15
+#: If the place of a reader cannot be looked up, it begins so much earlier. The servers' clocks must agree that well.
+SLACK_NS: Final = 10 * 10**9
+
+
+def _malformed(what: object) -> StoreUnavailable:
+    return StoreUnavailable(f"JetStream gave no usable answer: {what}", path="jetstream", because="unsure")
+
+
+def _parse_time(text: str) -> int:
+    """Return ns since 1970. `datetime` alone would drop the last three digits."""
+    match = re.fullmatch(r"([^.Z]+)(?:\.(\d{1,9}))?Z", text)
+    try:
+        seconds = datetime.fromisoformat(f"{match[1]}Z" if match else "").timestamp()
+    except ValueError:
+        raise _malformed(text[:40]) from None
+    assert match is not None
+    return int(seconds) * 10**9 + int((match[2] or "").ljust(9, "0"))
+
+
+def _format_time(time_ns: int) -> str:
+    seconds, rest = divmod(time_ns, 10**9)
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{rest:09}Z"
+
+
+class StoredMessage(msgspec.Struct):
+    """A message of the stream."""
+
+    seq: int
+    time: str
+    data: bytes = b""
+
+    @property
+    def time_ns(self) -> int:
+        """When it was stored, by the broker's clock."""
+        return _parse_time(self.time)
+
+
+class _State(msgspec.Struct):
+    last_seq: int
+    size_bytes: int = msgspec.field(name="bytes")
+    #: messages by subject
+    subjects: dict[str, int] = {}
+
+
+class _Replica(msgspec.Struct):
+    name: str = ""
+    offline: bool = False
+    current: bool = False
+    #: since the leader has heard it
+    active_ns: int = msgspec.field(default=0, name="active")
+
+    @property
+    def is_away(self) -> bool:
+        return self.offline or not (self.current or self.active_ns) or self.active_ns > AWAY_NS
+
+
+class _Cluster(msgspec.Struct):
+    leader: str = ""
+    replicas: list[_Replica] | None = None
+
+
+class _Settings(msgspec.Struct):
+    num_replicas: int | None = None
+    max_bytes: int | None = None
+
+
+class StreamInfo(msgspec.Struct, kw_only=True):
+    """The configuration and state of the stream."""
+
+    settings: _Settings = msgspec.field(name="config")
+    state: _State
+    ts: str
+    cluster: _Cluster | None = None
+
+    @property
+    def replicas_away(self) -> list[str]:
+        """The servers with a replica that the leader has not heard lately."""
+        replicas = self.cluster.replicas if self.cluster is not None else None
+        return [replica.name for replica in replicas or () if replica.is_away]
+
+    @property
+    def now_ns(self) -> int:
+        """The broker's clock."""
+        return _parse_time(self.ts)
+
+
+class _Delivered(msgspec.Struct):
+    consumer_seq: int = 0
+
+
+class _Filter(msgspec.Struct):
+    filter_subjects: list[str] | None = None
+
+
+class _Answer(msgspec.Struct):
+    """The fields that are used of all other answers."""
+
+    streams: list[str] | None = None
+    consumers: list[str] | None = None
+    message: StoredMessage | None = None
+    num_pending: int = 0
+    purged: int = 0
+    delivered: _Delivered = msgspec.field(default_factory=_Delivered)
+    config: _Filter = msgspec.field(default_factory=_Filter)
+
+
+class StoreStream:
+    """The one stream of a mesh. All calls raise as `JetStream.request`.
+
+    A new stream has a new name, and writers name the stream that they expect. So none of them continues in an empty one unawares.
+    """
+
+    def __init__(self, me: ThisNode, connection: BrokerConnection) -> None:
+        self._me = me
+        self._connection = connection
+        self._loop = asyncio.get_running_loop()
+        self.jetstream = JetStream(me, connection)
+        self._degraded_until = 0.0
+        #: the server does not list them
+        self._direct: set[str] = set()
+
+    @property
+    def _degraded(self) -> bool:
+        return self._loop.time() < self._degraded_until
+
+    @property
+    def _subjects(self) -> list[str]:
+        return [self._connection.subjects.every(kind) for kind in ("s", "sc", "sp")]
+
+    async def _call(self, what: str, kind: type[T], **body: object) -> T:
+        transport = self._connection.transport
+        try:
+            return await self.jetstream.request(f"$JS.API.{what}", msgspec.json.encode(body), kind, CALL_S)
+        except TransportTimeout:
+            if transport.connected and not transport.server.get("jetstream"):
+                raise not_enabled() from None
+            raise
+
+    async def _promptly(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Make a call that a reader waits for. It must be idempotent."""
+        if not self._connection.transport.server.get("cluster"):
+            return await call()
+
+        async def later(seconds: float) -> T:
+            await asyncio.sleep(seconds)
+            return await call()
+
+        if self._degraded:
+            return await first_of(*(later(at * AGAIN_S) for at in range(int(CALL_S / AGAIN_S))))
+        try:
+            async with asyncio.timeout(PROMPT_S):
+                return await call()
+        except (TimeoutError, TransportTimeout, StoreUnavailable) as error:
+            self._degraded_until = self._loop.time() + DEGRADED_S
+            self._direct.clear()
+            raise _malformed(str(error) or "the cluster is slow") from None
+
+    async def find_promptly(self, known: str | None) -> str | None:
+        """As `find`, for a reader. A degraded cluster is not asked if the name is known."""
+        if known is None:
+            return await self.find()
+        return known if self._degraded else await self._promptly(self.find)
+
+    async def start_after(self, name: str, after: Anchor, since_ns: int) -> tuple[int, int]:
+        """Return `seq` and `since_ns` for a consumer that continues after a message, or from a time if that one is gone."""
+        try:
+            last = await self._promptly(lambda: self.message(name, seq=after.seq)) if after.seq else None
+        except StoreUnavailable:
+            if not self._degraded:
+                raise
+            return 0, max(since_ns, after.time_ns - SLACK_NS)
+        return last.seq + 1 if last is not None and since_ns <= last.time_ns == after.time_ns else 0, since_ns
+
+    async def find(self) -> str | None:
+        """Return the name of the stream, or None if there is none."""
+        answer = await self._call("STREAM.NAMES", _Answer, subject=self._connection.subjects.every("s"))
+        return answer.streams[0] if answer.streams else None
+
+    async def create(self) -> str:
+        """Create the stream, and return its name. It reserves no space."""
+        name = f"MF_{os.urandom(8).hex().upper()}"
+        config = {
+            "name": name,
+            "description": f"durable routes of the mesh {self._me.context.mesh}",
+            "subjects": self._subjects,
+            "storage": "file",
+            "discard": "new",
+            "num_replicas": REPLICAS if self._connection.transport.server.get("cluster") else 1,
+        }
+        try:
+            await self._call(f"STREAM.CREATE.{name}", _Answer, **config, max_consumers=STREAM_CONSUMERS_MAX)
+        except StoreUnavailable as error:
+            if error.fields.get("err_code") != TOO_MANY_CONSUMERS:
+                raise
+            # The account has a lower limit, which then holds.
+            await self._call(f"STREAM.CREATE.{name}", _Answer, **config)
+        return name
+
+    @property
+    def _probe(self) -> str:
+        return f"PROBE_{self._me.context.cluster.hex().upper()}"
+
+    async def create_probe(self, size_bytes: int, replicas: int) -> None:
+        """Create an empty stream that reserves so much. The server refuses more than it has, with `because` `full`."""
+        await self._call(
+            f"STREAM.CREATE.{self._probe}",
+            _Answer,
+            name=self._probe,
+            description=f"the mesh {self._me.context.mesh} measures the free space; this can be deleted",
+            subjects=[self._probe],
+            storage="file",
+            discard="new",
+            max_bytes=size_bytes,
+            num_replicas=replicas,
+        )
+
+    async def delete_probe(self) -> None:
+        """Remove that stream, if it is there."""
+        try:
+            await self._call(f"STREAM.DELETE.{self._probe}", _Answer)
+        except StoreUnavailable as error:
+            if error.fields.get("err_code") != NO_STREAM:
+                raise
+
+    async def info(self, name: str) -> StreamInfo:
+        """Return the configuration and the state."""
+        return await self._info(name, "")
+
+    async def entries(self, name: str, address: str) -> int:
+        """Return how many messages there are on the subject of a route's entries."""
+        subject = self.entries_subject(address)
+        return (await self._info(name, subject)).state.subjects.get(subject, 0)
+
+    def entries_subject(self, address: str) -> str:
+        """The subject of a route's entries."""
+        return self._connection.subjects.pattern("s", address, own_site=True)
+
+    async def _info(self, name: str, subject: str) -> StreamInfo:
+        info = await self._call(f"STREAM.INFO.{name}", StreamInfo, subjects_filter=subject)
+        if info.cluster is not None and not info.cluster.leader:
+            raise _malformed("the stream has no leader")
+        return info
+
+    async def message(self, name: str, **which: int | str) -> StoredMessage | None:
+        """Return a message by `seq`, the `next_by_subj` from there, or the `last_by_subj`, or None if there is none."""
+        return (await self._about_message(f"STREAM.MSG.GET.{name}", **which)).message
+
+    async def send_message(self, name: str, subject: str, after: int, inbox: str) -> None:
+        """Let the server send the next message of a subject to the inbox of another node."""
+        body = msgspec.json.encode({"seq": after + 1, "next_by_subj": subject})
+        await self._connection.transport.publish(f"$JS.API.STREAM.MSG.GET.{name}", body, reply=inbox)
+
+    async def delete(self, name: str, seq: int) -> None:
+        """Remove a message, if it is there."""
+        await self._about_message(f"STREAM.MSG.DELETE.{name}", seq=seq, no_erase=True)
+
+    async def _about_message(self, what: str, **body: object) -> _Answer:
+        try:
+            return await self._call(what, _Answer, **body)
+        except StoreUnavailable as error:
+            if error.fields.get("err_code") in NO_MESSAGE:
+                return _Answer()
+            raise
+
+    async def purge(self, name: str, pattern: str, before_seq: int) -> int:
+        """Remove the messages before a number whose subjects match a pattern. Return how many there were."""
+        # The server reads 0, and some versions 1, as everything.
+        if before_seq <= 1:
+            return 0
+        return (await self._call(f"STREAM.PURGE.{name}", _Answer, filter=pattern, seq=before_seq)).purged
+
+    async def consume(
+        self,
+        name: str,
+        reader: bytes,
+        inbox: str,
+        subjects: Sequence[str],
+        *,
+        seq: int = 0,
+        since_ns: int = 0,
+        headers_only: bool = False,
+        pulled: bool = False,
+    ) -> int:
+        """Create a consumer that delivers to the inbox of a node. Return how many messages it has to deliver.
+
+        :param subjects: they must not overlap; none for all messages, which needs a windowed `EntryReader`
+        :param seq: the first number; 0 begins at the time `since_ns`
+        :param pulled: it delivers only what `pull` asks for. That needs `can_pull`
+        """
+        consumer = self.consumer_name(reader, inbox)
+        config: dict[str, object] = {
+            "name": consumer,
+            "ack_policy": "none",
+            "inactive_threshold": (PULL_UNUSED_S if pulled else UNUSED_S) * 10**9,
+            "num_replicas": 1,
+            "mem_storage": True,
+            "headers_only": headers_only,
+        }
+        if not pulled:
+            config |= {
+                "deliver_subject": f"{self._connection.subjects.inbox(reader)}.{inbox}",
+                "flow_control": True,
+                "idle_heartbeat": int(HEARTBEAT_S * 10**9),
+            }
+        if subjects:
+            config["filter_subjects"] = subjects
+        else:
+            config |= {
+                "ack_policy": "all",
+                "max_ack_pending": WINDOW_MESSAGES,
+                "ack_wait": UNACKNOWLEDGED_S * 10**9,
+                "max_deliver": 1,
+            }
+        if seq:
+            config |= {"deliver_policy": "by_start_sequence", "opt_start_seq": seq}
+        elif since_ns:
+            config |= {"deliver_policy": "by_start_time", "opt_start_time": _format_time(since_ns)}
+        if direct := self._degraded and not pulled:
+            config["direct"] = True
+        made = await self._promptly(
+            lambda: self._call(f"CONSUMER.CREATE.{name}.{consumer}", _Answer, stream_name=name, config=config)
+        )
+        if direct:
+            self._direct.add(consumer)
+        return made.num_pending + made.delivered.consumer_seq
+
+    @property
+    def can_pull(self) -> bool:
+        """Whether pull consumers can be created. They cannot be direct ones."""
+        return not self._degraded
+
+    @staticmethod
+    def pull_token(inbox: str) -> str:
+        """The token that names the pull consumer of a query. It differs from that of its push consumer."""
+        return inbox[16:]
+
+    async def pull(self, reader: bytes, query: PullEntries) -> None:
+        """Send an empty message to the inbox of a node, and let its pull consumer deliver a batch there."""
+        publish = self._connection.transport.publish
+        inbox = f"{self._connection.subjects.inbox(reader)}.{query.inbox}.{query.batch}"
+        consumer = self.consumer_name(reader, self.pull_token(query.inbox))
+        body = msgspec.json.encode({"batch": query.entries, "max_bytes": query.size_bytes, "no_wait": True})
+        await publish(inbox, b"")
+        await publish(f"$JS.API.CONSUMER.MSG.NEXT.{query.stream}.{consumer}", body, reply=inbox)
+
+    async def discard_pull_consumer(self, name: str, reader: bytes, inbox: str) -> None:
+        """Remove the pull consumer of a node's query, without waiting for the answer. Otherwise it expires."""
+        consumer = self.consumer_name(reader, self.pull_token(inbox))
+        await self._connection.transport.publish(f"$JS.API.CONSUMER.DELETE.{name}.{consumer}", b"")
+
+    @staticmethod
+    def consumer_name(reader: bytes, inbox: str) -> str:
+        """The name of a consumer. It is the same if two voters answer one query."""
+        return f"{reader.hex()}-{inbox[:14]}"
+
+    @staticmethod
+    def reader_of(consumer: str) -> bytes | None:
+        """The tag of the node that a consumer delivers to; None if no voter chose its name."""
+        named = re.fullmatch(r"([0-9a-f]{16})-[0-9a-f]{14}", consumer)
+        return bytes.fromhex(named[1]) if named else None
+
+    async def consumer_subjects(self, name: str, consumer: str) -> list[str]:
+        """Return the subjects that a consumer delivers; none if it is gone, or delivers all messages."""
+        info = await self._about_consumer(f"CONSUMER.INFO.{name}.{consumer}")
+        return info.config.filter_subjects or []
+
+    async def delete_consumer(self, name: str, consumer: str) -> None:
+        """Remove a consumer, if it is there."""
+        await self._about_consumer(f"CONSUMER.DELETE.{name}.{consumer}")
+
+    async def _about_consumer(self, what: str) -> _Answer:
+        try:
+            return await self._call(what, _Answer)
+        except StoreUnavailable as error:
+            if error.fields.get("err_code") == NO_CONSUMER:
+                return _Answer()
+            raise
+
+    async def consumers(self, name: str) -> set[str]:
+        """Return the names of all consumers."""
+        names: set[str] = set()
+        while True:
+            page = (await self._call(f"CONSUMER.NAMES.{name}", _Answer, offset=len(names))).consumers or []
+            if names.issuperset(page):
+                return names | self._direct if self._degraded else names
+            names.update(page)

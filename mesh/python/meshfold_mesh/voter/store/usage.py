@@ -1,0 +1,143 @@
+"""`RouteUsage`: what a route has in the stream, and which part of it is beyond its retention.
+
+Messages are counted in spans, each about a 32nd of a limit. Whole spans are removed, so the record stays small.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from meshfold_mesh.protocol.store import Anchor, Retention
+
+__all__ = ("RouteUsage",)
+
+#: Spans into which each limit is divided.
+PARTS: Final = 32
+SPANS_MAX: Final = 4 * PARTS
+
+
+class _Span(msgspec.Struct, array_like=True):
+    first_ns: int
+    last_ns: int = 0
+    last_seq: int = 0
+    #: the number of its last entry; the other messages are attestations
+    entry_seq: int = 0
+    entries: int = 0
+    events: int = 0
+    size_bytes: int = 0
+    closed: bool = False
+    #: it was counted under a larger size limit, so it may be most of the present one
+    coarse: bool = False
+
+
+class RouteUsage(msgspec.Struct):
+    """The messages of one route in one generation of the stream."""
+
+    generation: str
+    spans: list[_Span] = []
+    size_bytes: int = 0
+    #: the last message that was counted, and the last entry
+    last_seq: int = 0
+    newest: Anchor = Anchor()
+    #: messages before this number are to be removed
+    floor_seq: int = 0
+    #: the last entry among them
+    expired_seq: int = 0
+    #: the events in them
+    expired_events: int = 0
+    #: (run, number) of the last label, by class of subject + writer
+    labels: dict[bytes, tuple[int, int]] = {}
+    #: see `RouteState.mark`; the next generation begins with it
+    mark: int = 0
+    #: `size_bytes` by the name of the writer. Removed bytes are taken from all in proportion, so that the record stays small
+    charges: dict[str, int] = {}
+
+    @property
+    def events(self) -> int:
+        """The events that are stored."""
+        return sum(span.events for span in self.spans)
+
+    @property
+    def entries(self) -> int:
+        """The entries that the stream must have at least."""
+        return sum(span.entries for span in self.spans)
+
+    @property
+    def limited_bytes(self) -> int:
+        """What counts against the size limit. A coarse span stays until the later ones fill that."""
+        return self.size_bytes - (self.spans[0].size_bytes if self.spans and self.spans[0].coarse else 0)
+
+    def mark_coarse(self) -> None:
+        """Call it before the size limit is lowered."""
+        for span in self.spans:
+            span.closed = True
+            span.coarse = True
+
+    def refund(self) -> dict[str, int]:
+        """Lower the charges by what was removed since the last call. Return how much each writer gets back."""
+        charged_bytes = sum(self.charges.values())
+        removed_bytes = charged_bytes - self.size_bytes
+        refunds: dict[str, int] = {}
+        for writer, size_bytes in self.charges.items():
+            refunds[writer] = removed_bytes * size_bytes // charged_bytes
+            removed_bytes -= refunds[writer]
+            charged_bytes -= size_bytes
+        left = ((writer, size_bytes - refunds[writer]) for writer, size_bytes in self.charges.items())
+        self.charges = {writer: size_bytes for writer, size_bytes in left if size_bytes}
+        return refunds
+
+    def add(self, at: Anchor, size_bytes: int, events: int | None, retention: Retention) -> None:
+        """Count a message. `events` is None for an attestation."""
+        if not self.spans or (
+            len(self.spans) < SPANS_MAX and _is_full(self.spans[-1], at.time_ns, retention)
+        ):
+            self.spans.append(_Span(at.time_ns))
+        span = self.spans[-1]
+        span.last_ns = max(span.last_ns, at.time_ns)
+        span.last_seq = self.last_seq = at.seq
+        span.size_bytes += size_bytes
+        self.size_bytes += size_bytes
+        if events is not None:
+            span.entry_seq = at.seq
+            self.newest = at
+            span.entries += 1
+            span.events += events
+
+    def expire(self, retention: Retention, now_ns: int) -> bool:
+        """Raise the floor above the spans that are beyond the retention. Return whether there were any."""
+        before = self.floor_seq
+        while self.spans and (
+            self.limited_bytes > retention.size_bytes
+            or (retention.events is not None and self.events - self.spans[0].events >= retention.events)
+            or (retention.age_s is not None and now_ns - self.spans[0].last_ns > retention.age_s * 1e9)
+        ):
+            self._drop_oldest()
+        return self.floor_seq != before
+
+    def trim(self, before_seq: int) -> None:
+        """Raise the floor to a number."""
+        while self.spans and self.spans[0].last_seq < before_seq:
+            self._drop_oldest()
+        if self.spans and before_seq > self.floor_seq:
+            # An unknown part of this span goes. Its size counts until the next trim removes the rest.
+            self.spans[0].entries = 0
+            self.spans[-1].closed = True
+        self.floor_seq = max(self.floor_seq, before_seq)
+
+    def _drop_oldest(self) -> None:
+        span = self.spans.pop(0)
+        self.size_bytes -= span.size_bytes
+        self.floor_seq = max(self.floor_seq, span.last_seq + 1)
+        self.expired_events += span.events
+        self.expired_seq = max(self.expired_seq, span.entry_seq)
+
+
+def _is_full(span: _Span, now_ns: int, retention: Retention) -> bool:
+    return (
+        span.closed
+        or span.size_bytes * PARTS >= retention.size_bytes
+        or (retention.events is not None and span.events * PARTS >= retention.events)
+        or (retention.age_s is not None and (now_ns - span.first_ns) * PARTS >= retention.age_s * 1e9)
+    )

@@ -1,0 +1,250 @@
+"""`VoterServices`: what runs only on a voter - the control log, its handlers, joins and logins."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from typing import Final, NamedTuple
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import MeshfoldError
+from meshfold_mesh.live.bridges import Bridges
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol import links
+from meshfold_mesh.protocol.vouchers import SITE_OPEN, SITE_VOUCH
+from meshfold_mesh.rpc.clock_check import ClockCheck
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
+from meshfold_mesh.voter.admissions import Admissions
+from meshfold_mesh.voter.backup_schedule import BackupSchedule
+from meshfold_mesh.voter.contact_handlers import ContactHandlers
+from meshfold_mesh.voter.control import Control, LeaderHandlers
+from meshfold_mesh.voter.earlier_key_handlers import EarlierKeyHandlers
+from meshfold_mesh.voter.ended_grants import forget_ended_grants
+from meshfold_mesh.voter.expected_members import ExpectedMembers
+from meshfold_mesh.voter.former_issuers import FormerIssuers
+from meshfold_mesh.voter.grant_expiry import GrantExpiry
+from meshfold_mesh.voter.grant_handlers import GrantHandlers
+from meshfold_mesh.voter.issuer_renewal import IssuerRenewal
+from meshfold_mesh.voter.key_handlers import KeyHandlers
+from meshfold_mesh.voter.login_revoker import LoginRevoker
+from meshfold_mesh.voter.member_handlers import MemberHandlers
+from meshfold_mesh.voter.replica_handlers import ReplicaHandlers
+from meshfold_mesh.voter.restores import Restores
+from meshfold_mesh.voter.rule_grants import RuleGrants
+from meshfold_mesh.voter.rule_handlers import RuleHandlers
+from meshfold_mesh.voter.voter_changes import VoterChanges
+from meshfold_security import PolicyRecord
+
+__all__ = ("VoterParts", "VoterServices")
+
+#: Seconds between two checks for work that the last leader left, and between two checks of the authority's folder.
+LEAD_S: Final = 0.5
+FOLDER_S: Final = 5.0
+#: Seconds between two updates of the expected members, and the time for the last one.
+EXPECTED_S: Final = 1.0
+#: Seconds between two searches for grants that have expired.
+EXPIRY_S: Final = 1.0
+#: Seconds between two checks whether the links run.
+LINKS_S: Final = 3.0
+#: Seconds between two searches for grants that can be deleted.
+FORGET_S: Final = 600.0
+
+
+class VoterParts(NamedTuple):
+    """The parts of a node from which its voter is built. Each service gets only those that it uses."""
+
+    me: ThisNode
+    trust: MeshTrust
+    sealing: Sealing
+    connection: BrokerConnection
+    records: Records
+    requester: Requester
+    responder: Responder
+    voter_client: VoterClient
+    policy_sync: PolicySync
+    clock_check: ClockCheck
+    bridges: Bridges
+
+
+class VoterServices:
+    """The services of one voter. They exist only while the node is a voter or a learner, and end with their scope."""
+
+    def __init__(self, parts: VoterParts, scope: Scope, control: Control) -> None:
+        from meshfold_mesh.voter.store import StoreHandlers
+
+        me = parts.me
+        trust = parts.trust
+        sealing = parts.sealing
+        connection = parts.connection
+        records = parts.records
+        requester = parts.requester
+        responder = parts.responder
+        policy_sync = parts.policy_sync
+        clock_check = parts.clock_check
+        self._parts = parts
+        self._scope = scope
+        self.control = control
+        scope.defer(control.leave)
+        #: for the services that need keys
+        self._keyed_scope = scope.child("with keys")
+        self._runs_tasks = False
+        #: when the term of the issuers ends, and when the first fleet is left without a token; ms since 1970
+        self.expires_ms: dict[str, int] = {}
+        self.store = StoreHandlers(me, trust, connection, records, responder, control.log, control.rules)
+        leader = LeaderHandlers(responder, control)
+        self.expected = ExpectedMembers(me, trust, control)
+        self.restores = Restores(me, trust, sealing.opener.starts, records.audit, control)
+        self.contacts = ContactHandlers(
+            me, trust, sealing.opener, responder, parts.bridges, control.members, self.expected, clock_check
+        )
+        grants = GrantHandlers(me, trust, sealing.opener, requester, responder, leader, control)
+        self._grants = grants
+        MemberHandlers(me, trust, leader, control, grants.revoking)
+        ReplicaHandlers(me, trust, connection.subjects, leader, control, grants)
+        self._rule_grants = RuleGrants(me.clock, trust.directory, control, grants)
+        RuleHandlers(me.clock, trust.book, leader, control, grants, self._rule_grants)
+        self._serve_links(leader)
+        self.keys = KeyHandlers(
+            me, trust, sealing.opener, requester, leader, control, policy_sync, clock_check
+        )
+        EarlierKeyHandlers(me, trust.book, records.audit, scope, leader, control)
+        self.admissions = Admissions(
+            me, trust, connection, records.refusals, parts.voter_client, leader, control, grants
+        )
+        self._issuers = FormerIssuers(me.clock, trust.known_voters, control, grants.revoking)
+        self._changes = VoterChanges(
+            me, trust, requester, responder, control, policy_sync.voter_list, self._issuers
+        )
+        self.login_revoker = LoginRevoker(
+            me, trust.directory, trust.book, connection.transport, control, clock_check
+        )
+        self.grant_expiry = GrantExpiry(
+            me.clock,
+            trust.known_voters,
+            control,
+            clock_check,
+            self.login_revoker,
+            notify=grants.notify,
+            check_consumers=self.store.consumer_check.soon,
+        )
+
+    async def listen(self) -> None:
+        """Answer the queries for voters, and follow the changes of voters and members."""
+        parts = self._parts
+        scope = self._scope
+        scope.defer((await parts.responder.listen_as_voter()).close)
+        scope.defer((await parts.policy_sync.voter_list.serve()).close)
+        parts.voter_client.answers_itself = True
+        scope.defer(self._stop_answering_itself)
+        scope.defer(self._record_last_members)
+        scope.every("change of voters", LEAD_S, self._follow_leader, quiet=TRANSIENT)
+        known = parts.trust.known_voters
+        renewal = IssuerRenewal(
+            parts.me, known, parts.policy_sync.voter_list, self.control.log, parts.clock_check
+        )
+        scope.every("renewing the issuers", LEAD_S, renewal.renew_if_due, quiet=TRANSIENT)
+        scope.every("former issuers", FOLDER_S, self._issuers.revoke_due, quiet=TRANSIENT)
+        scope.every("restored members", EXPECTED_S, self.restores.record, quiet=TRANSIENT)
+        scope.every("expected members", EXPECTED_S, self.expected.record, quiet=TRANSIENT)
+
+    async def start(self) -> None:
+        """Publish the policy, and admit nodes with join tokens. Call it when this node has its keys, and again after an error."""
+        if not self._runs_tasks:
+            self._runs_tasks = True
+            self._start_tasks()
+        await self.admissions.server.start(self._keyed_scope)
+
+    def _start_tasks(self) -> None:
+        scope = self._scope
+        # The node ends when its log cannot continue. A restart of the program may repair it.
+        scope.spawn("the control log", self.control.log.ended())
+        # An earlier run may have ended before it had erased all shredded keys.
+        self.on_policy(self._parts.trust.policy.record)
+        self.store.start(self._keyed_scope)
+        self.keys.start(self._keyed_scope)
+        self.login_revoker.start(self._keyed_scope)
+        scope.every("expired grants", EXPIRY_S, self.grant_expiry.end_expired, quiet=TRANSIENT)
+        forget = partial(forget_ended_grants, self._parts.me.clock, self.control, self._parts.clock_check)
+        scope.every("ended grants", FORGET_S, forget, quiet=TRANSIENT)
+        scope.every(
+            "following the rules",
+            EXPIRY_S,
+            self._rule_grants.follow,
+            problem="the grants do not follow the rules",
+            quiet=TRANSIENT,
+        )
+        scope.every("checking the links", LINKS_S, self._check_links, quiet=TRANSIENT, at_once=False)
+        scope.every("new grants", EXPIRY_S, self._grants.notify_again)
+        scope.every("consumers", EXPIRY_S, self.store.consumer_check.run_if_due, quiet=TRANSIENT)
+        BackupSchedule(self._parts.me, self._parts.trust).start(scope)
+        scope.every("join tokens", FOLDER_S, self._follow_folder, quiet=TRANSIENT)
+
+    def _stop_answering_itself(self) -> None:
+        self._parts.voter_client.answers_itself = False
+
+    async def _record_last_members(self) -> None:
+        """Other nodes of this machine may have stopped a moment ago."""
+        with contextlib.suppress(MeshfoldError, OSError):
+            await asyncio.wait_for(self.expected.record(), EXPECTED_S)
+
+    def _serve_links(self, leader: LeaderHandlers) -> None:
+        from meshfold_mesh.voter.link_handlers import LinkHandlers
+        from meshfold_mesh.voter.site_handlers import SiteHandlers
+
+        parts = (self._parts.me.clock, self._parts.trust.book, self._parts.records.audit, self.control)
+        sites = SiteHandlers(*parts)
+        leader.serve(SITE_VOUCH, sites.vouch)
+        leader.serve(SITE_OPEN, sites.open)
+        leader.serve(links.LINK_REVOCATIONS, sites.revocations)
+        leader.serve(links.LINK_REVOKED, sites.revoked)
+        self._links = LinkHandlers(*parts)
+        leader.serve(links.LINK_INVITE, self._links.invite)
+        leader.serve(links.LINK_WITHDRAW, self._links.withdraw)
+        leader.serve(links.LINK_JOIN, self._links.join)
+        leader.serve(links.LINK_ADMIT, self._links.admit)
+        leader.serve(links.LINK_REMOVE, self._links.remove)
+        leader.serve(links.LINK_SITES, self._links.sites)
+        leader.serve(links.LINK_PLAN, self._links.plan)
+
+    async def _check_links(self) -> None:
+        if self.control.leads and (problem := await self._links.problem()):
+            self._scope.report("links", problem)
+        else:
+            self._scope.clear("links")
+
+    async def _follow_leader(self) -> None:
+        if self.control.log.status().leader is None:
+            # The leader may be a voter that this one does not know yet.
+            self._parts.policy_sync.voter_list.ask()
+        self.login_revoker.check_lead()
+        await self._changes.finish()
+
+    async def _follow_folder(self) -> None:
+        """Tell the mesh of the tokens that commands have made or withdrawn in the authority's folder."""
+        control = self.control
+        admissions = self.admissions
+        self.expires_ms = {"issuer": self._parts.trust.known_voters.term_ends_ms}
+        await control.fetch_enrol_key()
+        if (until_ms := admissions.invites.fleets_until_ms(self._parts.me.clock.now_ms())) is not None:
+            self.expires_ms["join_token"] = until_ms
+        await admissions.upload_all()
+        if control.leads and self._parts.clock_check.confirmed:
+            await admissions.invites.prune(self._parts.me.clock.now_ms())
+
+    def on_policy(self, record: PolicyRecord) -> None:
+        """Apply the revocations of a newer policy, and erase its shredded keys."""
+        self.store.on_policy()
+        store = self.control.policy_store
+        writer = self._parts.me.store.restart_state.writer
+        folder = store.tree.store.folder
+        assert writer is not None and folder is not None
+        writer.run(folder, partial(store.erase_shredded, record))
+        self.login_revoker.on_policy(record)

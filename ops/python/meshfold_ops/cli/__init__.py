@@ -1,0 +1,34 @@
+"""The command `meshfold`."""
+
+import gc
+import os
+import sys
+
+__all__ = ("main",)
+
+INTERRUPTED = 130
+
+
+def main() -> None:
+    """Run the command line. Ctrl-C exits without a traceback, even during imports."""
+    import signal
+
+    if os.getpid() == 1:
+        # Process 1 of a container ignores signals for which it has no handler.
+        for number in (signal.SIGTERM, signal.SIGHUP):
+            signal.signal(number, lambda number, frame: os._exit(128 + number))
+    # The image blocks SIGTERM while Python starts, so that it is kept until now.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+    try:
+        from meshfold_ops.cli.interrupts import exit_on_interrupt
+
+        # Imports create many objects and no garbage. Without this, the collector would examine them again and again.
+        gc.disable()
+        with exit_on_interrupt():
+            from meshfold_ops.cli.app import run
+
+        gc.freeze()
+        gc.enable()
+        run()
+    except KeyboardInterrupt:
+        sys.exit(INTERRUPTED)

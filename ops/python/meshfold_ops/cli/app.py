@@ -1,0 +1,196 @@
+"""The command tree of `meshfold`. Commands import heavy modules when they run, so that `--help` is fast."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import typer
+
+from meshfold_core.errors import ConfigError, MeshfoldError
+from meshfold_core.logs import printable_traceback
+from meshfold_core.model.registry import ExitCode
+from meshfold_ops.cli import (
+    backup,
+    consumers,
+    control,
+    doctor,
+    effects,
+    exceptions,
+    expiry,
+    grants,
+    keys,
+    leader,
+    links,
+    members,
+    networks,
+    new,
+    nodes,
+    packs,
+    query,
+    queues,
+    recover,
+    routes,
+    rules,
+    service,
+    status,
+    store,
+    top,
+    trace,
+    ui,
+    up,
+    voter_commands,
+    why,
+)
+from meshfold_ops.cli.audit import log
+from meshfold_ops.cli.audit_flow import flow
+from meshfold_ops.cli.completion import completion, prepare
+from meshfold_ops.cli.options import AsJson
+from meshfold_ops.cli.overview import ByTask, summarize
+from meshfold_ops.cli.support import (
+    drop_unwritable_output,
+    emit,
+    exit_code_of,
+    put,
+    say,
+    standard_streams,
+)
+
+__all__ = ("app", "command_tree", "run", "run_command")
+
+#: Click's `UsageError`, the base of all errors in arguments. Typer exports only subclasses of it.
+UsageProblem: Any = next(base for base in typer.BadParameter.__mro__ if base.__name__ == "UsageError")
+
+app = typer.Typer(
+    cls=ByTask,
+    no_args_is_help=True,
+    add_completion=False,
+    pretty_exceptions_enable=False,
+    rich_markup_mode=None,
+    help="Run dataflow on many machines, over NATS. To try it: meshfold up --ui",
+    epilog="`meshfold COMMAND --help` shows the options of a command, and an example.",
+)
+audit = typer.Typer(no_args_is_help=True, help="Check the accounting, and who did what.")
+audit.command()(log)
+audit.command()(flow)
+app.add_typer(routes.app, name="route")
+app.add_typer(grants.app, name="grant")
+app.add_typer(keys.app, name="key")
+app.add_typer(consumers.app, name="consumer")
+app.add_typer(queues.app, name="queue")
+app.add_typer(store.app, name="store")
+app.add_typer(links.app, name="link")
+app.add_typer(audit, name="audit")
+app.add_typer(control.app, name="control")
+app.add_typer(voter_commands.app, name="voter")
+app.add_typer(networks.app, name="network")
+app.add_typer(packs.app, name="pack")
+app.add_typer(members.app)
+app.add_typer(members.node_app, name="node")
+app.command()(completion)
+for command in (nodes.ls, nodes.approve, nodes.retire, nodes.rm, nodes.decide):
+    members.node_app.command()(command)
+for command in (rules.plan, rules.apply, rules.export):
+    app.command()(command)
+app.command()(leader.leader)
+app.command()(recover.recover)
+app.command()(backup.backup)
+app.command()(backup.restore)
+app.add_typer(service.app, name="service")
+app.add_typer(new.app, name="new")
+app.command()(ui.ui)
+app.command()(top.top)
+app.command()(status.status)
+app.command()(trace.trace)
+app.command()(query.query)
+app.command()(up.up)
+app.command()(why.why)
+app.command()(effects.effects)
+app.command()(doctor.doctor)
+app.command()(exceptions.exceptions)
+app.command()(expiry.expiry)
+
+
+@app.command()
+def version(as_json: AsJson = False) -> None:
+    """Versions of both wheels, the server and the frame format. `meshfold --version` prints the same.
+
+    Example: meshfold version --json
+    """
+    from importlib.metadata import version as installed
+
+    from meshfold_mesh.transport.broker import server_version
+    from meshfold_native import VERSION
+
+    try:
+        server = server_version()
+    except ConfigError:
+        server = "none"
+    document = {"meshfold": installed("meshfold"), "native": VERSION, "server": server, "protocol": "MF1"}
+    emit(document, as_json=as_json, lines=lambda _: [f"{key} {value}" for key, value in document.items()])
+
+
+@app.command()
+def schema() -> None:
+    """Print the JSON Schema of meshfold.toml.
+
+    Example: meshfold schema
+    """
+    import json
+
+    from meshfold_mesh.member.config import json_schema
+
+    put(json.dumps(json_schema(), indent=2) + "\n")
+
+
+def run() -> None:
+    """Run the command line of this process, and exit with its code."""
+    standard_streams()
+    sys.excepthook = lambda kind, error, traceback: _say_lines(printable_traceback(error))
+    prepare()
+    try:
+        sys.exit(run_command(sys.argv[1:]))
+    finally:
+        drop_unwritable_output()
+
+
+@cache
+def command_tree() -> Any:
+    """Return all commands as Click has them."""
+    tree = typer.main.get_command(app)
+    summarize(tree)
+    return tree
+
+
+def run_command(words: Sequence[str]) -> int:
+    """Run a command, and return its exit code. Print an expected error as one line.
+
+    :param words: what follows `meshfold`
+    """
+    if words and words[0] == "--version":
+        words = ["version", *words[1:]]
+    try:
+        code = command_tree()(list(words), standalone_mode=False)
+    except MeshfoldError as error:
+        say(f"meshfold: {_one_line(error)}")
+        return exit_code_of(error)
+    except UsageProblem as error:
+        _say_lines(f"meshfold: {error.format_message()}" if words else error.format_message())
+        return ExitCode.UNUSABLE_INPUT
+    except OSError as error:
+        # Errors that no command handles, such as a full disk.
+        where = f" {error.filename}" if error.filename else ""
+        say(f"meshfold: {error.strerror or error}{where}; nothing more was done")
+        return ExitCode.UNUSABLE_INPUT
+    return code if isinstance(code, int) else 0
+
+
+def _say_lines(text: str) -> None:
+    for line in text.split("\n"):
+        say(line)
+
+
+def _one_line(error: object) -> str:
+    return " ".join(str(error).split())

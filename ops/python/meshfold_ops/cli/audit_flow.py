@@ -1,0 +1,105 @@
+"""`meshfold audit flow`: the accounting of every route at every reader."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from typing import TYPE_CHECKING
+
+import typer
+from msgspec import structs
+
+from meshfold_core.errors import MeshfoldError
+from meshfold_mesh.protocol.consumers import task_label
+from meshfold_mesh.protocol.flow_totals import FlowAudit, behind_text, refetched_text
+from meshfold_mesh.protocol.route_rows import FlowRow, QueueRow
+from meshfold_ops.cli.ask_all import exit_code, unanswered
+from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.lookup.consumers import listed_tasks
+
+if TYPE_CHECKING:
+    from meshfold_mesh.node import Node
+
+__all__ = ("flow",)
+
+
+@on_mesh
+def flow(call: Invocation) -> None:
+    """The accounting equation of every route at every reader, a line for each life of its producer.
+
+    A reader inside a node, such as a stream, has a line if it has dropped events, or events wait for it.
+    Exit code 1 if something is unexplained or a node did not answer.
+
+    Example: meshfold audit flow
+    """
+    audit = call.run(_audit)
+    call.emit(audit, _lines)
+    raise typer.Exit(exit_code(audit.silent, holds=audit.unexplained == 0))
+
+
+async def _audit(node: Node) -> FlowAudit:
+    """Name the consumers whose outputs are read. Their readers know only the node that has stored them."""
+    audit = await node.audit_flow()
+    names: dict[str, str] = {}
+    if not audit.silent and any(row.sender not in (None, row.producer) for row in audit.routes):
+        with contextlib.suppress(MeshfoldError):
+            names = {
+                task.producer.hex(): task_label(task.name, task.task) for task in await listed_tasks(node)
+            }
+    rows = [
+        structs.replace(row, producer_name=f"{row.producer_name} ({names[row.producer]})")
+        if row.producer in names
+        else row
+        for row in audit.routes
+    ]
+    return structs.replace(audit, routes=rows)
+
+
+def _lines(audit: FlowAudit) -> list[str]:
+    lives = Counter((row.route, row.reader) for row in audit.routes)
+    return [
+        *(_flow_line(row, one_of_several=lives[row.route, row.reader] > 1) for row in audit.routes),
+        *(f"{_equation(row, '', row.depth)}  at a local {row.kind}{_task(row)}" for row in audit.local),
+        *(backlog.text for backlog in audit.outboxes),
+        f"{audit.unexplained} unexplained" + (" at the nodes that answered" if audit.silent else ""),
+        *unanswered(audit.silent),
+    ]
+
+
+def _flow_line(row: FlowRow, *, one_of_several: bool) -> str:
+    return (
+        _equation(row, refetched_text(row), row.pending)
+        + (f"  unknown tail (up to {row.unknown_tail}, or more if cut off)" if row.unknown_tail else "")
+        + ("" if row.incarnation or row.offered else "  has heard no producer")
+        + _task(row)
+        + (_life(row) if row.incarnation and one_of_several else "")
+        + (f"  reads the store {behind_text(row)}" if behind_text(row) else "")
+    )
+
+
+def _equation(row: FlowRow | QueueRow, refetched: str, pending: int) -> str:
+    return (
+        f"{row.route:<28} {row.reader:<8} offered {row.offered} = delivered {row.delivered}"
+        f" + dropped {_dropped(row.dropped)}{refetched} + pending {pending}"
+    )
+
+
+def _task(row: FlowRow | QueueRow) -> str:
+    return "" if row.task is None else f"  in task {row.task}"
+
+
+def _life(row: FlowRow) -> str:
+    """Return the producer and incarnation of a row, for a route of which a reader heard several."""
+    state = ""
+    if row.silent:
+        state = " (silent)"
+    elif row.ended:
+        unsure = row.stopped_cleanly is False and not row.unknown_tail
+        state = " (ended, maybe not cleanly)" if unsure else " (ended)"
+    return f"  from {row.producer_name}, life {row.incarnation}{state}"
+
+
+def _dropped(reasons: dict[str, int]) -> str:
+    """Return the total, with the count of each reason in parentheses."""
+    said = ", ".join(f"{reason} {count}" for reason, count in reasons.items())
+    return f"{sum(reasons.values())} ({said})" if said else "0"

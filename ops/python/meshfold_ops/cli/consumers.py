@@ -1,0 +1,326 @@
+"""`meshfold consumer`: list and move handlers, pipelines, sinks and queues, and show, redrive or discard their dead letters."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Annotated, Literal
+
+import msgspec
+import typer
+
+from meshfold_core.errors import ConfigError
+from meshfold_core.model.ids import parse_event_id
+from meshfold_core.model.registry import ExitCode
+from meshfold_mesh.protocol.consumers import (
+    CONSUMER_CANCEL,
+    CONSUMER_FORGET,
+    ChangedLetters,
+    CommandResult,
+    LetterRow,
+    QueueDetails,
+    SeekAction,
+    task_label,
+)
+from meshfold_ops.cli.confirmation import Yes, confirm
+from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.cli.store_times import RewindTo, rewind_ns, time_ns
+from meshfold_ops.lookup.consumers import (
+    ConsumerRow,
+    change_letters,
+    consumer_of,
+    consumer_rows,
+    find_consumer,
+    listed_tasks,
+    submit_command,
+)
+
+if TYPE_CHECKING:
+    from meshfold_mesh.node import Node
+
+__all__ = ("app",)
+
+app = typer.Typer(no_args_is_help=True, help="Handlers, pipelines, sinks and queues.")
+Name = Annotated[str, typer.Argument(help="the name of the consumer")]
+OfNode = Annotated[
+    str, typer.Option("--node", help="its node, if several have one of that name without failover")
+]
+Events = Annotated[list[str] | None, typer.Option("--event", help="the id of a dead letter; default: all")]
+
+
+def _table(rows: list[ConsumerRow]) -> list[str]:
+    if not rows:
+        return ["no consumer is known"]
+    labels = [task_label(row.name, row.task) for row in rows]
+    width = max(4, *map(len, labels))
+    node_width = max(4, *(len(row.node) for row in rows))
+    lines = [
+        f"{'NAME':<{width}}  {'KIND':<8}  {'NODE':<{node_width}}  {'LAG':>8}  {'DEAD':>5}  {'MISSED':>6}  STATE"
+    ]
+    for label, row in zip(labels, rows, strict=True):
+        state = "running" if row.running else "stopped" if row.reachable else "unreachable"
+        state += ", failover" if row.failover else ""
+        state += f", {row.pending} pending" if row.pending else ""
+        lag = "?" if row.lag is None else row.lag
+        lines.append(
+            f"{label:<{width}}  {row.kind:<8}  {row.node:<{node_width}}  {lag:>8}  {row.dead:>5}  {row.missed:>6}  {state}"
+        )
+    return lines
+
+
+def _queue_lines(queue: QueueDetails) -> list[str]:
+    lines = [
+        f"{queue.depth} jobs in the queue, {queue.delayed} delayed, the oldest for {queue.oldest_age:.1f} s"
+    ]
+    for group in queue.groups:
+        lines.append(
+            f"group {group.name}: {group.waiting} waiting, {group.leased} leased, {group.acks} acks,"
+            f" {group.redeliveries} redeliveries, {group.poisoned} given up"
+        )
+        lines += [f"  {member}" for member in group.members]
+    return lines
+
+
+def _letter_lines(letter: LetterRow) -> list[str]:
+    time = datetime.fromtimestamp(letter.at_ms // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S")
+    more = f" and {letter.events - 1} more" if letter.events > 1 else ""
+    group = f"  group {letter.group}" if letter.group else ""
+    line = f"  {letter.event}{more}  {time}{group}  attempts {letter.attempts}  {letter.reason}"
+    return [line, f"    {letter.value}"] if letter.value else [line]
+
+
+def _details(rows: list[ConsumerRow]) -> list[str]:
+    lines = [*_table(rows), f"reads {', '.join(rows[0].routes)}"]
+    for row in rows:
+        label = task_label(row.name, row.task)
+        if counters := ", ".join(f"{what} {count}" for what, count in row.counters.items() if count):
+            lines.append(f"{label}: {counters}")
+        lines += [] if row.queue is None else _queue_lines(row.queue)
+        if row.dead and not row.running:
+            lines.append(f"the dead letters of {label} are in its checkpoint: start it to see them")
+    letters = [line for row in rows for letter in row.dead_letters for line in _letter_lines(letter)]
+    return [*lines, "dead letters, the newest last:", *letters] if letters else lines
+
+
+@app.command("ls")
+@on_mesh
+def ls(
+    call: Invocation, node: Annotated[str, typer.Option("--node", help="only those of this node")] = ""
+) -> None:
+    """List all consumers, also those that do not run, with the stored events that they have not finished. Each partition has a row.
+
+    Example: meshfold consumer ls
+    """
+
+    async def work(asking: Node) -> list[ConsumerRow]:
+        tasks = await listed_tasks(asking)
+        return await consumer_rows(asking, [task for task in tasks if node in ("", task.node)])
+
+    rows = call.run(work)
+    documents = [msgspec.to_builtins(row) for row in rows]
+    for document in documents:
+        del document["dead_letters"]
+    call.emit({"consumers": documents}, lambda _: _table(rows))
+
+
+@app.command()
+@on_mesh
+def show(
+    call: Invocation,
+    name: Name,
+    node: OfNode = "",
+    event: Annotated[str, typer.Option("--event", help="show only this dead letter, with its value")] = "",
+) -> None:
+    """Show a consumer, and its newest dead letters with their reasons; exit code 1 if `--event` is not among them.
+
+    Example: meshfold consumer show save
+    """
+
+    async def work(asking: Node) -> list[ConsumerRow]:
+        return await consumer_rows(asking, await find_consumer(asking, name, node), letters=True, event=event)
+
+    rows = call.run(work)
+    call.emit({"consumers": rows}, lambda _: _details(rows))
+    is_missing = event and not any(row.dead_letters for row in rows)
+    raise typer.Exit(ExitCode.DOES_NOT_HOLD if is_missing else ExitCode.HOLDS)
+
+
+def _change_letters(
+    call: Invocation, name: str, node: str, action: Literal["redrive", "discard"], events: list[str] | None
+) -> None:
+    async def work(asking: Node) -> ChangedLetters:
+        return await change_letters(asking, await find_consumer(asking, name, node), action, events or None)
+
+    changed = call.run(work)
+    done = "redriven" if action == "redrive" else "discarded"
+    lines = [f"events {done}: {changed.events}"]
+    if action == "redrive" and changed.events:
+        lines = [
+            f"events queued for another attempt: {changed.events}",
+            f"those that fail can become dead letters again: see `meshfold consumer show {name}{node and ' --node '}{node}`",
+        ]
+    if changed.unusable:
+        lines.append(
+            f"dead letters that stay: {changed.unusable}. They have no event or no payload, or this version cannot read it;"
+            " `meshfold consumer rewind` reads stored events again"
+        )
+    call.emit({"name": name, done: changed.events, "unusable": changed.unusable}, lambda _: lines)
+    is_incomplete = changed.unusable or changed.letters < len(set(events or ()))
+    raise typer.Exit(ExitCode.DOES_NOT_HOLD if is_incomplete else ExitCode.HOLDS)
+
+
+@app.command()
+@on_mesh
+def redrive(call: Invocation, name: Name, node: OfNode = "", event: Events = None) -> None:
+    """Queue dead letters for another attempt; exit code 1 if one cannot be, or a named one is not there. The consumer must run.
+
+    Example: meshfold consumer redrive save
+    """
+    _change_letters(call, name, node, "redrive", event)
+
+
+@app.command()
+@on_mesh
+def discard(call: Invocation, name: Name, node: OfNode = "", event: Events = None, yes: Yes = False) -> None:
+    """Remove dead letters for good; exit code 1 if a named one is not there. The consumer must run.
+
+    Example: meshfold consumer discard save --yes
+    """
+    confirm(f"this removes dead letters of {name}", yes=yes)
+    _change_letters(call, name, node, "discard", event)
+
+
+def _seek(
+    call: Invocation, name: str, node: str, action: SeekAction, since_ns: int | None = 0, event: str = ""
+) -> None:
+    async def work(asking: Node) -> list[CommandResult | None]:
+        return await submit_command(asking, await find_consumer(asking, name, node), action, since_ns, event)
+
+    answers = call.run(work)
+    results = [result for result in answers if result is not None]
+    is_applied = len(results) == len(answers)
+    refusal = results[0].refusal if is_applied and all(result.refusal for result in results) else ""
+    counts = [result.skipped for result in results]
+    # Each partition counts the events of all keys.
+    skipped = max(count or 0 for count in counts) if is_applied and None not in counts else None
+    if refusal:
+        line = f"{name} cannot {action}: {refusal}"
+    elif not is_applied:
+        line = f"{name} will {action} as soon as it runs and reaches a voter; `meshfold consumer cancel` withdraws the command"
+    else:
+        line = f"{name} has done the {action}" + (
+            f"; events left out: {skipped}" if action == "skip" and skipped is not None else ""
+        )
+    outcome = {
+        "name": name,
+        "action": action,
+        "done": is_applied and not refusal,
+        "skipped": skipped,
+        "refusal": refusal,
+    }
+    call.emit(outcome, lambda _: [line])
+    raise typer.Exit(ExitCode.DOES_NOT_HOLD if refusal else ExitCode.HOLDS)
+
+
+@app.command()
+@on_mesh
+def skip(
+    call: Invocation,
+    name: Name,
+    node: OfNode = "",
+    to: Annotated[str, typer.Option("--to", help="`now`, or a time such as 2030-01-31T08:00Z")] = "",
+    event: Annotated[
+        str,
+        typer.Option("--event", help="of a handler or sink: only this event, which becomes a dead letter"),
+    ] = "",
+    yes: Yes = False,
+) -> None:
+    """Pass one event, or all that were stored before a time. The state stays. A stopped consumer does it at its next start.
+
+    Example: meshfold consumer skip save --to now --yes
+    """
+    if bool(to) == bool(event):
+        raise ConfigError(
+            "skip needs either --to or --event", fix="to skip all that is stored, pass --to now", item="to"
+        )
+    if event:
+        parse_event_id(event)
+    since_ns = None if to in ("", "now") else time_ns(to)
+    if to:
+        confirm(f"{name} will never get the events that it skips", yes=yes)
+    _seek(call, name, node, "skip", since_ns, event)
+
+
+@app.command()
+@on_mesh
+def rewind(call: Invocation, name: Name, node: OfNode = "", to: RewindTo = "first", yes: Yes = False) -> None:
+    """Read the stored events again. A pipeline begins with an empty state, and publishes its results as new events.
+
+    Example: meshfold consumer rewind save --yes
+    """
+    since_ns = rewind_ns(to)
+    confirm(f"{name} will lose its state, and get events that it has had before", yes=yes)
+    _seek(call, name, node, "rewind", since_ns)
+
+
+@app.command()
+@on_mesh
+def reset(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> None:
+    """Begin as a new consumer: where its `since` says, without dead letters, and with an empty state.
+
+    Example: meshfold consumer reset save --yes
+    """
+    confirm(f"{name} will lose its offset, its state and its dead letters", yes=yes)
+    _seek(call, name, node, "reset")
+
+
+@app.command()
+@on_mesh
+def cancel(call: Invocation, name: Name, node: OfNode = "") -> None:
+    """Withdraw a pending skip, rewind or reset; exit code 1 if there is none. A task that has already received it still applies it.
+
+    Example: meshfold consumer cancel save
+    """
+
+    async def work(asking: Node) -> SeekAction | None:
+        tasks = await find_consumer(asking, name, node)
+        await asking.query(CONSUMER_CANCEL, consumer_of(tasks[0]))
+        return next((task.command.action for task in tasks if task.command is not None), None)
+
+    action = call.run(work)
+    line = f"the {action} of {name} is cancelled" if action else f"{name} has no pending command"
+    call.emit({"name": name, "cancelled": action}, lambda _: [line])
+    raise typer.Exit(ExitCode.HOLDS if action else ExitCode.DOES_NOT_HOLD)
+
+
+@app.command()
+@on_mesh
+def forget(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> None:
+    """Remove a stopped consumer from the list, with its pending command. Its checkpoint stays, so it can still continue.
+
+    A node with failover that waits for this checkpoint stops waiting. It continues from the broker's copy, and without one as a new
+    consumer, by default at the first event. If there may be such a node, `--yes` is needed.
+
+    Example: meshfold consumer forget save --yes
+    """
+    from meshfold_mesh.member.work_names import TaskName
+
+    async def work(asking: Node) -> list[str]:
+        tasks = await find_consumer(asking, name, node)
+        if running := [row.node for row in await consumer_rows(asking, tasks) if row.running]:
+            raise ConfigError(f"{name} runs on {running[0]}", fix="stop it first", item=name)
+        if any(task.may_fail_over and not task.failover for task in tasks):
+            confirm(
+                f"a node that waits for this checkpoint of {name} may begin at the first event, and repeat results",
+                yes=yes,
+            )
+        await asking.query(CONSUMER_FORGET, consumer_of(tasks[0]))
+        return [TaskName(name, task.task).journal.address for task in tasks if task.failover]
+
+    journals = call.run(work)
+    lines = [f"{name} is no longer listed"]
+    if journals:
+        lines.append(
+            "its checkpoints stay at the broker, and `meshfold status` reports them, until you remove them:"
+        )
+        lines += [f"  meshfold route purge {journal} --yes" for journal in journals]
+    call.emit({"name": name, "journals": journals}, lambda _: lines)

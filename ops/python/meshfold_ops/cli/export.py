@@ -1,0 +1,112 @@
+"""`meshfold route export`: the stored events of a span of time, as a file."""
+
+from __future__ import annotations
+
+import sys
+import time
+from dataclasses import asdict
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from meshfold_core.durations import text_ns
+from meshfold_core.errors import ConfigError
+from meshfold_core.model.address import Address
+from meshfold_ops.cli.ask_all import exit_code
+from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.cli.support import say
+from meshfold_ops.lookup.routes import stored_route
+
+if TYPE_CHECKING:
+    from meshfold_mesh.node import Node
+    from meshfold_mesh.node.reading_history import Exported
+
+__all__ = ("export",)
+
+#: Seconds between two reports of progress: on a terminal, where each replaces the last, and elsewhere.
+TERMINAL_S: Final = 0.2
+LOG_S: Final = 5.0
+#: Gaps that are printed. `--json` has all.
+GAPS_MAX: Final = 20
+_TIME_HELP: Final = "by the events' own times: a time such as 2030-01-31T08:00Z, or how long ago, such as 2h"
+
+
+def _instant(text: str | None, option: str) -> datetime | None:
+    if text is None:
+        return None
+    try:
+        if (ago_ns := text_ns(text)) is not None:
+            return datetime.now(UTC) - timedelta(microseconds=ago_ns // 1000)
+        instant = datetime.fromisoformat(text)
+    except (ValueError, OverflowError):
+        instant = None
+    if instant is None or instant.tzinfo is None:
+        raise ConfigError(
+            f"{option} {text!r} is not a time with a zone",
+            fix="write it as 2030-01-31T08:00Z, or as 2h for two hours ago",
+            item=option,
+        )
+    return instant
+
+
+class _Progress:
+    """Says on stderr how far an export is."""
+
+    def __init__(self) -> None:
+        self._is_terminal = sys.stderr.isatty()
+        self._next_s = time.monotonic()
+        self._has_open_line = False
+
+    def __call__(self, events: int, share: float) -> None:
+        if time.monotonic() < self._next_s:
+            return
+        self._next_s = time.monotonic() + (TERMINAL_S if self._is_terminal else LOG_S)
+        line = f"{share:4.0%} of the store read, {events:,} events"
+        if self._is_terminal:
+            sys.stderr.write(f"\r{line}")
+            sys.stderr.flush()
+            self._has_open_line = True
+        else:
+            say(line)
+
+    def clear(self) -> None:
+        if self._has_open_line:
+            sys.stderr.write("\r\x1b[K")
+
+
+@on_mesh
+def export(
+    call: Invocation,
+    route: Annotated[str, typer.Argument(help="a durable route; it may have placeholders")],
+    path: Annotated[
+        Path, typer.Argument(help="the file: .parquet, .csv, .jsonl, or .arrow for History.load")
+    ],
+    since: Annotated[str | None, typer.Option("--since", help=f"the beginning, {_TIME_HELP}")] = None,
+    until: Annotated[str | None, typer.Option("--until", help="the end, which is not included")] = None,
+) -> None:
+    """Write stored events to a file that is not encrypted, with a column for each field. Exit code 1 if events may be missing.
+
+    Example: meshfold route export '{vehicle}/gps/position' positions.parquet --since 1d
+    """
+    address = Address.parse(route)
+    since_time = _instant(since, "--since")
+    until_time = _instant(until, "--until")
+    progress = _Progress()
+
+    async def work(node: Node) -> Exported:
+        r = await stored_route(node, address)
+        return await node.export(r, path, since=since_time, until=until_time, progress=progress)
+
+    try:
+        exported = call.run(work)
+    finally:
+        progress.clear()
+    gaps = exported.gaps
+    lines = [f"wrote {exported.events} events to {path}", *(f"gap: {gap}" for gap in gaps[:GAPS_MAX])]
+    if len(gaps) > GAPS_MAX:
+        lines.append(f"and {len(gaps) - GAPS_MAX} more gaps; --json lists them")
+    document = {"path": str(path), "events": exported.events, "gaps": list(map(asdict, gaps))}
+    call.emit(document, lambda _: lines)
+    raise typer.Exit(exit_code((), holds=not gaps))

@@ -1,0 +1,139 @@
+"""What the commands do with a network file that has routes, sources or sinks."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from meshfold_connectors.gateway.plan import Plan, Surroundings
+from meshfold_connectors.gateway.probe import Probed
+from meshfold_connectors.gateway.running import Gateway
+from meshfold_core.actors.effects import Effects
+from meshfold_core.actors.files.syntax import read_file
+from meshfold_core.actors.network import Network
+from meshfold_core.errors import ConfigError
+from meshfold_core.graph import Graph
+from meshfold_core.logs import printable
+from meshfold_mesh.member.config.settings import load_allow_settings
+from meshfold_mesh.node import Node
+from meshfold_ops.cli.network_files import actors_of, findings_of
+from meshfold_ops.packs.store import Packs
+
+__all__ = (
+    "actors_in",
+    "checked_plan",
+    "open_gateway",
+    "probe_lines",
+    "review_gateway",
+    "serve_gateway",
+    "surroundings_of",
+)
+
+
+def surroundings_of(
+    config: Path | None, modules: list[str] | None, allowed: Mapping[str, Any], *, enforces: bool = True
+) -> Surroundings:
+    """Return what the operator's settings and options give a file. Raises `ConfigError` if they are invalid."""
+    return Surroundings(
+        Effects(**msgspec.structs.asdict(load_allow_settings(config, allowed))),
+        actors_of(modules),
+        Packs.open(config),
+        enforces,
+    )
+
+
+def checked_plan(file: Path, surroundings: Surroundings, *, with_sinks: bool = True) -> Plan:
+    """Return the plan of a file, or raise its first error."""
+    plan = Plan(file, read_file(file), surroundings, with_sinks=with_sinks)
+    if plan.errors:
+        raise plan.errors[0]
+    return plan
+
+
+def actors_in(file: Path, modules: list[str] | None, config: Path | None) -> Network:
+    """Return the actors of a gateway, with its routes as exposed ports."""
+    return checked_plan(file, surroundings_of(config, modules, {}, enforces=False)).declare(Graph())[0]
+
+
+def review_gateway(file: Path, modules: list[str] | None, config: Path | None) -> dict[str, Any]:
+    """Return what `review` does, and what the gateway `needs`: what to allow, its extras, and the rules of its node."""
+    plan = Plan(file, read_file(file), surroundings_of(config, modules, {}, enforces=False))
+    with Graph() as graph:
+        net = None if plan.errors else plan.declare(graph)[0]
+        findings = findings_of(net)
+    used = {end for link in plan.links for end in (link.source, link.sink)}
+    used |= {entry.into for entry in plan.document.sources.values()}
+    used |= {entry.of for entry in plan.document.sinks.values()}
+    findings["warnings"] += [f"nothing uses the route {name}" for name in plan.routes if name not in used]
+    allow: dict[str, list[str]] = {}
+    for effect, target in plan.needs:
+        allow.setdefault(effect, []).append(target)
+    return {
+        "network": plan.network.name,
+        "actors": len(plan.network.actors),
+        "sources": len(plan.document.sources),
+        "sinks": len(plan.document.sinks),
+        "errors": [str(error) for error in plan.errors],
+        **findings,
+        "needs": {"allow": allow, "extras": plan.extras, "rules": plan.rules},
+    }
+
+
+def open_gateway(file: Path, surroundings: Surroundings, find_folder: Callable[[], Path]) -> Gateway:
+    """Return a gateway that has a version to run, so that a mistake is found before its node joins or connects.
+
+    :param find_folder: returns the folder of the node. It is called only if the file has an error
+    :raises MeshfoldError: the first error of the file, unless that folder has a saved version that may run
+    """
+    gateway = Gateway(file, surroundings)
+    if gateway.refusal is not None:
+        try:
+            folder = find_folder()
+        except ConfigError:
+            raise gateway.refusal from None
+        gateway.choose_version(folder)
+    return gateway
+
+
+def serve_gateway(gateway: Gateway, open_node: Callable[[], Node], for_s: float | None) -> None:
+    """Run a gateway until a signal, or for some seconds."""
+    end_s = math.inf
+
+    async def app(node: Node, stop: asyncio.Event) -> None:
+        nonlocal end_s
+        loop = asyncio.get_running_loop()
+        if for_s is not None:
+            end_s = min(end_s, loop.time() + for_s)
+            loop.call_at(end_s, stop.set)
+        await gateway.run(node, stop)
+
+    open_node().run(app)
+    while gateway.take_wish_for_new_node():
+        open_node().run(app)
+
+
+def probe_lines(probed: list[Probed]) -> list[str]:
+    """Return a line for each reading, and for each source without one."""
+    lines: list[str] = []
+    for source in probed:
+        if source.error:
+            lines.append(f"{source.source}: {source.error}")
+        for reading in source.readings:
+            name = " ".join(filter(None, (source.source, reading.key)))
+            if reading.quality != "good":
+                lines.append(f"{name} is {reading.quality}: {reading.reason}")
+                continue
+            at = (
+                ""
+                if reading.time is None
+                else f"  {datetime.fromtimestamp(reading.time // 10**9, UTC):%FT%TZ}"
+            )
+            lines.append(f"{name} = {json.dumps(reading.value, ensure_ascii=False)}{at}")
+    return list(map(printable, lines))

@@ -1,0 +1,379 @@
+"""`meshfold grant`: issue, list, show, attenuate, revoke and explain grants."""
+
+from __future__ import annotations
+
+import dataclasses
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from meshfold_core.errors import ConfigError, WiringError
+from meshfold_core.model.address import Address, unescape_token
+from meshfold_core.model.registry import Action
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.grants import (
+    GRANT_ISSUE,
+    GRANT_LIST,
+    GRANT_SHOW,
+    GrantDetails,
+    GrantIssued,
+    GrantRow,
+    IssueGrant,
+    ShowGrant,
+)
+from meshfold_mesh.protocol.node_queries import EXPLAIN, AskExplain
+from meshfold_ops.cli.keys import epochs_of
+from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.cli.support import parse_duration
+from meshfold_ops.lookup.grants import revoke_grant
+
+if TYPE_CHECKING:
+    from meshfold_mesh.member.context import Context
+    from meshfold_mesh.node import Node
+    from meshfold_security import Capability, Caveat, PolicyRecord
+
+__all__ = (
+    "app",
+    "grant_line",
+    "revoke_grant",
+)
+
+#: The longest time of a temporary grant: ten years.
+TEMPORARY_S_MAX = 3660 * 86_400.0
+
+app = typer.Typer(no_args_is_help=True, help="Capability grants.")
+RouteText = Annotated[str, typer.Argument(help="owner/family/stream, or all six tokens")]
+Pattern = Annotated[
+    str,
+    typer.Argument(
+        help="a route, OWNER/> or OWNER/FAMILY/> for all below it, > for all; with --action LEAD the name of an election"
+    ),
+]
+NodeName = Annotated[str, typer.Argument(help="name of a member")]
+Caveats = Annotated[
+    list[str] | None,
+    typer.Option("--caveat", help="events/s=N, bytes/s=N, open-bytes=N, since-ms=N"),
+]
+Actions = Annotated[list[str], typer.Option("--action", help="META_READ, PAYLOAD_OPEN, OWN, LEAD, ...")]
+
+
+@app.command("ls")
+@on_mesh
+def ls(call: Invocation) -> None:
+    """List grants.
+
+    Example: meshfold grant ls
+    """
+
+    listing = call.run(lambda node: node.query(GRANT_LIST, NOTHING))
+    call.emit(listing, lambda listing: [grant_line(grant) for grant in listing.grants])
+
+
+def grant_line(grant: GrantRow) -> str:
+    """Describe a grant in one line."""
+    from meshfold_mesh.rules.verbs import spell
+
+    first, *others = grant.capabilities
+    more = f" and {len(others)} more" if others else ""
+    end = "renewed" if grant.ends_ms is None else _until(grant.ends_ms)
+    state = " REVOKED" if grant.revoked else f", {grant.source}, {end}"
+    return f"{grant.id[:16]} {grant.subject:<12} {first.actions} on {spell(first.pattern)}{more}{state}"
+
+
+def _until(end_ms: int) -> str:
+    return time.strftime("until %Y-%m-%d %H:%M UTC", time.gmtime(end_ms // 1000))
+
+
+def _action(names: list[str]) -> Action:
+    wanted = Action(0)
+    for name in names:
+        if name not in Action.__members__:
+            raise ConfigError(
+                f"unknown action {name!r}", fix=f"one of {', '.join(Action.__members__)}", item=name
+            )
+        wanted |= Action[name]
+    return wanted
+
+
+def pattern_of(text: str, actions: Action) -> str:
+    """Return the pattern of a capability: that of a route, or with LEAD that of an election.
+
+    :raises ConfigError: if LEAD is combined with actions on routes
+    :raises WiringError: if the text is neither a route nor a prefix
+    """
+    if "@" in text:
+        from meshfold_mesh.rules.verbs import EVENTS, REQUESTS, route_pattern
+
+        return route_pattern(text, REQUESTS if actions & ~Action.DELEGATE == Action.WRITE_REQUEST else EVENTS)
+    if text.count("/") == 2 and not text.endswith(">") and actions & ~Action.DELEGATE == Action.WRITE_REQUEST:
+        return replace(Address.parse(text), plane="write", variant="request").text
+    if text.endswith("/>"):
+        tokens = text[:-2].split("/")
+        if len(tokens) > 2:
+            raise WiringError(
+                f"{text} is not a prefix of a route", fix="write OWNER/> or OWNER/FAMILY/>", item=text
+            )
+        for token in tokens:
+            unescape_token(token)
+        plane = "write" if actions & ~Action.DELEGATE == Action.WRITE_REQUEST else "read"
+        return ".".join((plane, "logical", *tokens, ">"))
+    if text.endswith(">"):
+        return text
+    if not actions & Action.LEAD:
+        return Address.parse(text).text
+    if actions & ~(Action.LEAD | Action.DELEGATE):
+        raise ConfigError(
+            "LEAD is for an election, and the other actions are for a route",
+            fix="issue one grant with --action LEAD, and another with the rest",
+            item="--action",
+        )
+    from meshfold_consensus import election_address
+
+    return election_address(text).text
+
+
+def _rights(target: str, names: list[str]) -> tuple[Capability, ...]:
+    """Return what one verb of the rules allows, or what some actions do."""
+    from meshfold_mesh.rules.verbs import VERBS, capabilities_of
+    from meshfold_security import Capability
+
+    for verb in VERBS:
+        if names == [verb]:
+            return capabilities_of(verb, target)
+    actions = _action(names)
+    return (Capability(actions, pattern_of(target, actions)),)
+
+
+@app.command()
+@on_mesh
+def issue(
+    call: Invocation,
+    node_name: NodeName,
+    pattern: Pattern,
+    action: Annotated[
+        list[str],
+        typer.Option(
+            "--action", help="one verb of the rules, such as reads or calls; or actions, such as META_READ"
+        ),
+    ],
+    for_: Annotated[str, typer.Option("--for", help="how long it holds")] = "1d",
+    fresh: Annotated[
+        bool,
+        typer.Option(
+            "--fresh", help="it opens only what is published from now on: a new key epoch begins first"
+        ),
+    ] = False,
+    delegate: Annotated[
+        int, typer.Option("--delegate", help="links its holder and those below may add", min=0, max=1)
+    ] = 0,
+    caveat: Caveats = None,
+) -> None:
+    """Give a node temporary access. It has it at once if it runs, else from its next start. Lasting rights belong in the rules.
+
+    Example: meshfold grant issue outsider edge/host/cpu --action reads --for 2h
+    """
+    from meshfold_mesh.member.enrolment import AuthorityFolder
+    from meshfold_ops.cli.issuer_context import issuing_context
+    from meshfold_security import Capability, Caveat, CaveatKind
+
+    passing_on = Action.DELEGATE if delegate else Action(0)
+    caveats = parse_caveats(caveat or [])
+    seconds = parse_duration(for_, "--for", most_s=TEMPORARY_S_MAX)
+    rights = _rights(pattern, action)
+    text = rights[0].pattern
+    chosen = issuing_context(call.context)
+    assert chosen.authority_dir is not None
+    issuer = AuthorityFolder.open(chosen.authority_dir).issuer
+    call = replace(call, context=str(chosen.path))
+
+    async def work(node: Node) -> GrantIssued:
+        now_ms = node.admin.now_ms()
+        until_ms = now_ms + int(seconds * 1000)
+        limits = caveats
+        if fresh:
+            others = (limit for limit in caveats if limit.kind is not CaveatKind.SINCE_MS)
+            limits = (*others, Caveat(CaveatKind.SINCE_MS, (now_ms,)))
+        grant = issuer.issue_grant(
+            await key_of(node, chosen, node_name),
+            [Capability(right.actions | passing_on, right.pattern, limits) for right in rights],
+            not_after_ms=until_ms,
+            policy_epoch=node.admin.policy.policy_epoch,
+            depth_left=delegate,
+        )
+        before = epochs_of(node.admin.policy, text)
+
+        def done(issued: GrantIssued, policy: PolicyRecord) -> bool:
+            meant = issued.id == grant.hash.hex() and issued.not_after_ms == until_ms
+            return meant and (not fresh or epochs_of(policy, text) > before)
+
+        return await node.admin.change_policy(GRANT_ISSUE, IssueGrant(grant.raw, fresh), done)
+
+    def lines(issued: GrantIssued) -> list[str]:
+        newest = "" if fresh else ", and the newest value of every key"
+        return [
+            f"grant {issued.id}",
+            *(f"it opens {opens.pattern} {since(opens.since_ms)}{newest}" for opens in issued.opens),
+            f"it is valid {_until(issued.not_after_ms)} (--for sets the time)",
+        ]
+
+    call.emit(call.run(work), lines)
+
+
+async def key_of(node: Node, chosen: Context, name: str) -> bytes:
+    """Return the public key of a member, as recorded when it joined. A node that was enrolled here may not have started yet.
+
+    :raises ConfigError: if there is no such node
+    :raises FrameRejected: if the identity in the answer is not signed by the authority, or has another name
+    """
+    from meshfold_mesh.member.enrolment import identity_of
+
+    return (await node.admin.member(name) or identity_of(chosen, name)).node_pub
+
+
+def since(at_ms: int) -> str:
+    """Describe since when events can be opened with the keys of a grant."""
+    if not at_ms:
+        return "from the beginning (--fresh: from now on)"
+    return "as sealed since " + time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(at_ms / 1000))
+
+
+def parse_caveats(texts: list[str]) -> tuple[Caveat, ...]:
+    """Parse caveats written as `kind=number`. Return them in canonical order.
+
+    :raises ConfigError: for an unknown kind or an invalid value
+    """
+    from meshfold_core.errors import FrameRejected
+    from meshfold_security import Caveat, CaveatKind
+    from meshfold_security.caveat import encode_caveats
+
+    kinds = {
+        "events/s": CaveatKind.EVENTS_PER_S,
+        "bytes/s": CaveatKind.BYTES_PER_S,
+        "open-bytes": CaveatKind.OPEN_BYTES,
+        "since-ms": CaveatKind.SINCE_MS,
+    }
+    caveats = []
+    for text in texts:
+        name, _, value = text.partition("=")
+        try:
+            caveats.append(Caveat(kinds[name], (int(value),)))
+            encode_caveats((caveats[-1],))
+        except (KeyError, ValueError, FrameRejected):
+            raise ConfigError(
+                f"{text!r} is not a caveat",
+                fix="events/s=N, bytes/s=N, open-bytes=N or since-ms=N",
+                item="--caveat",
+            ) from None
+    ordered = tuple(sorted(caveats, key=lambda caveat: caveat.kind))
+    if len({caveat.kind for caveat in ordered}) != len(ordered):
+        raise ConfigError("a kind of caveat is repeated", item="--caveat")
+    return ordered
+
+
+@app.command()
+@on_mesh
+def attenuate(
+    call: Invocation,
+    grant_id: Annotated[str, typer.Argument(help="a grant that you hold, or the beginning of its id")],
+    public_key: Annotated[
+        str, typer.Argument(help="whom to pass it on to: node's public key in hex, see `status --json`")
+    ],
+    pattern: Pattern,
+    action: Actions,
+    for_: Annotated[str, typer.Option("--for", help="how long it holds, at most as long as yours")] = "1d",
+    caveat: Caveats = None,
+    folder: Annotated[Path | None, typer.Option("--dir", help="folder of the node that holds it")] = None,
+    out: Annotated[
+        Path | None, typer.Option("--out", help="write the grant here; default: print it in hex")
+    ] = None,
+) -> None:
+    """Pass on less than a grant of this node allows, signed by its own key: no voter, issuer or network is asked.
+
+    Whoever receives it puts the file into its node's folder as NAME.grant.
+
+    Example: meshfold grant attenuate 3f2a edc0... edge/host/cpu --action META_READ --for 1h --dir ./node
+    """
+    from meshfold_mesh.member.enrolment import attenuate_from
+
+    actions = _action(action)
+    text = pattern_of(pattern, actions)
+    made = attenuate_from(
+        folder or Path(),
+        grant_id,
+        public_key,
+        text,
+        actions,
+        parse_caveats(caveat or []),
+        parse_duration(for_, "--for"),
+    )
+    if out is not None:
+        out.write_bytes(made.raw)
+    document = {"id": made.hash.hex(), "links": len(made.links), "grant": made.raw.hex()}
+    call.emit(
+        document,
+        lambda _: [f"grant {made.hash.hex()} of {len(made.links)} links", *([] if out else [made.raw.hex()])],
+    )
+
+
+@app.command()
+@on_mesh
+def show(
+    call: Invocation, grant_id: Annotated[str, typer.Argument(help="its id, or the beginning of it")]
+) -> None:
+    """Show a grant link by link.
+
+    Example: meshfold grant show 3f2a
+    """
+
+    def lines(grant: GrantDetails) -> list[str]:
+        out = [f"grant {grant.id}{' REVOKED' if grant.revoked else ''}"]
+        for number, link in enumerate(grant.links, 1):
+            out.append(
+                f"link {number}: {link.issuer} to {link.subject}, {link.depth_left} further links allowed"
+            )
+            out += [
+                ", ".join((f"  {capability.actions} on {capability.pattern}", *capability.caveats))
+                for capability in link.capabilities
+            ]
+        return out
+
+    call.emit(call.run(lambda node: node.query(GRANT_SHOW, ShowGrant(grant_id))), lines)
+
+
+@app.command()
+@on_mesh
+def revoke(
+    call: Invocation, grant_id: Annotated[str, typer.Argument(help="its id, or the beginning of it")]
+) -> None:
+    """Revoke a grant: the policy epoch rises and every node that is here refuses it.
+
+    Example: meshfold grant revoke $(meshfold grant ls --json | python -c "import json,sys; print(json.load(sys.stdin)['grants'][0]['id'])")
+    """
+    call.emit(
+        call.run(lambda node: revoke_grant(node, grant_id)),
+        lambda revocation: [f"revoked; policy epoch {revocation.policy_epoch}"],
+    )
+
+
+@app.command()
+@on_mesh
+def explain(
+    call: Invocation,
+    node_name: NodeName,
+    route: RouteText,
+    action: Annotated[str, typer.Option("--action", help="one action")] = "META_READ",
+) -> None:
+    """Say whether a member may do something, and which grant or lack of one decides; exit code 1 for denied.
+
+    Example: meshfold grant explain edge hub/host/pressure --action PAYLOAD_OPEN
+    """
+    address = pattern_of(route, _action([action]))
+
+    # A voter knows all grants.
+    at_a_voter = dataclasses.replace(EXPLAIN, answered_by="voter")
+    explanation = call.run(lambda node: node.query(at_a_voter, AskExplain(address, action, node_name)))
+    call.emit(explanation, lambda _: [f"{explanation.decision}: {explanation.because}"])
+    raise typer.Exit(0 if explanation.decision == "allowed" else 1)

@@ -1,0 +1,30 @@
+"""Finds the issuer for commands that make grants or tokens."""
+
+from __future__ import annotations
+
+from meshfold_core.errors import ConfigError
+from meshfold_mesh.member.context import Context
+
+__all__ = ("issuing_context",)
+
+
+def issuing_context(which: str | None) -> Context:
+    """Return the named context, or the one on this machine that has the issuer of the newest mesh.
+
+    :raises ConfigError: if there is no context, or it has no issuer
+    """
+    chosen = Context.load(which)
+    if chosen.authority_dir is not None:
+        return chosen
+    holders = [
+        running
+        for running in Context.running()
+        if running.authority_dir and running.cluster == chosen.cluster
+    ]
+    if which is None and holders:
+        return holders[0]
+    raise ConfigError(
+        f"{chosen.path} is of a node that joined: grants and tokens are made at a voter, which has an issuer",
+        fix=f"name its context: --context {holders[0].path}" if holders else "run it on a voter's machine",
+        item="issuer",
+    )

@@ -1,0 +1,117 @@
+"""`meshfold key`: list, rotate and shred key epochs."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from meshfold_core.model.address import Address
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.keys import (
+    KEY_LIST,
+    KEY_ROTATE,
+    KEY_SHRED,
+    EpochList,
+    RotateKey,
+    Rotation,
+    Shredding,
+    ShredKey,
+)
+from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.cli.support import say
+
+if TYPE_CHECKING:
+    from meshfold_mesh.node import Node
+    from meshfold_security import PolicyRecord
+
+__all__ = ("app", "epochs_of")
+
+app = typer.Typer(no_args_is_help=True, help="Key epochs.")
+Target = Annotated[str, typer.Argument(help="a route, or a prefix of its full address ending in >")]
+
+
+def _text(target: str) -> str:
+    return target if target.endswith(">") else Address.parse(target).text
+
+
+def epochs_of(policy: PolicyRecord, pattern: str) -> tuple[int, ...]:
+    """Return the current epochs of the key tree, from its root down to a pattern. They compare greater after a rotation."""
+    from meshfold_security.key_tree import path_of
+
+    return policy.epochs.timeline(path_of(pattern))[-1][1]
+
+
+@app.command("ls")
+@on_mesh
+def ls(call: Invocation) -> None:
+    """List the nodes of the key tree whose epoch was ever raised; the others stand at 0.
+
+    Example: meshfold key ls
+    """
+
+    def lines(answer: EpochList) -> list[str]:
+        out = [f"policy epoch {answer.policy_epoch}, suite {answer.suite}"]
+        for row in answer.epochs:
+            since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row.since_ms / 1000))
+            more = " shredded" if row.shredded else " shreddable" if row.shreddable else ""
+            out.append(f"{row.node:<44} epoch {row.epoch:<6} since {since}{more}")
+        return out
+
+    call.emit(call.run(lambda node: node.query(KEY_LIST, NOTHING)), lines)
+
+
+@app.command()
+@on_mesh
+def rotate(call: Invocation, route: Target) -> None:
+    """Begin a new epoch for a route, or for everything below a prefix. Nothing is lost; old keys open nothing new.
+
+    Example: meshfold key rotate edge/host/cpu
+    """
+    text = _text(route)
+
+    async def work(node: Node) -> Rotation:
+        before = epochs_of(node.admin.policy, text)
+        return await node.admin.change_policy(
+            KEY_ROTATE, RotateKey(text), lambda _, policy: epochs_of(policy, text) > before
+        )
+
+    call.emit(
+        call.run(work),
+        lambda answer: [f"{answer.node}: epoch {answer.epoch}, {answer.packets} key packets sent"],
+    )
+
+
+@app.command()
+@on_mesh
+def shred(
+    call: Invocation,
+    route: Annotated[str, typer.Argument(help="a route declared with shreddable=True")],
+    epoch: Annotated[int, typer.Argument(help="the epoch to erase, see `key ls`", min=0, max=65_535)],
+) -> None:
+    """Erase an epoch of a shreddable route at voters and grantees, and say who has not confirmed; exit code 1 then.
+
+    Copies of disks that were taken before are not reached by it.
+
+    Example: meshfold key shred edge/vault/secret 1
+    """
+    address = Address.parse(route)
+
+    def done(_: Shredding, policy: PolicyRecord) -> bool:
+        shredded = {(raised.path, raised.epoch) for raised in policy.epochs.raises if raised.shredded}
+        return (address.tokens, epoch) in shredded
+
+    def lines(answer: Shredding) -> list[str]:
+        out = [
+            f"{answer.route} epoch {answer.epoch} is shredded at {', '.join(answer.confirmed) or 'nobody'}"
+        ]
+        return out + [
+            f"not confirmed: {name}; it erases the epoch when it is here again" for name in answer.unconfirmed
+        ]
+
+    document = call.run(lambda node: node.admin.change_policy(KEY_SHRED, ShredKey(address.text, epoch), done))
+    call.emit(document, lines)
+    if document.unconfirmed:
+        say("meshfold: not every grantee has confirmed")
+        raise typer.Exit(1)

@@ -1,0 +1,244 @@
+"""`meshfold network`: run, check, probe, draw, watch and import networks of actors and gateways."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Literal
+
+import typer
+
+from meshfold_ops.cli.options import AsJson, Invocation, on_mesh
+from meshfold_ops.cli.packs import Config
+from meshfold_ops.cli.support import emit, parse_duration
+
+__all__ = ("app",)
+
+app = typer.Typer(no_args_is_help=True, help="Networks of actors, from TOML or JSON files.")
+
+File = Annotated[Path, typer.Argument(help="a network file")]
+Actors = Annotated[
+    list[str] | None,
+    typer.Option("--actors", help="a Python file or module with your own actors; can be repeated"),
+]
+For = Annotated[str | None, typer.Option("--for", help="stop after this time, such as 15s")]
+AllowFiles = Annotated[
+    list[str] | None, typer.Option(help="a folder that templates and connectors may read and write")
+]
+AllowConnect = Annotated[
+    list[str] | None, typer.Option(help="a host:port that may be reached by other protocols than HTTP")
+]
+AllowDevices = Annotated[list[str] | None, typer.Option(help="a device or a bus that may be opened")]
+AllowSecrets = Annotated[
+    list[str] | None, typer.Option(help="a folder with secrets, or a variable as '$NAME'")
+]
+
+
+@app.command()
+@on_mesh
+def run(
+    call: Invocation,
+    file: File,
+    actors: Actors = None,
+    node: Annotated[
+        str | None,
+        typer.Option(help="join the mesh as this node, and run its part; default: run all, without a mesh"),
+    ] = None,
+    folder: Annotated[
+        Path | None, typer.Option("--dir", help="the folder of that node, if it has joined")
+    ] = None,
+    store: Annotated[Path | None, typer.Option(help="keep states and waiting events in this file")] = None,
+    allow_files: AllowFiles = None,
+    allow_http: Annotated[list[str] | None, typer.Option(help="a host:port that templates may call")] = None,
+    allow_listen: Annotated[
+        list[str] | None, typer.Option(help="a host:port on which something may listen")
+    ] = None,
+    allow_connect: AllowConnect = None,
+    allow_devices: AllowDevices = None,
+    allow_secrets: AllowSecrets = None,
+    allow_programs: Annotated[list[str] | None, typer.Option(help="a program that may be started")] = None,
+    for_: For = None,
+    once: Annotated[bool, typer.Option("--once", help="stop when the initial events are processed")] = False,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="show the table of `network watch`, not the values")
+    ] = False,
+    config: Config = None,
+) -> None:
+    """Run a network until SIGTERM or Ctrl-C, then drain it. Prints a line for each value of an exposed output.
+
+    Exit code 1 if it could not drain, or with --once if a tick failed. A gateway needs --node or --dir, and follows the changes
+    of its file.
+
+    Example: meshfold network run desk.toml --once
+    """
+    from meshfold_connectors.gateway.document import is_gateway, may_be_gateway
+    from meshfold_ops.cli.network_run import Where, run_gateway, run_network
+
+    for_s = None if for_ is None else parse_duration(for_, "--for")
+    allowed = {"files": allow_files, "http": allow_http, "listen": allow_listen, "connect": allow_connect}
+    allowed |= {"devices": allow_devices, "programs": allow_programs, "secrets": allow_secrets}
+    where = Where(call, node, folder, config, allowed)
+    has_other_options = once or watch or store is not None
+    if may_be_gateway(file) if where.has_node and not has_other_options else is_gateway(file):
+        return run_gateway(file, actors, where, for_s, has_other_options=has_other_options)
+    holds = run_network(file, actors, where, store, for_s=for_s, once=once, watch=watch)
+    raise typer.Exit(0 if holds else 1)
+
+
+@app.command()
+def check(
+    file: File,
+    actors: Actors = None,
+    strict: Annotated[bool, typer.Option("--strict", help="exit code 1 also for warnings")] = False,
+    config: Config = None,
+    as_json: AsJson = False,
+) -> None:
+    """Find unknown names, type errors, cycles, orphans and unbounded state. Starts no actor. Exit code 1 for errors.
+
+    For a gateway it also lists what must be allowed and installed, and the rules of its node. It reads no secret.
+
+    Example: meshfold network check desk.toml
+    """
+    import json
+    import shlex
+
+    from meshfold_connectors.gateway.document import is_gateway
+    from meshfold_ops.cli.network_files import review
+
+    if is_gateway(file):
+        from meshfold_ops.cli.gateways import review_gateway
+
+        reviewed = review_gateway(file, actors, config)
+    else:
+        reviewed = review(file, actors, config)
+    lines = [f"{kind}: {text}" for kind in ("error", "warning") for text in reviewed[f"{kind}s"]]
+    lines += [f"needs --allow-{effect}" for effect in reviewed["effects"]]
+    if needs := reviewed.get("needs"):
+        for effect, targets in needs["allow"].items():
+            lines += [f"needs --allow-{effect} {shlex.quote(target)}" for target in targets]
+        lines += [f"needs the extra meshfold[{extra}]" for extra in needs["extras"]]
+        lines += [f"needs the rule {key} = {json.dumps(texts)}" for key, texts in needs["rules"].items()]
+    counts = [f"{reviewed[kind]} {kind}" for kind in ("sources", "actors", "sinks") if kind in reviewed]
+    counts += [f"{len(reviewed[kind])} {kind}" for kind in ("errors", "warnings")]
+    lines.append(f"{file}: {', '.join(counts)}")
+    emit(reviewed, as_json=as_json, lines=lambda _: lines)
+    raise typer.Exit(1 if reviewed["errors"] or (strict and reviewed["warnings"]) else 0)
+
+
+@app.command()
+def probe(
+    file: File,
+    actors: Actors = None,
+    timeout: Annotated[str, typer.Option(help="how long to wait for each source")] = "10s",
+    allow_files: AllowFiles = None,
+    allow_connect: AllowConnect = None,
+    allow_devices: AllowDevices = None,
+    allow_secrets: AllowSecrets = None,
+    config: Config = None,
+    as_json: AsJson = False,
+) -> None:
+    """Read each source of a gateway once, and print its values. It needs no mesh, and disturbs no session of a running gateway.
+
+    Exit code 1 if a source gives nothing, or a reading is not good.
+
+    Example: meshfold network probe gateway.toml --allow-connect press.local:502
+    """
+    import asyncio
+
+    import msgspec
+
+    from meshfold_connectors.gateway import probe as probing
+    from meshfold_ops.cli.gateways import checked_plan, probe_lines, surroundings_of
+
+    allowed = {
+        "files": allow_files,
+        "connect": allow_connect,
+        "devices": allow_devices,
+        "secrets": allow_secrets,
+    }
+    surroundings = surroundings_of(config, actors, allowed)
+    plan = checked_plan(file, surroundings, with_sinks=False)
+    probed = asyncio.run(probing.probe(plan, parse_duration(timeout, "--timeout")))
+    emit({"sources": msgspec.to_builtins(probed)}, as_json=as_json, lines=lambda _: probe_lines(probed))
+    is_good = all(own.readings and all(item.quality == "good" for item in own.readings) for own in probed)
+    raise typer.Exit(0 if is_good else 1)
+
+
+@app.command()
+def show(
+    file: File,
+    actors: Actors = None,
+    kind: Annotated[
+        Literal["text", "mermaid", "svg"], typer.Option("--as", help="text, mermaid or svg")
+    ] = "text",
+    expand: Annotated[bool, typer.Option("--expand", help="show the actors inside subgraphs")] = False,
+    config: Config = None,
+    as_json: AsJson = False,
+) -> None:
+    """Draw a network. Starts no actor.
+
+    Example: meshfold network show desk.toml --as svg
+    """
+    from meshfold_connectors.gateway.document import is_gateway
+    from meshfold_ops.cli.network_files import load
+    from meshfold_ops.packs.store import Packs
+
+    if is_gateway(file):
+        from meshfold_ops.cli.gateways import actors_in
+
+        net = actors_in(file, actors, config)
+    else:
+        net = load(file, actors, packs=Packs.open(config))
+    diagram = net.diagram(kind, expand=expand)
+    emit(
+        {"network": net.name, "kind": kind, "diagram": diagram},
+        as_json=as_json,
+        lines=lambda _: diagram.splitlines(),
+    )
+
+
+@app.command()
+@on_mesh
+def watch(
+    call: Invocation,
+    name: Annotated[str, typer.Argument(help="the name of a network; default: all")] = "",
+    every: Annotated[str, typer.Option(help="time between two samples")] = "1s",
+    for_: For = None,
+) -> None:
+    """Show rates, queue depths and failures of the actors on all nodes, live. Without a terminal, show one sample.
+
+    Example: meshfold network watch desk
+    """
+    from meshfold_ops.cli.network_watch import watch_mesh
+
+    watch_mesh(
+        call, name, parse_duration(every, "--every"), None if for_ is None else parse_duration(for_, "--for")
+    )
+
+
+@app.command("import")
+def import_(
+    export: Annotated[Path, typer.Argument(help="a graph that reflow has exported as JSON")],
+    file: Annotated[Path, typer.Argument(help="the network file to create")],
+    actors: Actors = None,
+    partial: Annotated[
+        bool, typer.Option("--partial", help="use placeholders for what has no equivalent")
+    ] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Convert a reflow graph to a network file, and list every change.
+
+    Example: meshfold network import graph.json desk.toml
+    """
+    from meshfold_core.actors.files.syntax import read_file
+    from meshfold_core.actors.network import Network
+    from meshfold_core.errors import ConfigError
+    from meshfold_ops.cli.network_files import actors_of
+
+    if file.exists():
+        raise ConfigError(f"{file} exists", fix="name a new file", item=str(file))
+    net = Network.from_reflow(read_file(export), partial=partial, actors=actors_of(actors))
+    net.save(file)
+    changes = net.import_report
+    emit(
+        {"file": str(file), "changes": changes}, as_json=as_json, lines=lambda _: [*changes, f"wrote {file}"]
+    )

@@ -1,0 +1,54 @@
+"""`meshfold recover`: truncate a control log at its damaged end."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from meshfold_core.errors import ConfigError
+from meshfold_core.formats import Format
+from meshfold_ops.cli.options import AsJson
+from meshfold_ops.cli.support import emit
+
+__all__ = ("recover",)
+
+
+def recover(
+    folder: Annotated[
+        Path, typer.Argument(help="the folder of a mesh or of its log, while no voter runs there")
+    ],
+    recover_to: Annotated[
+        int, typer.Option("--recover-to", min=0, help="the byte that the damage was found at")
+    ],
+    as_json: AsJson = False,
+) -> None:
+    """Give up the damaged end of a control log. What stood there is lost, except the policy that the voter has saved, with its revocations.
+
+    Example: meshfold recover ./mesh --recover-to 4891
+    """
+    from meshfold_consensus.repair import discard_damage
+
+    logs = [path for path in (*folder.glob("voter/*/raft"), folder) if any(path.glob("log.*"))]
+    if not logs:
+        raise ConfigError(
+            f"there is no control log in {folder}",
+            fix="name the folder that `up --dir` or `node run --dir` was given",
+            item=str(folder),
+        )
+    if len(logs) > 1:
+        raise ConfigError(
+            f"{folder} has the logs of several voters",
+            fix="name the folder of the damaged log",
+            item=str(folder),
+        )
+    Format.CONTROL_LOG.check_folder(logs[0].resolve().parent)
+    state, term = discard_damage(logs[0], recover_to)
+    document = {"log": str(logs[0]), "term": term, "commit": state.applied, "keys": len(state.values)}
+    lines = [
+        f"{logs[0]}: {len(state.values)} keys are left, the next entry is {state.applied + 1}",
+        "at its next start the voter goes on from the policy that it has saved, with its revocations and key epochs",
+        "later grants, members and uses of join tokens are gone: compare `meshfold grant ls` and `meshfold node ls` with what you know",
+    ]
+    emit(document, as_json=as_json, lines=lambda _: lines)

@@ -1,0 +1,473 @@
+"""`meshfold route`: list and show routes, read and publish events, as far as the grants allow."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import json
+import sys
+import time
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+import typer
+
+from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.errors import ConfigError, EncodeError, MeshfoldError, WiringError
+from meshfold_core.model.address import Address
+from meshfold_core.model.event import event_document, queried_event
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_core.schema import Schema
+from meshfold_mesh.base.durations import parse_duration
+from meshfold_mesh.base.sizes import parse_size
+from meshfold_mesh.protocol.call import Record
+from meshfold_mesh.protocol.flow_totals import (
+    ACCOUNTING,
+    FlowTotals,
+    OutboxBacklog,
+    audit_of,
+    behind_text,
+    reader_of,
+    totals_of,
+)
+from meshfold_mesh.protocol.node_queries import LATEST, AskLatest, QueriedEvent
+from meshfold_mesh.protocol.route_rows import AskRows
+from meshfold_mesh.protocol.store import (
+    DURABLE_KEEP,
+    DURABLE_PURGE,
+    DURABLE_STATE,
+    AskState,
+    Keep,
+    Purge,
+    Retention,
+    WantedRetention,
+)
+from meshfold_ops.cli.ask_all import exit_code, unanswered
+from meshfold_ops.cli.confirmation import Yes, confirm
+from meshfold_ops.cli.export import export
+from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.lookup.answers import require_answer
+from meshfold_ops.lookup.routes import (
+    LOAD_S,
+    MeshRoute,
+    catalog_of,
+    describe_route,
+    find_route,
+    read_arguments,
+    stored_if_known,
+    stored_state,
+    whole_catalog,
+)
+
+if TYPE_CHECKING:
+    from meshfold_mesh.node import Node
+
+__all__ = ("app",)
+
+#: Schemas of a new route made by `route publish`. JSON has no bytes.
+SCHEMAS: dict[str, type] = {"float": float, "int": int, "bool": bool, "str": str, "json": dict}
+#: What `route show` adds to a line.
+NOTES = {
+    "published": " (since its node started; for a task, on all nodes that have run it)",
+    "live": " (whether its owner also sends its events live)",
+    "stored": " (of all runs; an outage can add repeats, which readers skip)",
+}
+LINE_CHARS_MAX = 1024 * 1024
+RouteText = Annotated[str, typer.Argument(help="owner/family/stream, or all six tokens")]
+app = typer.Typer(no_args_is_help=True, help="Routes: list, show, read, write, export.")
+app.command()(export)
+
+
+class _StoredSize(Record, frozen=True):
+    events: int
+    size_bytes: int
+
+
+class _Shown(Record, frozen=True, kw_only=True, omit_defaults=True):
+    """What `route show` adds to a `MeshRoute`."""
+
+    latest: bool = False
+    keep: Retention | None = None
+    stored: _StoredSize | None = None
+    readers: dict[str, FlowTotals]
+    outboxes: list[OutboxBacklog]
+    silent: list[str]
+
+
+class _Published(Record, frozen=True, omit_defaults=True):
+    route: str
+    events: list[str]
+    #: for a request route
+    writes: list[dict[str, str]] | None = None
+
+
+async def _show(node: Node, text: str) -> tuple[MeshRoute, _Shown]:
+    """Return a route, and its store and readers."""
+    route, _ = await describe_route(node, text)
+    if route.direction == "read":
+        # Only a reader has described it.
+        route = msgspec.structs.replace(route, direction=None, live=None, published=None, node=None)
+    stored = await stored_if_known(node, text)
+    audit = audit_of(require_answer(await node.inspector.rows(AskRows(ACCOUNTING, [route.route]))))
+    flow = [row for row in audit.routes if row.route == route.route]
+    queues = [row for row in audit.local if row.route == route.route]
+    readers = {
+        reader: totals_of(
+            [row for row in flow if reader_of(row) == reader],
+            [row for row in queues if reader_of(row) == reader],
+        )
+        for reader in dict.fromkeys(map(reader_of, flow))
+    }
+    outboxes = [backlog for backlog in audit.outboxes if backlog.route == route.route]
+    shown = _Shown(readers=readers, outboxes=outboxes, silent=audit.silent)
+    if stored is not None:
+        size = _StoredSize(stored.events, stored.size_bytes)
+        shown = msgspec.structs.replace(
+            shown, latest=stored.contract == "latest", keep=stored.retention, stored=size
+        )
+    return route, shown
+
+
+def _route_lines(route: MeshRoute, shown: _Shown) -> list[str]:
+    readers = [
+        f"reader {name}: {totals.rate_hz:.1f}/s, {totals.pending} waiting, {totals.lost} lost"
+        + (" + an unknown tail (a producer has ended or is silent)" if totals.unknown_tail else "")
+        + (f", reads the store {behind_text(totals)}" if behind_text(totals) else "")
+        for name, totals in shown.readers.items()
+    ]
+    fields = msgspec.to_builtins(route) | msgspec.to_builtins(shown)
+    return [
+        *(
+            f"{key}: {json.dumps(value)}{NOTES.get(key, '')}"
+            for key, value in fields.items()
+            if key not in ("readers", "outboxes", "silent")
+        ),
+        *(readers or ["no reader reports events"]),
+        *(backlog.text for backlog in shown.outboxes),
+        *unanswered(shown.silent),
+    ]
+
+
+async def _latest_event(node: Node, route: MeshRoute) -> QueriedEvent | None:
+    """The latest event at the owners; if they have none, in the store, or else at a node that reads the route."""
+
+    async def ask(*names: str) -> QueriedEvent | None:
+        answers = await all_of(node.query(LATEST, AskLatest(route.address), node=name) for name in names)
+        events = (answer.event for answer in answers if answer.event is not None)
+        return max(events, key=lambda event: (event.time, event.seq), default=None)
+
+    if event := await ask(*route.owners):
+        return event
+    try:
+        stored = await stored_state(node, route.address)
+    except MeshfoldError:
+        # Without the voters, nobody can say that there is no event.
+        if route.node and (event := await ask(route.node)):
+            return event
+        raise
+    if stored is None:
+        return await ask(route.node) if route.node else None
+    r = stored.declare(route.as_route())
+    node.inspector.require(Action.PAYLOAD_OPEN, r)
+    await node.read(r, **read_arguments(stored)).ready(LOAD_S)
+    newest = max(
+        node.graph.latest_by_key(r).values(), key=lambda event: (event.time, event.seq), default=None
+    )
+    return None if newest is None else msgspec.convert(queried_event(newest), QueriedEvent)
+
+
+def _catalog_line(route: MeshRoute) -> str:
+    owners = ", ".join(route.owners) or "(no owner answers)"
+    if route.direction == "local":
+        owners = f"{', '.join(route.local)} (not shared)"
+    if Address.parse(route.address).placeholders:
+        owners = "(has placeholders)"
+    stored = "" if route.stored_events is None else f"  ({route.stored_events} events stored)"
+    return f"{route.route:<32} {route.schema.get('name')!s:<16} {owners}{stored}"
+
+
+@app.command("ls")
+@on_mesh
+def ls(call: Invocation) -> None:
+    """List routes, also the stored ones of owners that are off; exit code 1 if a node did not answer.
+
+    Example: meshfold route ls
+    """
+    catalog = call.run(whole_catalog)
+    call.emit(catalog, lambda _: [*map(_catalog_line, catalog.routes), *unanswered(catalog.silent)])
+    raise typer.Exit(exit_code(catalog.silent))
+
+
+@app.command()
+@on_mesh
+def show(call: Invocation, route: RouteText) -> None:
+    """Show a route's address, schema, owner and readers; of a durable route also its retention and what is stored.
+
+    Exit code 1 if a node did not answer.
+
+    Example: meshfold route show edge/host/cpu
+    """
+    Address.parse(route)
+    described, shown = call.run(lambda node: _show(node, route))
+    call.emit(
+        msgspec.to_builtins(described) | msgspec.to_builtins(shown), lambda _: _route_lines(described, shown)
+    )
+    raise typer.Exit(exit_code(shown.silent))
+
+
+@app.command()
+@on_mesh
+def keep(
+    call: Invocation,
+    route: RouteText,
+    age: Annotated[
+        str | None, typer.Option("--for", help="the age of events, such as 2d, or `forever`")
+    ] = None,
+    size: Annotated[str | None, typer.Option("--bytes", help="their size, such as 64MiB")] = None,
+    events: Annotated[int | None, typer.Option("--events", min=0, help="their number; 0 is no limit")] = None,
+    unpin: Annotated[bool, typer.Option("--unpin", help="let `share` lengthen the retention again")] = False,
+    yes: Yes = False,
+) -> None:
+    """Set the retention of a durable route, and pin it, so that no `share` changes it. Limits that you leave out stay.
+
+    This is the only way to shorten a retention.
+
+    Example: meshfold route keep edge/line/counts --for 2d --yes
+    """
+    address = Address.parse(route).text
+    limits: dict[str, float | None] = {}
+    if age is not None:
+        limits["age_s"] = None if age == "forever" else parse_duration(age, "--for")
+    if size is not None:
+        limits["size_bytes"] = parse_size(size)
+    if events is not None:
+        limits["events"] = events or None
+    if unpin == bool(limits):
+        raise ConfigError(
+            "what should be kept?", fix="give --for, --bytes or --events, or only --unpin", item=route
+        )
+
+    async def change(node: Node) -> Retention:
+        state = (await node.query(DURABLE_STATE, AskState(address))).state
+        if state is None:
+            raise WiringError(f"{route} is not a durable route", item=route)
+        try:
+            retention = msgspec.convert(msgspec.structs.asdict(state.retention) | limits, WantedRetention)
+        except msgspec.ValidationError as error:
+            raise ConfigError(f"this is no retention: {error}", item=route) from None
+        is_shorter = msgspec.structs.astuple(retention.longest(state.retention)) != msgspec.structs.astuple(
+            retention
+        )
+        if is_shorter:
+            confirm(f"this can remove stored events of {route}", yes=yes)
+        return await node.query(DURABLE_KEEP, Keep(address, None if unpin else retention))
+
+    call.emit(call.run(change), lambda retention: [f"{route} is kept {retention.text}"])
+
+
+@app.command()
+@on_mesh
+def purge(
+    call: Invocation,
+    route: RouteText,
+    yes: Yes = False,
+) -> None:
+    """Remove all stored events of a durable route, and free its space. Stop its producers first.
+
+    Example: meshfold route purge edge/line/counts --yes
+    """
+    Address.parse(route)
+    confirm(f"this removes every stored event of {route}", yes=yes)
+    call.emit(
+        call.run(lambda node: node.query(DURABLE_PURGE, Purge(route))),
+        lambda purged: [f"removed about {purged.events} events of {purged.route}"],
+    )
+
+
+@app.command()
+@on_mesh
+def latest(call: Invocation, route: RouteText) -> None:
+    """The latest event of a route, by its time if several nodes publish. It is one event, also if the route has many keys.
+
+    Of a value of more than 64 KiB it shows only the size.
+
+    Exit code 1 if there is none, or if its owner may be among the nodes that did not answer.
+
+    Example: meshfold route latest edge/host/memory --json
+    """
+    Address.parse(route)
+
+    async def work(node: Node) -> tuple[QueriedEvent | None, tuple[str, ...]]:
+        described, silent = await describe_route(node, route)
+        return await _latest_event(node, described), () if described.owners else silent
+
+    event, silent = call.run(work)
+    nothing = "the nodes that answered have no event" if silent else "no event is retained or stored"
+    call.emit(event, lambda _: [_line(event) + _age(event) if event else nothing, *unanswered(silent)])
+    raise typer.Exit(exit_code(silent, holds=event is not None))
+
+
+def _age(event: QueriedEvent) -> str:
+    """By the event's own time. Its `ingest_time` may be when this command read it from the store."""
+    return f"  ({round((time.time_ns() - event.time) / 1e9)} s old)"
+
+
+def _line(event: QueriedEvent) -> str:
+    key = "" if event.key is None else f"  key {json.dumps(event.key)}"
+    value = json.dumps(event.value)
+    if event.omitted_bytes is not None:
+        value = f"({event.omitted_bytes} bytes; `meshfold route watch` prints whole values)"
+    return f"{event.route} #{event.seq} {value}{key}"
+
+
+@app.command()
+@on_mesh
+def watch(
+    call: Invocation,
+    route: RouteText,
+    count: Annotated[int, typer.Option(help="stop after so many events; 0: never", min=0)] = 0,
+) -> None:
+    """Print events as they arrive, one a line.
+
+    Example: meshfold route watch edge/host/cpu --count 5
+    """
+    Address.parse(route)
+
+    async def work(node: Node) -> None:
+        r, options = await find_route(node, route)
+        stream = node.graph.stream(r)
+        bridge = node.read(r, **options)
+        if options:
+            await bridge.ready(LOAD_S)
+        seen = 0
+        async for event in stream:
+            document = event_document(event)
+            sys.stdout.write(
+                (json.dumps(document) if call.as_json else _line(QueriedEvent(**document))) + "\n"
+            )
+            sys.stdout.flush()
+            seen += 1
+            if seen == count:
+                return
+
+    call.run(work)
+
+
+@app.command()
+@on_mesh
+def publish(
+    call: Invocation,
+    route: RouteText,
+    value: Annotated[str, typer.Argument(help="JSON, or - for one value a line from stdin")],
+    schema: Annotated[
+        str | None,
+        typer.Option(
+            "--schema", help=f"{', '.join(SCHEMAS)}; default: the route's, or what the first value is"
+        ),
+    ] = None,
+    key: Annotated[
+        str | None, typer.Option("--key", help="the key of each value, such as the tag of a setpoint")
+    ] = None,
+) -> None:
+    """Publish values on a route that this login owns, or ask the owner of a request route to write them.
+
+    Lines of stdin go out as they come; an invalid line stops the command, and the error names it. Durable routes are refused.
+    Exit code 1 if a device refused a request, or did not answer it in time.
+
+    Example: meshfold route publish operator/notes/line '"all well"'
+    """
+    address = Address.parse(route)
+    if schema is not None and schema not in SCHEMAS:
+        raise ConfigError(
+            f"unknown schema type {schema!r}", fix=f"one of {', '.join(SCHEMAS)}", item="--schema"
+        )
+    if value != "-":
+        _value(value, "the value")
+
+    async def work(node: Node) -> _Published:
+        rows: list[dict[str, str]] = []
+        r: Route[Any] | None = None
+        async with contextlib.AsyncExitStack() as stack:
+            async for where, text in _texts(value):
+                item = _value(text, where)
+                if r is None:
+                    r = await _outgoing(node, route, schema, item)
+                    if r.addr.variant != "request":
+                        stack.push_async_callback((await node.share(r).ready()).close)
+                try:
+                    rows.append(await _put(node, r, item, key))
+                except EncodeError as error:
+                    raise EncodeError(f"{where}: {error.what}", fix=error.fix, route=address.short) from None
+                if not call.as_json:
+                    sys.stdout.write(" ".join(rows[-1].values()) + "\n")
+                    sys.stdout.flush()
+        writes = rows if (address if r is None else r.addr).variant == "request" else None
+        return _Published(address.short, [row["event"] for row in rows], writes)
+
+    published = call.run(work, publishing=True)
+    call.emit(published, lambda _: [])
+    applied = all(row["state"] in ("acknowledged", "reported") for row in published.writes or ())
+    raise typer.Exit(exit_code((), holds=applied))
+
+
+async def _put(node: Node, r: Route[Any], item: Any, key: str | None) -> dict[str, str]:
+    """Publish `item`, or send it to the owner of a request route. Return what the command prints about it."""
+    if r.addr.variant != "request":
+        return {"event": (await node.graph.apublish(r, item, key=key)).id}
+    answer = await node.request(r, item, key=key)
+    said = {"event": answer.write, "state": answer.state, "owner": answer.owner}
+    return said | ({"value": json.dumps(answer.value, default=str)} if answer.value is not None else {})
+
+
+async def _texts(value: str) -> AsyncIterator[tuple[str, str]]:
+    """Yield the value, or each non-blank line of stdin, with its position for error messages."""
+    if value != "-":
+        yield "the value", value
+        return
+    number = 0
+    while line := await asyncio.to_thread(sys.stdin.readline, LINE_CHARS_MAX):
+        number += 1
+        if not line.endswith("\n") and len(line) >= LINE_CHARS_MAX:
+            raise ConfigError(
+                f"line {number} is longer than {LINE_CHARS_MAX} characters", item=f"line {number}"
+            )
+        if line.strip():
+            yield f"line {number}", line
+
+
+def _value(text: str, where: str) -> Any:
+    def constant(name: str) -> Any:
+        raise ValueError(f"{name} is not a JSON number")
+
+    try:
+        return json.loads(text, parse_constant=constant)
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(
+            f"{where} is not JSON: {error}", fix="quote text: '\"hello\"'", item=where
+        ) from None
+
+
+def _requests_of(address: Address) -> Address:
+    return dataclasses.replace(address, plane="write", variant="request")
+
+
+async def _outgoing(node: Node, text: str, schema: str | None, first: Any) -> Route[Any]:
+    """Return the route from the catalog, or the requests of a binding with this short address.
+
+    A new route gets the given schema, or that of the first value.
+    """
+    address = Address.parse(text)
+    if address.variant != "request" and await stored_if_known(node, address.text):
+        raise ConfigError(
+            f"{address.short} is durable, and this command does not store events",
+            fix="publish from a program that declares the route with keep= or latest=True",
+            item=address.short,
+        )
+    if known := (await catalog_of(node, address)).routes:
+        return known[0].as_route()
+    if "/" in text and (known := (await catalog_of(node, _requests_of(address))).routes):
+        return known[0].as_route()
+    return Route(address, Schema.of(SCHEMAS[schema] if schema else type(first)), "sealed")

@@ -1,0 +1,70 @@
+"""Runs the work of a command with a node of the mesh."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, NoReturn, TypeVar
+
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.errors import TransportClosed
+from meshfold_mesh.base.folders import FolderLock
+from meshfold_mesh.member.config.find_mesh import find_mesh
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR, operator_of
+from meshfold_mesh.node import Node
+from meshfold_mesh.telemetry import TelemetrySettings
+
+__all__ = ("run_on_mesh",)
+
+T = TypeVar("T")
+
+#: How often to check that a local mesh is still running.
+ALIVE_S = 0.5
+
+
+def run_on_mesh(
+    context: str | None,
+    options: Mapping[str, Any],
+    work: Callable[[Node], Awaitable[T]],
+    *,
+    publishing: bool,
+    needs_keys: bool = True,
+) -> T:
+    """Run `work(node)` in the mesh of `context`. Raises as `Invocation.run` does."""
+    mesh_context, _ = find_mesh(context, None, options)
+    with contextlib.ExitStack() as held:
+        if publishing and mesh_context.member:
+            # Two processes with the same identity would be reported as a cloned node.
+            fix = "let a further node join with `meshfold invite` and `meshfold join`, and pass its context.json as --context"
+            held.enter_context(
+                FolderLock(mesh_context.state_dir, "process that publishes with this identity", fix=fix)
+            )
+        return asyncio.run(_run(mesh_context, work, quiet=not publishing, needs_keys=needs_keys))
+
+
+async def _run(context: Context, work: Callable[[Node], Awaitable[T]], *, quiet: bool, needs_keys: bool) -> T:
+    name = context.member or OPERATOR
+    if quiet and context.member and context.authority_dir is not None:
+        name = operator_of(AuthorityFolder.open(context.authority_dir).issuer.certificate.identity_pub)
+    # Traces of short commands are of no use.
+    node = Node(name, context, quiet=quiet, stays=False, needs_keys=needs_keys, telemetry=TelemetrySettings())
+    async with node:
+        node.admin.require_any_grant()
+        return await first_of(work(node), _end_of(context))
+
+
+async def _end_of(context: Context) -> NoReturn:
+    """Raise TransportClosed when the process that runs an embedded mesh has ended."""
+    with contextlib.suppress(ProcessLookupError):
+        while True:
+            await asyncio.sleep(ALIVE_S)
+            if context.embedded:
+                with contextlib.suppress(PermissionError):
+                    os.kill(context.pid, 0)
+    raise TransportClosed(
+        f"the mesh {context.mesh} has ended", fix="start it again", address=context.url, because="ended"
+    )

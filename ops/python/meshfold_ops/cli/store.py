@@ -1,0 +1,67 @@
+"""`meshfold store`: who uses the store of durable routes, and the quotas of nodes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from meshfold_core.errors import ConfigError
+from meshfold_mesh.base.sizes import parse_size
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.store import DURABLE_SET_QUOTA, DURABLE_USAGE, NodeUsage, SetQuota, StoreUsage
+from meshfold_ops.cli.options import Invocation, on_mesh
+
+if TYPE_CHECKING:
+    from meshfold_mesh.node import Node
+
+__all__ = ("app",)
+
+app = typer.Typer(no_args_is_help=True, help="The store of durable routes: who uses it, and quotas.")
+
+
+def _mib(size_bytes: int) -> str:
+    return f"{size_bytes / 2**20:,.1f} MiB"
+
+
+def _node_line(usage: NodeUsage) -> str:
+    kind = "fixed" if usage.fixed else "shared"
+    return f"{usage.node:<24} {_mib(usage.used_bytes):>14} of {_mib(usage.limit_bytes):>14}  {kind}"
+
+
+@app.command()
+@on_mesh
+def usage(call: Invocation) -> None:
+    """How much each node has in the store, and its quota. It lists the 1,024 that use most, and all with a fixed quota.
+
+    Example: meshfold store usage
+    """
+
+    def lines(store: StoreUsage) -> list[str]:
+        total = f"all nodes use {_mib(store.used_bytes)} of {_mib(store.pool_bytes)}"
+        return [*map(_node_line, store.nodes), total]
+
+    call.emit(call.run(lambda node: node.query(DURABLE_USAGE, NOTHING)), lines)
+
+
+@app.command()
+@on_mesh
+def quota(
+    call: Invocation,
+    name: Annotated[str, typer.Argument(metavar="NODE", help="the name of a node")],
+    size: Annotated[str, typer.Argument(help="such as 20GB; `shared` returns to the default")],
+) -> None:
+    """Fix the quota of a node, and keep that space free for it. By default it may use half of what the others leave.
+
+    A lower quota removes no events.
+
+    Example: meshfold store quota edge 100MiB
+    """
+    size_bytes = None if size == "shared" else parse_size(size)
+
+    async def set_quota(node: Node) -> NodeUsage:
+        if size_bytes is not None and await node.admin.member(name) is None:
+            raise ConfigError(f"no member is named {name!r}", fix="`meshfold node ls` lists them", item=name)
+        return await node.query(DURABLE_SET_QUOTA, SetQuota(name, size_bytes))
+
+    call.emit(call.run(set_quota), lambda changed: [_node_line(changed)])

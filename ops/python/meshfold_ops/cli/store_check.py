@@ -1,0 +1,137 @@
+"""The check of `meshfold doctor` on JetStream: which failures the stored events survive."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from meshfold_core.errors import MeshfoldError, StoreUnavailable, TransportTimeout
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.enrolment import AuthorityFolder
+from meshfold_mesh.node import Node
+from meshfold_mesh.protocol.store import StoreSummary
+from meshfold_mesh.transport import NatsTransport
+
+__all__ = ("StoreState", "inspect_store", "judge_store")
+
+ASK_S: Final = 3.0
+#: Earlier servers go on after an error of the disk, and can lose what they acknowledge then.
+VERSION_MIN: Final = (2, 14, 3)
+#: A longer `sync_interval` gets a warning.
+SYNC_S_MAX: Final = 10.0
+SETTINGS: Final = "$SYS.REQ.SERVER.PING.JSZ"
+
+
+class _ServerConfig(msgspec.Struct):
+    """The settings of JetStream that decide what survives."""
+
+    sync_always: bool = False
+    sync_interval_ns: float = msgspec.field(default=0, name="sync_interval")
+    strict: bool = False
+
+
+class _JetStreamInfo(msgspec.Struct):
+    config: _ServerConfig
+
+
+class _ServerAnswer(msgspec.Struct):
+    data: _JetStreamInfo
+
+
+@dataclass(frozen=True, slots=True)
+class StoreState:
+    """What is known of the store."""
+
+    #: from a voter, or the error that it answered with
+    summary: StoreSummary | MeshfoldError
+    #: None unless this machine may ask the server for it
+    config: _ServerConfig | None = None
+
+    def with_config(self, monitored: object) -> StoreState:
+        """Return it with the settings that the server's monitoring page shows, unless they are malformed."""
+        try:
+            return StoreState(self.summary, msgspec.convert(monitored, _ServerConfig))
+        except msgspec.ValidationError:
+            return self
+
+
+async def inspect_store(node: Node) -> StoreState:
+    """Ask a voter about the stream, and the server about its settings."""
+    try:
+        summary = await node.admin.store()
+    except MeshfoldError as error:
+        return StoreState(error)
+    try:
+        return StoreState(summary, await _server_config(node.admin.context))
+    except (MeshfoldError, ValueError):
+        return StoreState(summary)
+
+
+async def _server_config(context: Context) -> _ServerConfig | None:
+    inbox = f"_INBOX.{os.urandom(8).hex()}"
+    if context.authority_dir is None or context.login is not None:
+        return None
+    login = AuthorityFolder.open(context.authority_dir).system_login(inbox, SETTINGS)
+    if login is None:
+        return None
+    transport = NatsTransport(context.url, name="doctor", login=login.over(context.tls), inbox_prefix=inbox)
+    try:
+        await transport.connect()
+        answer = await transport.request(SETTINGS, b"", timeout_s=ASK_S)
+        return msgspec.json.decode(answer.data, type=_ServerAnswer).data.config
+    finally:
+        await transport.close()
+
+
+def judge_store(server: Mapping[str, object], state: StoreState) -> tuple[str, str]:
+    """Return what the store survives, and what should be changed, which is empty while no route is durable."""
+    store = state.summary
+    if isinstance(store, MeshfoldError):
+        fix = "check that a voter and most of the NATS servers run, or all of them if one has an empty disk"
+        return f"not available: {store}", fix if isinstance(
+            store, StoreUnavailable | TransportTimeout
+        ) else ""
+    config = state.config or _ServerConfig()
+    fixes = list[str]()
+    replicas = store.replicas or (3 if server.get("cluster") else 1)
+    parts = [f"{store.routes} durable routes and states of tasks survive a crash of the server"]
+    if away := store.away:
+        parts.append(f"only {replicas - len(away)} of {replicas} replicas are left")
+        # For a server that it has not seen since its own start, NATS gives a sentence in place of the name.
+        which = "that is missing" if any(" " in name for name in away) else ", ".join(away)
+        fixes.append(
+            f"start the NATS server {which}, or a new one with its address and server name"
+            ' (see "A lost host" in docs/operate/recovery.md)'
+        )
+    elif replicas >= 3:
+        parts.append(f"{replicas} replicas survive the loss of {(replicas - 1) // 2} of their machines")
+    else:
+        parts.append(
+            f"replicas {replicas}: storing stops while a server is down, and a lost disk is refilled from outboxes"
+        )
+        fixes += [f"nats stream edit {store.stream} --replicas 3"] if server.get("cluster") else []
+    if config.sync_always:
+        parts.append("sync_interval always survives a power failure")
+    elif sync_s := config.sync_interval_ns / 1e9:
+        parts.append(
+            f"sync_interval {sync_s:g}s: a power failure loses up to that much, which outboxes refill"
+        )
+        fixes += ["set sync_interval to 1s or always"] if sync_s > SYNC_S_MAX else []
+    else:
+        parts.append(
+            "strict and sync_interval are unknown without --monitor: by default, a power failure loses up to 2 minutes"
+        )
+    if tuple(map(int, re.findall(r"\d+", str(server.get("version")))[:3])) < VERSION_MIN:
+        parts.append(f"version {server.get('version')} may lose events after an error of the disk")
+        fixes.append(f"use nats-server {'.'.join(map(str, VERSION_MIN))} or newer")
+    if state.config is not None and not config.strict:
+        parts.append("strict is false: the owner of any route can purge the whole store")
+        fixes.append("remove `strict: false` from the server's jetstream block")
+    if store.losses:
+        parts.append(f"times that the broker has lost stored data: {store.losses}")
+    return "; ".join(parts), "; ".join(fixes) if store.routes else ""

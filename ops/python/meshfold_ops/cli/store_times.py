@@ -1,0 +1,35 @@
+"""`--to`: the time in the store at which a consumer is to read on."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Annotated
+
+import typer
+
+from meshfold_core.errors import ConfigError
+
+__all__ = ("RewindTo", "rewind_ns", "time_ns")
+
+RewindTo = Annotated[str, typer.Option("--to", help="`first`, or a time such as 2030-01-31T08:00Z")]
+
+
+def time_ns(text: str) -> int:
+    """Return a time in ns since 1970.
+
+    :raises ConfigError: if the text is not a time with a zone, or in the future
+    """
+    try:
+        time = datetime.fromisoformat(text)
+    except ValueError:
+        time = None
+    if time is None or time.tzinfo is None or not 0 <= time.timestamp() < 2**33:
+        raise ConfigError(f"--to {text!r} is not a time", fix="write it as 2030-01-31T08:00Z", item="--to")
+    if time > datetime.now(UTC):
+        raise ConfigError(f"--to {text} is in the future", fix="check its time zone", item="--to")
+    return int(time.timestamp() * 10**6) * 1000
+
+
+def rewind_ns(text: str) -> int:
+    """Like `time_ns`, but `first` is 0."""
+    return 0 if text == "first" else time_ns(text)

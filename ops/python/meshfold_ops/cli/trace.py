@@ -1,0 +1,80 @@
+"""`meshfold trace`: the spans of a trace, as kept by the nodes. It needs no collector."""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated
+
+import typer
+
+from meshfold_core.errors import WiringError
+from meshfold_core.model.address import Address
+from meshfold_core.model.ids import parse_event_id
+from meshfold_mesh.protocol.traces import AskTrace, Span, Trace
+from meshfold_ops.cli.ask_all import exit_code, unanswered
+from meshfold_ops.cli.options import Invocation, on_mesh
+from meshfold_ops.lookup.traces import find_spans
+
+__all__ = ("trace", "trace_query", "tree")
+
+
+def trace_query(text: str) -> AskTrace:
+    """Return the request for a trace id, an event id or a route.
+
+    :raises WiringError: if the text is none of these
+    """
+    if re.fullmatch("[0-9a-f]{32}", text):
+        return AskTrace(trace=text)
+    try:
+        parse_event_id(text)
+        return AskTrace(event=text)
+    except WiringError:
+        return AskTrace(route=Address.parse(text).short)
+
+
+@on_mesh
+def trace(
+    call: Invocation,
+    what: Annotated[str, typer.Argument(help="an event id, a trace id, or a route: its newest traced event")],
+) -> None:
+    """The spans of a trace over all nodes, as a tree; exit code 1 if no node remembers one, or one did not answer.
+
+    Example: meshfold trace hub/host/pressure
+    """
+    asked = trace_query(what)
+    document = call.run(lambda node: find_spans(node, asked))
+    silent = document.silent
+    nobody = f"no node {'that answered ' if silent else ''}remembers a trace of {what}"
+    call.emit(document, lambda _: [*(tree(document) or [nobody]), *unanswered(silent)])
+    raise typer.Exit(exit_code(silent, holds=bool(document.spans)))
+
+
+def tree(document: Trace) -> list[str]:
+    """Return the spans as a tree of lines. Times are relative to the start of the trace."""
+    spans = document.spans
+    known = {span.span_id for span in spans}
+    begin = min((span.start_ns for span in spans), default=0)
+    children: dict[str | None, list[Span]] = {}
+    for span in spans:
+        # A span whose parent is unknown is a root.
+        children.setdefault(span.parent if span.parent in known else None, []).append(span)
+    lines: list[str] = []
+    while children:
+        # The spans of a cycle name each other as parents. Take one of them as a root.
+        waiting = [
+            (span, 0) for span in reversed(children.pop(None if None in children else next(iter(children))))
+        ]
+        while waiting:
+            span, depth = waiting.pop()
+            lines.append(_line(span, depth, begin))
+            waiting += [(below, depth + 1) for below in reversed(children.pop(span.span_id, ()))]
+    return [f"trace {document.trace_id}", *lines] if spans else []
+
+
+def _line(span: Span, depth: int, begin: int) -> str:
+    at_ms = (span.start_ns - begin) / 1e6
+    took_ms = (span.end_ns - span.start_ns) / 1e6
+    notes = [f"{len(span.links)} linked"] if span.links else []
+    notes += [span.error] if span.error else []
+    said = f"  ({', '.join(notes)})" if notes else ""
+    return f"{at_ms:9.3f} ms  {took_ms:8.3f} ms  {'  ' * depth}{span.service}: {span.name}{said}"

@@ -1,0 +1,127 @@
+"""`meshfold up`: a whole mesh on this machine. The package `demo` runs it."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from meshfold_core.errors import ConfigError
+from meshfold_ops.cli import ui
+from meshfold_ops.cli.interrupts import exit_on_interrupt
+from meshfold_ops.cli.options import AsJson, HealthListen, LogFormat, LogLevel
+from meshfold_ops.cli.support import configure_logs, emit, parse_duration, say
+from meshfold_ops.console.listener import listen_on
+from meshfold_ops.lookup.problems import problem_lines
+
+if TYPE_CHECKING:
+    from rich.live import Live
+
+    from meshfold_ops.demo.summary import Summary
+
+__all__ = ("up",)
+
+_NOT_READY = "stopped before it was ready"
+
+Nodes = Annotated[
+    int | None,
+    typer.Option(
+        help="members of the demonstration: edge, hub and further readers; default 2", min=2, max=16
+    ),
+]
+Voters = Annotated[
+    int | None,
+    typer.Option(
+        help="members that keep the control log: 1, 3, 5 or 7; default 3 where there are so many, else 1"
+    ),
+]
+
+
+def up(
+    nodes: Nodes = None,
+    voters: Voters = None,
+    for_: Annotated[str | None, typer.Option("--for", help="stop after this time, such as 15s")] = None,
+    as_json: AsJson = False,
+    folder: Annotated[Path | None, typer.Option("--dir", help="keep the state here for the next run")] = None,
+    log_level: LogLevel = None,
+    log_format: LogFormat = None,
+    otlp: Annotated[
+        str | None, typer.Option("--otlp", help="post traces to this receiver, such as http://127.0.0.1:4318")
+    ] = None,
+    health_listen: HealthListen = None,
+    with_ui: Annotated[bool, typer.Option("--ui", help="also serve the web console")] = False,
+    empty: Annotated[
+        bool, typer.Option("--empty", help="run only the server and the voters, for your own programs")
+    ] = False,
+    sync_interval: Annotated[
+        str,
+        typer.Option(
+            "--sync-interval", help="when the server syncs stored events to its disk: always, or a duration"
+        ),
+    ] = "always",
+) -> None:
+    """Run a whole mesh on this machine, with a demonstration or empty. It is open, for development: every node may read everything.
+
+    Example: meshfold up --for 15s --json
+    """
+    with exit_on_interrupt():
+        import asyncio
+
+        from meshfold_ops.demo.members import demo_members, empty_members
+        from meshfold_ops.demo.supervisor import Supervisor
+        from meshfold_ops.demo.view import render
+
+    configure_logs(log_level, log_format)
+    if empty and nodes is not None:
+        raise ConfigError("an empty mesh has only voters", fix="leave out --nodes or --empty", item="--nodes")
+    members = empty_members(voters) if empty else demo_members(nodes or 2, voters)
+    for_s = None if for_ is None else parse_duration(for_, "--for")
+    live: Live | None = None
+    if not as_json and sys.stdout.isatty():
+        import rich.live
+
+        live = rich.live.Live(auto_refresh=False)
+
+    def show(summary: Summary) -> None:
+        if live is not None:
+            live.update(render(summary), refresh=True)
+
+    async def run() -> tuple[int, Summary | None]:
+        supervisor = Supervisor(
+            members,
+            for_s=for_s,
+            folder=folder,
+            sync_interval=sync_interval,
+            say=say,
+            show=show if live else None,
+            otlp=otlp,
+            health_listen=health_listen,
+            beside=partial(ui.console_of, listen_on(ui.ANY_PORT)) if with_ui else None,
+        )
+        return await supervisor.run()
+
+    with live or contextlib.nullcontext():
+        code, summary = asyncio.run(run())
+    if summary is None:
+        emit({"stopped": "before it was ready"}, as_json=as_json, lines=lambda _: [_NOT_READY])
+    else:
+        emit(summary, as_json=as_json, lines=_lines)
+    raise typer.Exit(code)
+
+
+def _lines(summary: Summary) -> list[str]:
+    broker = summary.broker
+    delivered = sum(row.delivered for row in summary.routes)
+    lines = [
+        f"{len(summary.routes)} routes, {delivered} events delivered, {summary.unexplained} unexplained",
+    ]
+    if broker is not None:
+        lines += [
+            f"{len(summary.refused)} refusals; leader {summary.leader.node} in term {summary.leader.term}",
+            f"{broker.frames_seen} frames seen by the tap, plaintext found {broker.plaintext_found}, control found {broker.control_found}",
+        ]
+    return lines + problem_lines(summary.problems, summary.warnings)

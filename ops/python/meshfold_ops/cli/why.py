@@ -1,0 +1,149 @@
+"""`meshfold why`: the causes of an event, as a tree of lines."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from itertools import groupby
+from typing import Annotated, Final, NoReturn
+
+import msgspec
+import typer
+
+from meshfold_core.errors import ConfigError
+from meshfold_mesh.protocol.event_search import Effect, FoundLineage
+from meshfold_mesh.protocol.lineage import EVENTS_MAX, Cause
+from meshfold_ops.cli.ask_all import exit_code, unanswered
+from meshfold_ops.cli.options import Invocation, on_mesh
+
+__all__ = ("RETENTION_HINT", "cause_lines", "event_line", "silent_in", "why")
+
+#: Of more causes of the same kind in a row, only the first and the last are printed.
+SAME_MAX: Final = 5
+RETENTION_HINT: Final = "a producer forgets all causes at a restart or takeover. By default it keeps those of its last 8 events; for more, call graph.flow.retain(route, history=1000)"
+
+
+@on_mesh
+def why(
+    call: Invocation,
+    event: Annotated[str | None, typer.Argument(help="an event's id")] = None,
+    route: Annotated[
+        str | None, typer.Option("--route", help="instead: the newest events of a route")
+    ] = None,
+    trace: Annotated[str | None, typer.Option("--trace", help="instead: those with this trace id")] = None,
+    correlation: Annotated[
+        str | None, typer.Option("--correlation", help="instead: those with this correlation id")
+    ] = None,
+    limit: Annotated[int, typer.Option("--limit", min=1, max=EVENTS_MAX, help="how many of those")] = 20,
+    jaeger: Annotated[
+        str | None,
+        typer.Option("--jaeger", envvar="MESHFOLD_JAEGER", help="URL of Jaeger, for a link to the trace"),
+    ] = None,
+) -> None:
+    """The causes of an event, across nodes; exit code 1 if it is unknown, or a node did not answer.
+
+    Example: meshfold why $(meshfold route latest hub/host/pressure --json | python -c "import json,sys; print(json.load(sys.stdin)['id'])")
+    """
+    if (event is None) == (route is None and trace is None and correlation is None):
+        raise ConfigError(
+            "which event is meant?",
+            fix="give either its id, or --route, --trace or --correlation",
+            item="event",
+        )
+    if event is None:
+        _show_search(
+            call,
+            call.run(
+                lambda node: node.find_lineage(route=route, trace=trace, correlation=correlation, limit=limit)
+            ),
+        )
+    tree = call.run(lambda node: node.why(event))
+    silent = sorted(silent_in(tree))
+    url = f"{jaeger.rstrip('/')}/trace/{tree.trace}" if jaeger and tree.trace else None
+    link = [f"trace, if it was sampled: {url}"] if url else []
+    call.emit(
+        msgspec.to_builtins(tree) | {"trace_url": url},
+        lambda _: [*cause_lines(tree), *_retention_hint(tree), *unanswered(silent), *link],
+    )
+    raise typer.Exit(exit_code(silent, holds=tree.known))
+
+
+def _show_search(call: Invocation, lineage: FoundLineage) -> NoReturn:
+    """Print the tree of each event that is not in the tree of another one."""
+    causes = {event for tree in lineage.events for event in _ids_below(tree)}
+    trees = [tree for tree in lineage.events if tree.event not in causes]
+    lines = [line for tree in trees for line in cause_lines(tree)]
+    if lineage.more:
+        lines.insert(0, "(older events are left out; see --limit)")
+    if not lineage.events:
+        lines.append(f"no such event is retained, or it is not granted: {RETENTION_HINT}")
+    silent = sorted(set(lineage.silent).union(*map(silent_in, lineage.events)))
+    call.emit(lineage, lambda _: [*lines, *unanswered(silent)])
+    raise typer.Exit(exit_code(silent, holds=bool(lineage.events)))
+
+
+def _ids_below(tree: Cause) -> Iterator[str]:
+    for cause in tree.causes:
+        yield cause.event
+        yield from _ids_below(cause)
+
+
+def event_line(tree: Cause | Effect) -> str:
+    """Return the route, the producer, the time and the id of an event."""
+    by = f" by {tree.operator}" if tree.operator else ""
+    place = f"on {tree.node or 'a node'}"
+    if re.fullmatch("[0-9a-f]{16}", tree.node):
+        place = f"of producer {tree.node} (its name is not known here)"
+    if tree.task is not None:
+        place = f"in consumer {tree.task} {place}"
+    return f"{tree.route or 'an event'} {place}{by}{_clock(tree.time)}  {tree.event}"
+
+
+def cause_lines(tree: Cause, indent: str = "") -> Iterator[str]:
+    """Yield a line for each event. Whatever is left out or unknown is named."""
+    yield indent + event_line(tree)
+    indent += "  "
+    if not tree.known:
+        yield f"{indent}(causes unknown: {_why_unknown(tree)})"
+        return
+    for (route, *_), group in groupby(tree.causes, lambda cause: (cause.route, cause.node, cause.known)):
+        same = list(group)
+        if len(same) > SAME_MAX:
+            yield from cause_lines(same[0], indent)
+            yield f"{indent}({len(same) - 2} more of {route or 'them'}; --json lists them)"
+            same = same[-1:]
+        for cause in same:
+            yield from cause_lines(cause, indent)
+    if tree.cut:
+        yield f"{indent}(followed {len(tree.causes)} of {tree.parents or 'its'} causes)"
+
+
+def _why_unknown(tree: Cause) -> str:
+    if tree.silent:
+        return "no answer"
+    if tree.cut:
+        return "too deep; run `meshfold why` for this event"
+    # A node names no route to those who may not read it, and does not say whether it knows the event.
+    return "no node that could be asked retains it" + ("" if tree.route else ", or it is not granted")
+
+
+def _retention_hint(tree: Cause) -> list[str]:
+    """Return a line that says how to keep more causes, if some may have been forgotten."""
+    return [RETENTION_HINT] if _has_forgotten(tree) else []
+
+
+def _has_forgotten(tree: Cause) -> bool:
+    return not (tree.known or tree.silent or tree.cut) or any(map(_has_forgotten, tree.causes))
+
+
+def silent_in(tree: Cause) -> set[str]:
+    """Return the nodes, with their errors, for lack of whose answers a part of the tree is unknown."""
+    own: set[str] = set() if tree.known else set(tree.silent)
+    return own.union(*map(silent_in, tree.causes))
+
+
+def _clock(time_ns: int | None) -> str:
+    if time_ns is None:
+        return ""
+    minutes, ms = divmod(time_ns // 1_000_000 % 86_400_000, 60_000)
+    return f" at {minutes // 60:02}:{minutes % 60:02}:{ms / 1000:06.3f}Z"

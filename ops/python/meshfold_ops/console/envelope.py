@@ -1,0 +1,73 @@
+"""`Envelope`: the chart of any number of events, in bounded memory. It keeps extremes, so that no spike gets lost."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from meshfold_ops.console.event_rows import FIELDS_MAX, Point
+
+__all__ = ("ALL_KEYS", "Envelope")
+
+#: Spans of time with events. With one more, all become twice as long.
+SPANS_MAX: Final = 256
+#: Keys that get a line of their own. With one more, all share the line `ALL_KEYS`.
+LINES_MAX: Final = 6
+ALL_KEYS: Final = "all keys"
+
+#: A number, and its time in ms.
+_Sample = tuple[float, float]
+
+
+class Envelope:
+    """The lowest and the highest number of each key and field, in each span of time. Events may come in any order."""
+
+    def __init__(self) -> None:
+        self._span_ms = 1
+        self._spans: dict[int, dict[tuple[str | None, str], tuple[_Sample, _Sample]]] = {}
+        self._keys: set[str | None] = set()
+        self._fields: dict[str, None] = {}
+
+    def add(self, point: Point) -> None:
+        """Take the numbers of an event."""
+        time_ms, key, numbers = point
+        if not numbers:
+            return
+        if key not in self._keys and len(self._keys) <= LINES_MAX:
+            self._keys.add(key)
+            if len(self._keys) > LINES_MAX:
+                self._regroup()
+        for field, number in numbers.items():
+            if field in self._fields or len(self._fields) < FIELDS_MAX:
+                self._fields[field] = None
+                self._keep(key, field, (number, time_ms))
+        while len(self._spans) > SPANS_MAX:
+            self._span_ms *= 2
+            self._regroup()
+
+    def points(self) -> list[Point]:
+        """Return the extremes in the order of their times."""
+        numbers: dict[tuple[float, str | None], dict[str, float]] = {}
+        for key, field, (number, time_ms) in self._samples():
+            numbers.setdefault((time_ms, key), {})[field] = number
+        return sorted(
+            ((time_ms, key, fields) for (time_ms, key), fields in numbers.items()), key=lambda point: point[0]
+        )
+
+    def _samples(self) -> Iterator[tuple[str | None, str, _Sample]]:
+        for lines in self._spans.values():
+            for (key, field), extremes in lines.items():
+                for sample in extremes:
+                    yield key, field, sample
+
+    def _keep(self, key: str | None, field: str, sample: _Sample) -> None:
+        lines = self._spans.setdefault(int(sample[1] // self._span_ms), {})
+        line = (ALL_KEYS if len(self._keys) > LINES_MAX else key, field)
+        low, high = lines.get(line, (sample, sample))
+        lines[line] = min(low, sample), max(high, sample)
+
+    def _regroup(self) -> None:
+        samples = list(self._samples())
+        self._spans = {}
+        for key, field, sample in samples:
+            self._keep(key, field, sample)

@@ -1,0 +1,109 @@
+"""Events as pages show them: as rows of a table with a cell for each field, and as points of a chart."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Any, Final, cast
+
+import msgspec
+
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.event import Event
+from meshfold_mesh.protocol.call import Record
+
+__all__ = ("FIELDS_MAX", "EventRow", "Point", "point_of", "rows_of")
+
+#: The time in ms, the key, and the numbers in the value by their fields.
+Point = tuple[float, str | None, dict[str, float]]
+
+#: The fields of a value that are shown.
+FIELDS_MAX: Final = 24
+VALUE_BYTES_MAX: Final = 16 * 1024
+CELL_CHARS_MAX: Final = 400
+#: The first rows of a table that get a picture.
+PICTURES_MAX: Final = 4
+
+
+class EventRow(Record, frozen=True):
+    """One event."""
+
+    id: str
+    key: str | None
+    time_ms: float
+    #: the name and the text of each field. Nested ones have dotted names, and a value that is no record is `value`
+    cells: list[tuple[str, str]]
+    #: fields beyond `FIELDS_MAX`
+    more_fields: int
+    taints: list[str]
+    #: the `data:` URL of a picture of its tensor
+    picture: str | None = None
+
+
+def rows_of(events: Iterable[Event[Any]]) -> list[EventRow]:
+    """Return the rows of a table."""
+    return [_row(event, pictured=place < PICTURES_MAX) for place, event in enumerate(events)]
+
+
+def point_of(event: Event[Any]) -> Point:
+    """Return the numbers of an event."""
+    numbers = ((name, item) for name, item in _fields(_value(event), "") if isinstance(item, int | float))
+    named: dict[str, float] = {_short(name): number for name, number in islice(numbers, FIELDS_MAX)}
+    return event.time / 1e6, event.key, named
+
+
+def _short(name: str) -> str:
+    """The end of a dotted name is what tells it from its neighbours."""
+    return name if len(name) <= CELL_CHARS_MAX else "…" + name[-CELL_CHARS_MAX:]
+
+
+def _row(event: Event[Any], *, pictured: bool) -> EventRow:
+    fields = list(_fields(_value(event), ""))
+    return EventRow(
+        id=event.id,
+        key=event.key,
+        time_ms=event.time / 1e6,
+        cells=[(_short(name), _cell(item)) for name, item in fields[:FIELDS_MAX]],
+        more_fields=max(0, len(fields) - FIELDS_MAX),
+        taints=event.taints,
+        picture=_picture(event) if pictured and event.route.schema.kind == "tensor" else None,
+    )
+
+
+def _fields(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+    fields = cast("dict[object, object]", value) if isinstance(value, dict) else {}
+    if not fields:
+        yield path or "value", value
+    for name, item in fields.items():
+        yield from _fields(item, f"{path}.{name}" if path else str(name))
+
+
+def _cell(item: object) -> str:
+    """Numbers are text, too, because a browser would round integers beyond 53 bits."""
+    text = (
+        item if isinstance(item, str) else msgspec.json.format(msgspec.json.encode(item), indent=0).decode()
+    )
+    return text if len(text) <= CELL_CHARS_MAX else text[:CELL_CHARS_MAX] + "…"
+
+
+def _value(event: Event[Any]) -> object:
+    try:
+        # Without NumPy, reading the value raises an error that names the extra.
+        if event.route.schema.kind == "tensor" and event.value is not None:
+            from meshfold_core.model.pictures import outline_of
+
+            return outline_of(event)
+        size = event.payload_size
+        return event.route.schema.plain(event.value) if size <= VALUE_BYTES_MAX else f"({size} bytes)"
+    except MeshfoldError as error:
+        return f"({error.what})"
+
+
+def _picture(event: Event[Any]) -> str | None:
+    try:
+        from meshfold_core.model.pictures import picture_of
+
+        return picture_of(event)
+    except (ImportError, MeshfoldError):
+        # The text of the row says what is wrong.
+        return None

@@ -1,0 +1,132 @@
+"""What pages can ask for and do. All of it is a query of the mesh, which the answering node checks against the user's grants."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
+from typing import Final, TypeAlias
+
+import msgspec
+
+from meshfold_core.query.rows import Answer
+from meshfold_mesh.node import Node
+from meshfold_mesh.protocol.call import NOTHING, Record
+from meshfold_mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
+from meshfold_mesh.protocol.grants import GRANT_LIST
+from meshfold_mesh.protocol.lineage import Cause
+from meshfold_mesh.protocol.link_report import LinkReport
+from meshfold_mesh.protocol.links import LINK_SHOW, AskSite
+from meshfold_mesh.protocol.node_queries import GRAPH, REFUSALS, AskGraph, RecentRefusals
+from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.traces import AskTrace
+from meshfold_ops.console.dead_letters import letter_feed, letters_feed, redrive
+from meshfold_ops.console.exceptions_feed import exceptions_feed
+from meshfold_ops.console.history_feed import history_feed
+from meshfold_ops.console.route_feed import RouteFeed
+from meshfold_ops.console.rules_feed import rules_feed
+from meshfold_ops.console.schedule import STEP_S, next_step, pause_after
+from meshfold_ops.console.survey import Survey
+from meshfold_ops.lookup.grants import revoke_grant
+from meshfold_ops.lookup.graph_rows import wiring_rows
+from meshfold_ops.lookup.links import list_links
+from meshfold_ops.lookup.traces import MeshTrace, find_spans
+
+__all__ = ("ACTIONS", "Document", "Feed", "feeds_of")
+
+#: A struct, or parts by name. A page is sent the fields or parts that have changed.
+Document: TypeAlias = msgspec.Struct | dict[str, Record | float]
+#: Yields the current document about a subject, such as a route, until the page leaves or nothing more can change.
+Feed = Callable[[str], AsyncGenerator[Document]]
+ROWS_MAX: Final = 1000
+
+
+class _Why(Record, frozen=True):
+    tree: Cause
+
+
+class _WhyWithTrace(_Why, frozen=True):
+    trace: MeshTrace
+
+
+class _Refusals(Record, frozen=True):
+    answers: dict[str, RecentRefusals]
+    silent: tuple[str, ...]
+
+
+def feeds_of(node: Node, survey: Survey) -> dict[str, Feed]:
+    """Return the feeds by name."""
+    return {
+        "mesh": lambda _: _mesh(survey),
+        "watch": partial(_watch, survey),
+        "route": RouteFeed(node),
+        "history": partial(history_feed, node),
+        "exceptions": lambda _: exceptions_feed(node, survey),
+        "letters": lambda _: letters_feed(node, survey),
+        "letter": partial(letter_feed, node),
+        "rules": lambda _: rules_feed(node),
+        "sites": lambda _: _every(2.0, partial(list_links, node)),
+        "link": lambda subject: _every(2.0, partial(_link, node, subject)),
+        "credit": lambda subject: _every(1.0, partial(_credit, node, subject)),
+        "why": partial(_why, node),
+        "grants": lambda _: _every(3.0, lambda: node.query(GRANT_LIST, NOTHING)),
+        "refusals": lambda _: _every(5.0, partial(_refusals, node)),
+        "graph": lambda name: _every(STEP_S, partial(_graph, node, name)),
+    }
+
+
+async def _every(seconds: float, ask: Callable[[], Awaitable[msgspec.Struct]]) -> AsyncGenerator[Document]:
+    while True:
+        document = await ask()
+        yield document
+        await asyncio.sleep(
+            max(seconds, pause_after(len(document.rows) if isinstance(document, Answer) else 0))
+        )
+
+
+async def _mesh(survey: Survey) -> AsyncGenerator[Document]:
+    while True:
+        survey.step()
+        yield {**survey.parts, "now": time.monotonic()}
+        await next_step()
+
+
+async def _watch(survey: Survey, subjects: str) -> AsyncGenerator[Document]:
+    """This feed ends at once, because a browser opens only six connections to a server."""
+    survey.watch(subjects.split())
+    yield NOTHING
+
+
+async def _credit(node: Node, subject: str) -> Answer:
+    owner, _, route = subject.partition(" ")
+    return await node.query(GRAPH, AskGraph("credit_stats", {"route": route}, ROWS_MAX), node=owner)
+
+
+async def _link(node: Node, subject: str) -> LinkReport:
+    runner, _, site = subject.partition(" ")
+    return await node.query(LINK_SHOW, AskSite(site), node=runner)
+
+
+async def _refusals(node: Node) -> _Refusals:
+    everyone = await node.query_all(REFUSALS, NOTHING)
+    return _Refusals(everyone.answers, everyone.silent)
+
+
+async def _why(node: Node, event: str) -> AsyncGenerator[Document]:
+    tree = await node.why(event)
+    yield _Why(tree)
+    yield _WhyWithTrace(tree, await find_spans(node, AskTrace(event=event)))
+
+
+async def _graph(node: Node, name: str) -> Answer:
+    report = await node.query(REPORT, AskReport(elections=False), node=name)
+    return Answer(await wiring_rows(lambda asked: node.query(GRAPH, asked, node=name), report))
+
+
+#: The changes that a page can ask for. The node that makes one refuses it to a user without the right.
+ACTIONS: Final[dict[str, Callable[[Node, str], Awaitable[Record]]]] = {
+    "redrive": redrive,
+    "revoke": revoke_grant,
+    "step-down": lambda node, group: node.query(GROUP_STEP_DOWN, StepDown(group)),
+}

@@ -1,0 +1,84 @@
+"""The history of a stored route. All of it is read, but only the newest events and the envelope of the numbers are kept."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import AsyncGenerator
+from typing import Any, Final
+
+from meshfold_core.concurrency.tasks import Subtasks
+from meshfold_core.model.address import Address
+from meshfold_core.model.event import Event
+from meshfold_mesh.node import Node
+from meshfold_mesh.protocol.call import Record
+from meshfold_mesh.protocol.figures import Figure
+from meshfold_ops.console.envelope import Envelope
+from meshfold_ops.console.event_rows import EventRow, Point, point_of, rows_of
+from meshfold_ops.console.schedule import STEP_S
+from meshfold_ops.console.subjects import parse_subject
+from meshfold_ops.lookup.routes import LOAD_S, stored_route
+
+__all__ = ("history_feed",)
+
+ROWS_MAX: Final = 200
+GAPS_MAX: Final = 20
+
+
+class _Span(Record, frozen=True):
+    route: str
+    since_ms: Figure | None = None
+    until_ms: Figure | None = None
+
+
+class _Progress(Record, frozen=True):
+    #: the events of the span so far, and the share of the store that is read
+    events: int
+    share: float
+
+
+class _History(_Progress, frozen=True):
+    #: the newest first
+    rows: list[EventRow]
+    points: list[Point]
+    gaps: list[str]
+    more_gaps: int
+
+
+class _Digest:
+    def __init__(self) -> None:
+        self.progress = _Progress(0, 0.0)
+        self.envelope = Envelope()
+        #: a heap of the time, the place in the store, and the event
+        self.newest: list[tuple[int, int, Event[Any]]] = []
+
+    async def take(self, events: list[Event[Any]], share: float) -> None:
+        for place, event in enumerate(events, self.progress.events):
+            self.envelope.add(point_of(event))
+            push = heapq.heappush if len(self.newest) < ROWS_MAX else heapq.heappushpop
+            push(self.newest, (event.time, place, event))
+        self.progress = _Progress(self.progress.events + len(events), share)
+        # The other pages go on meanwhile.
+        await asyncio.sleep(0)
+
+
+async def history_feed(node: Node, subject: str) -> AsyncGenerator[_Progress]:
+    """Yield the progress, and then the history. Raises as `Node.history`."""
+    span = parse_subject(subject, _Span)
+    route = await stored_route(node, Address.parse(span.route))
+    since_ns, until_ns = (None if ms is None else ms * 1_000_000 for ms in (span.since_ms, span.until_ms))
+    digest = _Digest()
+    async with Subtasks() as subtasks:
+        reading = subtasks.start(node.inspector.read_past(route, since_ns, until_ns, digest.take, LOAD_S))
+        while not reading.done():
+            yield digest.progress
+            await asyncio.wait([reading], timeout=STEP_S)
+        gaps = reading.result()
+    yield _History(
+        events=digest.progress.events,
+        share=1.0,
+        rows=rows_of(event for _, _, event in sorted(digest.newest, reverse=True)),
+        points=digest.envelope.points(),
+        gaps=[str(gap) for gap in gaps[:GAPS_MAX]],
+        more_gaps=max(0, len(gaps) - GAPS_MAX),
+    )

@@ -1,0 +1,38 @@
+"""The socket of the console. It is opened first, so that a command fails before it joins or starts a mesh."""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from importlib.util import find_spec
+
+from meshfold_core.errors import ConfigError
+
+__all__ = ("listen_on",)
+
+
+def listen_on(address: str) -> socket.socket:
+    """Listen on `host:port`. Port 0 takes a free port.
+
+    :raises ConfigError: if the address cannot be used or is not on loopback, or the web server is not installed
+    """
+    if not (find_spec("starlette") and find_spec("uvicorn")):
+        raise ConfigError("the console needs the extra `ui`", fix="pip install starlette uvicorn", item="ui")
+    host, _, port = address.rpartition(":")
+    try:
+        family, *_, socket_address = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)[0]
+        if int(port) not in range(65536):
+            raise ValueError("there is no such port")
+        if ipaddress.ip_address(socket_address[0]).is_loopback:
+            return socket.create_server((socket_address[0], int(port)), family=family)
+    except (OSError, ValueError) as error:
+        raise ConfigError(
+            f"cannot listen on {address}: {error}",
+            fix="use a free port, such as 127.0.0.1:7400",
+            item="--listen",
+        ) from None
+    raise ConfigError(
+        f"on {address} the console would send decrypted values over the network",
+        fix=f"listen on 127.0.0.1:{port}, and reach it with `ssh -L {port}:127.0.0.1:{port} HOST`",
+        item="--listen",
+    )

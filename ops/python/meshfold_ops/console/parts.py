@@ -1,0 +1,118 @@
+"""What the survey sends to the pages. `at` is when a node was asked, in seconds of the console's monotonic clock."""
+
+from __future__ import annotations
+
+from typing import Any, Final, TypeAlias
+
+from meshfold_mesh.protocol.call import Record
+from meshfold_mesh.protocol.flow_totals import FlowTotals, OutboxBacklog, Reading
+from meshfold_mesh.protocol.leaders import GroupState
+from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.protocol.report import ConnectorRow, DiskSpace, TaskRow
+from meshfold_mesh.protocol.route_rows import RouteRow
+
+__all__ = (
+    "CatalogPart",
+    "FlowPart",
+    "LinksPart",
+    "MeshPart",
+    "SitePart",
+    "StatusPart",
+    "StoredPart",
+    "SurveyPart",
+    "TotalsPart",
+    "site_of",
+)
+
+#: A link reports counts, and they rise in steps. Rates are averages over this many answers.
+SAMPLES_MAX: Final = 10
+
+
+class MeshPart(Record, frozen=True, kw_only=True):
+    """The mesh as a whole."""
+
+    name: str
+    user: str
+    administers: bool
+    nodes: list[str]
+    silent: list[str]
+    voters: list[str]
+    groups: list[GroupState]
+    #: the lines of the errors and of the warnings, and the nodes that have an error
+    problems: list[str]
+    warnings: list[str]
+    troubled: list[str]
+
+
+class StatusPart(Record, frozen=True, kw_only=True):
+    """What the pages show of the report of a node."""
+
+    host: str
+    site: str
+    disk: DiskSpace | None
+    delay_ms: int
+    #: how far its clock is ahead of the console's
+    ahead_ms: int
+    rejected: dict[str, int]
+    work: list[TaskRow]
+    connectors: list[ConnectorRow]
+    at: float
+
+
+class TotalsPart(FlowTotals, frozen=True, kw_only=True):
+    """The sums of a node, the number of routes that it shares, and the first routes with a backlog."""
+
+    shared: int
+    waiting: list[str]
+    at: float
+
+
+class FlowPart(Record, frozen=True):
+    """What a node reads, and what waits in its outboxes."""
+
+    routes: list[Reading]
+    outboxes: list[OutboxBacklog]
+    at: float
+
+
+class CatalogPart(Record, frozen=True):
+    """The routes that a node shares, and their schemas by id."""
+
+    routes: list[RouteRow]
+    schemas: dict[str, dict[str, Any]]
+    at: float
+
+
+class StoredPart(Record, frozen=True):
+    """The durable routes, each with its secrecy. The voters know them, also while their owners are off."""
+
+    routes: dict[str, str]
+
+
+class SitePart(Record, frozen=True, kw_only=True):
+    """Another site, as the node that runs the links reports it."""
+
+    link: LinkSummary
+    #: the last counts of both directions with their times, and the events per second that follow. The first answer has none
+    samples: list[tuple[float, dict[str, int]]]
+    rates: dict[str, float]
+
+
+class LinksPart(Record, frozen=True):
+    """The other sites, and routes that leave for them."""
+
+    sites: list[SitePart]
+    leaving: list[str]
+    at: float
+
+
+SurveyPart: TypeAlias = MeshPart | StatusPart | TotalsPart | FlowPart | CatalogPart | StoredPart | LinksPart
+
+
+def site_of(link: LinkSummary, before: SitePart | None, now: float) -> SitePart:
+    """Return the part for a link whose node has answered `now`."""
+    counts = {"in": link.incoming.delivered, "out": link.outgoing.delivered}
+    samples = [*(before.samples if before else ()), (now, counts)][-SAMPLES_MAX:]
+    begun, first = samples[0]
+    rates = {way: max(0, counts[way] - first[way]) / (now - begun) for way in counts if now > begun}
+    return SitePart(link=link, samples=samples, rates=rates)

@@ -1,0 +1,102 @@
+"""The values of a route. The console reads a route like any node, but only while a page shows it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter, deque
+from collections.abc import AsyncGenerator
+from itertools import islice
+from typing import Any, Final
+
+from meshfold_core.model.event import Event
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_mesh.live import Bridge
+from meshfold_mesh.node import Node
+from meshfold_mesh.protocol.call import Record
+from meshfold_ops.console.event_rows import EventRow, Point, point_of, rows_of
+from meshfold_ops.console.schedule import next_step
+from meshfold_ops.lookup.routes import LOAD_S, ReadArguments, find_route
+
+__all__ = ("RouteFeed",)
+
+KEYS_MAX: Final = 100
+#: Events in one update. The chart of a faster route shows the newest, and says how many it left out.
+POINTS_MAX: Final = 200
+#: Events that are kept, so that their causes are still known when somebody asks.
+RETAINED_EVENTS: Final = 2000
+RETAINED_BYTES: Final = 4 * 1024 * 1024
+#: Rows of the table of recent events.
+RECENT_MAX: Final = 25
+
+
+class _Values(Record, frozen=True):
+    keys: int
+    latest: list[EventRow]
+    #: the last events that have arrived, the newest first
+    recent: list[EventRow]
+    #: the time in ms, the key and the numbers of each new event, and how many were left out so far
+    points: list[Point]
+    skipped: int
+
+
+class RouteFeed:
+    """Reads routes for pages. Pages that show the same route share its bridge."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._pages: Counter[str] = Counter()
+        #: how each of these routes is read; its first page decides
+        self._options: dict[str, tuple[Route[Any], ReadArguments]] = {}
+
+    async def __call__(self, text: str) -> AsyncGenerator[_Values]:
+        """Yield the last events, the latest value of each key, and the numbers in the events since the last update.
+
+        :raises GrantDenied: as soon as no grant opens the route
+        :raises ConfigError: if there is no such route
+        :raises MeshfoldError: as `Bridge.ready`, if the values have to come from the store
+        """
+        route, options = await find_route(self._node, text)
+        require = self._node.inspector.require
+        graph = self._node.graph
+        require(Action.PAYLOAD_OPEN, route)
+        graph.flow.retain(route, history=RETAINED_EVENTS, max_bytes=RETAINED_BYTES)
+        recent: deque[Event[Any]] = deque(maxlen=RECENT_MAX)
+        values = _Values(0, [], [], [], 0)
+        async with self._reading(route, options) as bridge:
+            with graph.stream(route, capacity=POINTS_MAX, overflow="drop_oldest") as stream:
+                while True:
+                    require(Action.PAYLOAD_OPEN, route)
+                    if self._options[route.address][1]:
+                        await bridge.ready(LOAD_S)
+                    events = list(stream.blocking(timeout=0))
+                    recent.extend(events)
+                    latest = graph.latest_by_key(route)
+                    # Lists that stay the same object are not sent again.
+                    has_changed = bool(events) or len(latest) != values.keys
+                    values = _Values(
+                        keys=len(latest),
+                        latest=rows_of(islice(reversed(latest.values()), KEYS_MAX))
+                        if has_changed
+                        else values.latest,
+                        recent=rows_of(reversed(recent)) if events else values.recent,
+                        points=[point_of(event) for event in events[-POINTS_MAX:]],
+                        skipped=sum(stream.counters.dropped.values()),
+                    )
+                    yield values
+                    await next_step()
+
+    @contextlib.asynccontextmanager
+    async def _reading(self, route: Route[Any], options: ReadArguments) -> AsyncGenerator[Bridge]:
+        route, options = self._options.get(route.address, (route, options))
+        bridge = self._node.read(route, **options)
+        self._options[route.address] = route, options
+        self._pages[route.address] += 1
+        try:
+            yield bridge
+        finally:
+            self._pages[route.address] -= 1
+            if not self._pages[route.address]:
+                del self._pages[route.address], self._options[route.address]
+                await asyncio.shield(bridge.close())

@@ -1,0 +1,24 @@
+"""The subject of a feed or an action, if it has several parts."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import msgspec
+
+from meshfold_core.errors import ConfigError
+
+__all__ = ("parse_subject",)
+
+T = TypeVar("T")
+
+
+def parse_subject(subject: str, kind: type[T]) -> T:
+    """Return the struct that a page has sent as JSON.
+
+    :raises ConfigError: if it is not one of this kind
+    """
+    try:
+        return msgspec.json.decode(subject, type=kind)
+    except msgspec.DecodeError as error:
+        raise ConfigError(f"the request is invalid: {error}", fix="load the page again", item="of") from None

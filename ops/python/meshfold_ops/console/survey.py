@@ -1,0 +1,298 @@
+"""The latest answers of all nodes, shared by all open pages.
+
+A new node is asked everything at once, and a few new nodes in each step. After that the schedule chooses the queries of each step. Without an open page there are no steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import heapq
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from functools import partial
+from typing import Any, Final
+
+from msgspec import structs
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.address import Address
+from meshfold_mesh.base.clock_offset import ahead_ms
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.inspector import Peer
+from meshfold_mesh.protocol.call import Answers
+from meshfold_mesh.protocol.flow_totals import ACCOUNTING, backlogs_of, readings_of
+from meshfold_mesh.protocol.leaders import groups_of
+from meshfold_mesh.protocol.links import LINK_SHOW, AskSite
+from meshfold_mesh.protocol.problem import ProblemKind, lines_of
+from meshfold_mesh.protocol.report import REPORT, AskReport, Report
+from meshfold_mesh.protocol.route_rows import ONLY_MAX, AskRows
+from meshfold_ops.console.parts import (
+    CatalogPart,
+    FlowPart,
+    LinksPart,
+    MeshPart,
+    StatusPart,
+    StoredPart,
+    SurveyPart,
+    TotalsPart,
+    site_of,
+)
+from meshfold_ops.console.schedule import PERIODS_S, STEP_S, Part, Schedule, pause_after
+from meshfold_ops.lookup.problems import problems_of
+from meshfold_ops.lookup.routes import stored_routes
+
+__all__ = ("SLOW_S", "Survey")
+
+#: How often the member list is read, and the voters are asked for the leaders.
+VOTERS_S: Final = 2.0
+#: How often the clock of this machine is compared with those of the voters.
+CLOCKS_S: Final = 30.0
+#: How often the voters are asked for the durable routes.
+STORED_S: Final = 10.0
+#: After such a pause, all answers are too old to be shown.
+PAUSE_S: Final = 10.0
+#: A page repeats what it shows, and the survey forgets it after this time.
+WATCH_S: Final = 5.0
+WATCHED_MAX: Final = ONLY_MAX
+#: The period of what is expensive to answer and changes slowly, while a page shows it.
+SLOW_S: Final = 1.0
+#: New nodes that are asked in one step. A whole fleet at once would make its answers late.
+NEW_PER_STEP: Final = 8
+#: Sites that are asked which routes leave for them. The sites of a fleet mostly get the same.
+DETAILED_SITES_MAX = 4
+
+
+class Survey:
+    """Keeps `parts` up to date: `mesh`, `stored`, and `KIND/NODE` for each answer. A part is replaced, never changed."""
+
+    def __init__(self, node: Node, scope: Scope) -> None:
+        self._scope = scope
+        self.parts: dict[str, SurveyPart] = {}
+        self._node = node
+        self._members: dict[str, Peer] = {}
+        self._reports: dict[str, Report] = {}
+        self._kinds: dict[str, Callable[[Peer, float], Awaitable[SurveyPart | None]]] = {
+            "totals": self._totals,
+            "status": self._status,
+            "flow": self._flow,
+            "watched": self._watched_flow,
+            "catalog": self._catalog,
+            "link": self._link,
+        }
+        self._schedule = Schedule()
+        self._shown: dict[str, float] = {}
+        self._reads: dict[str, frozenset[str]] = {}
+        self._jobs: dict[Part, asyncio.Task[None]] = {}
+        self._errors: dict[Part, str] = {}
+        self._silent: list[str] = []
+        self._stepped = self._listed = self._compared = float("-inf")
+        self._stored_due = float("-inf")
+
+    def step(self) -> None:
+        """Send the queries that are due. More than one call in `STEP_S` has no effect."""
+        now = time.monotonic()
+        if now // STEP_S == self._stepped // STEP_S:
+            return
+        if now - self._stepped > PAUSE_S:
+            self._keep_members({})
+            self.parts.clear()
+            self._stored_due = now
+        self._stepped = now
+        if now - self._listed >= VOTERS_S:
+            self._listed = now
+            self._start(("members", ""), self._list_members)
+        if now - self._compared >= CLOCKS_S:
+            self._compared = now
+            self._start(("clocks", ""), self._compare_clocks)
+        if now >= self._stored_due:
+            self._start(("stored", ""), self._list_stored)
+        self._shown = {subject: at for subject, at in self._shown.items() if now - at < WATCH_S}
+        self._ask_new_members()
+        for part in self._schedule.due(now, dict(self._watched()), self._jobs):
+            self._ask(*part)
+
+    def watch(self, subjects: Sequence[str]) -> None:
+        """Prefer what a page shows for the next `WATCH_S` seconds: `map`, `health`, or routes."""
+        shown = self._shown | dict.fromkeys(subjects, time.monotonic())
+        self._shown = dict(heapq.nlargest(WATCHED_MAX, shown.items(), key=lambda item: item[1]))
+
+    def reports(self) -> dict[str, Report]:
+        """Return the last report of each node that answers."""
+        return {name: report for name, report in self._reports.items() if f"status/{name}" in self.parts}
+
+    def _watched(self) -> Iterator[tuple[Part, float]]:
+        for name, routes in self._reads.items():
+            if routes and "map" in self._shown:
+                yield ("totals", name), pause_after(len(routes))
+            if not routes.isdisjoint(self._shown):
+                yield ("watched", name), STEP_S
+            if "health" in self._shown:
+                yield ("status", name), max(SLOW_S, pause_after(len(routes)))
+            if "map" in self._shown and f"link/{name}" in self.parts:
+                yield ("link", name), SLOW_S
+
+    def _start(self, key: Part, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        if key not in self._jobs:
+            self._jobs[key] = self._scope.isolate(f"asking for {key[0]}", self._run(key, work))
+            self._jobs[key].add_done_callback(lambda _: self._jobs.pop(key))
+
+    async def _run(self, key: Part, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        before = self._errors.get(key)
+        first = "/".join(key) not in self.parts
+        try:
+            await work()
+            if self._errors.pop(key, None):  # the node is back
+                for other in self._errors.keys() & {(kind, key[1]) for kind in PERIODS_S}:
+                    self._ask(*other)
+        except MeshfoldError as error:
+            if key[0] != "watched":  # nobody may ask for that again, so its error would stay
+                self._errors[key] = str(error)
+            self.parts.pop("/".join(key), None)
+        changed = key[0] == "status" and (first or key[1] in self._node.inspector.voters)
+        if key[0] == "members" or changed or before != self._errors.get(key):
+            self._summarize()
+
+    async def _compare_clocks(self) -> None:
+        await self._node.inspector.compare_clocks()
+
+    async def _list_stored(self) -> None:
+        self._stored_due = time.monotonic() + STORED_S
+        # The page says in other words if the voters do not answer.
+        with contextlib.suppress(MeshfoldError):
+            listed = await stored_routes(self._node)
+            self._stored_due += pause_after(len(listed))
+            part = StoredPart({Address.parse(route.address).short: route.secrecy for route in listed})
+            if part != self.parts.get("stored"):
+                self.parts["stored"] = part
+
+    async def _list_members(self) -> None:
+        peers = await self._node.inspector.peers(follow=True)
+        if peers.complete:
+            self._keep_members(peers.by_name)
+            self._silent = peers.silent
+        else:
+            self._members = self._members | peers.by_name
+        self._ask_new_members()
+        for voter in self._members.keys() & self._node.inspector.voters:
+            self._ask("status", voter)
+
+    def _ask_new_members(self) -> None:
+        new = [name for name in self._members if ("totals", name) not in self._schedule.asked]
+        for name in new[:NEW_PER_STEP]:
+            for kind in PERIODS_S:
+                if kind != "link" or name.startswith("link-"):
+                    self._ask(kind, name)
+
+    def _keep_members(self, members: dict[str, Peer]) -> None:
+        self._members = members
+        for key in [key for key in self._schedule.asked if key[1] not in members]:
+            del self._schedule.asked[key]
+            self._reads.pop(key[1], None)
+            self._reports.pop(key[1], None)
+            self._errors.pop(key, None)
+            self.parts.pop("/".join(key), None)
+            if key in self._jobs:
+                self._jobs[key].cancel()
+
+    def _ask(self, kind: str, name: str) -> None:
+        self._schedule.asked[kind, name] = time.monotonic()
+        self._start((kind, name), partial(self._query, kind, self._members[name]))
+
+    async def _query(self, kind: str, member: Peer) -> None:
+        key = f"{kind}/{member.name}"
+        part = await self._kinds[kind](member, time.monotonic())
+        if part is None:
+            self.parts.pop(key, None)
+        else:
+            self.parts[key] = part
+
+    async def _status(self, member: Peer, at: float) -> StatusPart:
+        begun_ms = time.time_ns() // 1_000_000
+        report = await member.ask(REPORT, AskReport())
+        self._reports[member.name] = report
+        return StatusPart(
+            host=report.host,
+            site=report.site,
+            disk=report.disk,
+            delay_ms=report.delay_ms,
+            ahead_ms=-ahead_ms(begun_ms, report.now_ms, time.time_ns() // 1_000_000),
+            rejected=report.rejected,
+            work=report.work,
+            connectors=report.connectors,
+            at=at,
+        )
+
+    async def _catalog(self, member: Peer, at: float) -> CatalogPart:
+        rows = await member.rows(AskRows(("routes",)))
+        return CatalogPart([row for row in rows.routes if row.direction == "share"], rows.schemas, at)
+
+    async def _flow(self, member: Peer, at: float) -> FlowPart:
+        part = await _flow_of(member, None, at)
+        self._reads[member.name] = frozenset(reading.route for reading in part.routes)
+        return part
+
+    async def _watched_flow(self, member: Peer, at: float) -> FlowPart:
+        return await _flow_of(member, list(self._reads[member.name].intersection(self._shown)), at)
+
+    async def _totals(self, member: Peer, at: float) -> TotalsPart:
+        report = await member.ask(REPORT, AskReport(elections=False))
+        waiting = sorted(
+            problem.subject for problem in report.problems if problem.kind == ProblemKind.BACKLOG
+        )
+        totals = TotalsPart(**structs.asdict(report.totals), shared=report.shared, waiting=waiting, at=at)
+        before = self.parts.get(f"totals/{member.name}")
+        if isinstance(before, TotalsPart):
+            if _shape(totals) != _shape(before):
+                self._schedule.expire(("catalog", member.name))
+            if _shape(totals) != _shape(before) or totals.waiting != before.waiting:
+                self._schedule.expire(("flow", member.name))
+        return totals
+
+    async def _link(self, member: Peer, at: float) -> LinksPart | None:
+        links = (await member.ask(REPORT, AskReport(elections=False))).links
+        if not links:
+            return None  # it is a standby
+        before = self.parts.get(f"link/{member.name}")
+        known = {site.link.site: site for site in before.sites} if isinstance(before, LinksPart) else {}
+        now = time.monotonic()
+        leaving: set[str] = set()
+        for link in [link for link in links if link.outgoing.routes][:DETAILED_SITES_MAX]:
+            lanes = (await member.ask(LINK_SHOW, AskSite(link.site))).routes
+            leaving.update(lane.route for lane in lanes if lane.direction == "out")
+        return LinksPart([site_of(link, known.get(link.site), now) for link in links], sorted(leaving), at)
+
+    def _summarize(self) -> None:
+        inspector = self._node.inspector
+        voters = inspector.voters
+        reports = self.reports()
+        unheard = [("status", name) for name in voters if name not in reports]
+        if any(key in self._schedule.asked and key not in self._errors for key in unheard):
+            return  # a voter that has not answered yet is no problem yet
+        errors = {name: "it fell silent" for name in self._silent if name not in self._members}
+        errors |= {name: error for (_, name), error in self._errors.items()}
+        silent = tuple(f"{name or 'the voters'}: {error}" for name, error in errors.items())
+        problems = problems_of(self._node, Answers(reports, silent))
+        self.parts["mesh"] = MeshPart(
+            name=self._node.admin.context.mesh,
+            user=self._node.name,
+            administers=inspector.administers,
+            nodes=sorted({*self._members, *self._silent}),
+            silent=sorted({*self._silent, *errors} - {""}),
+            voters=voters,
+            groups=groups_of(reports, voters),
+            problems=[problem.line for problem in problems if problem.severity == "error"],
+            warnings=lines_of(problems, "warning"),
+            troubled=sorted({problem.node for problem in problems if problem.severity == "error"}),
+        )
+
+
+async def _flow_of(member: Peer, only: list[str] | None, at: float) -> FlowPart:
+    rows = await member.rows(AskRows(ACCOUNTING, only))
+    return FlowPart(readings_of(rows.flow, rows.queues, by_task=False), backlogs_of({member.name: rows}), at)
+
+
+def _shape(totals: TotalsPart) -> object:
+    """What changes when a node begins or ends to share or read a route."""
+    return totals.shared, totals.routes, {name: traffic.routes for name, traffic in totals.producers.items()}

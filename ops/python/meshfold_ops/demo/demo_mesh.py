@@ -1,0 +1,152 @@
+"""`DemoMesh`: the processes of `meshfold up`. Each is restarted once.
+
+Start: server, wire tap, context, the voters (the hub is one), further members, outsider. An empty mesh has no wire tap.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import tempfile
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.errors import MeshfoldError
+from meshfold_mesh.base.folders import state_folder
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.node.apps.host_sampler import routes_of
+from meshfold_mesh.node.local import LocalMesh
+from meshfold_ops.demo.members import UpMembers
+from meshfold_ops.demo.node_process import NodeProcess
+from meshfold_ops.demo.stale_state import PREFIX, remove_stale
+from meshfold_ops.demo.summary import Refused
+from meshfold_ops.demo.wire_tap import WireTap
+
+__all__ = ("DemoMesh", "Stopped")
+
+
+class Stopped(Exception):
+    """Stopped before every node was ready."""
+
+
+class DemoMesh:
+    """A server, the wire tap before it, and a process for each node.
+
+    :param folder: for their state; None makes a temporary one
+    :param sync_interval: as for `LocalMesh`
+    :param say: prints a message
+    :param stop: once it is set, nothing is started any more
+    """
+
+    def __init__(
+        self,
+        members: UpMembers,
+        folder: Path | None,
+        sync_interval: str,
+        environment: dict[str, str],
+        say: Callable[[str], None],
+        stop: asyncio.Event,
+    ) -> None:
+        self._environment = environment
+        self._say = say
+        self._stop = stop
+        remove_stale()
+        self._temporary = tempfile.TemporaryDirectory(prefix=PREFIX) if folder is None else None
+        self._folder = (
+            state_folder(folder)
+            if folder is not None
+            else Path(self._temporary.name if self._temporary else ".")
+        )
+        self._names = members.names
+        self._voters = members.voters
+        self._marks = {name: secrets.token_hex(16) for name in (*routes_of(), "pressure")}
+        sealed = [mark for name, mark in self._marks.items() if name != "heartbeat"]
+        self.tap = WireTap(sealed, self._marks["heartbeat"]) if members.is_demo else None
+        self._mesh = LocalMesh(self._folder, voters=self._voters, sync_interval=sync_interval)
+        self.children: dict[str, NodeProcess] = {}
+        #: what the outsider was refused
+        self.refused: list[Refused] = []
+        self._died: set[str] = set()
+        #: whether a process has died twice
+        self.failed = False
+
+    @property
+    def context(self) -> Context:
+        """The context of the started mesh."""
+        assert self._mesh.context is not None
+        return self._mesh.context
+
+    async def start(self) -> None:
+        """Start all processes, and wait until they are ready.
+
+        :raises Stopped: if `stop` is set before that
+        """
+        context = self._mesh.start()
+        server = self._mesh.server
+        assert server is not None
+        marks = None
+        if self.tap is not None:
+            self._mesh.announce(await self.tap.start(server.port))
+            marks = self._folder / "marks.json"
+            marks.touch(mode=0o600)
+            marks.write_text(json.dumps(self._marks))
+        self.children = {
+            name: NodeProcess(name, context.path, marks, self._folder, self._on_message, self._environment)
+            for name in self._names
+        }
+        # Several voters only get ready together.
+        for name in self._voters:
+            await self.children[name].start()
+        for name in self._voters:
+            await self._or_stop(self.children[name].wait_ready())
+        for name in self._names:
+            if name not in self._voters:
+                await self.children[name].start()
+        for child in self.children.values():
+            await self._or_stop(child.wait_ready())
+
+    async def _or_stop(self, work: Awaitable[None]) -> None:
+        """Wait for the work. Raise `Stopped` if `up` is stopped before."""
+        await first_of(self._stop.wait(), work)
+        if self._stop.is_set():
+            raise Stopped
+
+    def _on_message(self, message: dict[str, Any]) -> None:
+        if message["event"] == "refused":
+            self.refused.append(msgspec.convert(message, Refused))
+
+    async def mend(self) -> None:
+        """Restart processes that have ended, once each."""
+        if self._mesh.server is not None and not self._mesh.server.alive and self._may_restart("the server"):
+            try:
+                port = self._mesh.restart_server()
+                if self.tap is not None:
+                    self.tap.target_port = port
+            except MeshfoldError as error:
+                self._say(f"the server died a second time, while it was restarted: giving up ({error})")
+                self.failed = True
+        for child in self.children.values():
+            if not (child.alive or self.failed or self._stop.is_set()) and self._may_restart(child.name):
+                await child.start()
+
+    def _may_restart(self, name: str) -> bool:
+        """Report that a process died. Its second death ends the run."""
+        self.failed = name in self._died
+        self._died.add(name)
+        self._say(f"{name} died a second time: giving up" if self.failed else f"{name} died: restarting it")
+        return not self.failed
+
+    async def close(self) -> None:
+        """Stop all processes, and remove a temporary folder."""
+        for child in reversed(list(self.children.values())):
+            await child.stop()
+        if self.tap is not None:
+            await self.tap.stop()
+        self._mesh.stop()
+        if self._temporary is not None:
+            self._temporary.cleanup()

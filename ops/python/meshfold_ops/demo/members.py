@@ -1,0 +1,48 @@
+"""`UpMembers`: the nodes that `meshfold up` runs."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from meshfold_core.errors import ConfigError
+
+__all__ = ("OUTSIDER", "UpMembers", "demo_members", "empty_members")
+
+#: The node of the demonstration that has no grant.
+OUTSIDER: Final = "outsider"
+
+
+class UpMembers(NamedTuple):
+    """The names of the nodes, and of the voters among them."""
+
+    names: tuple[str, ...]
+    voters: tuple[str, ...]
+    #: whether they show the demonstration. Otherwise they only vote
+    is_demo: bool
+
+
+def demo_members(nodes: int, voters: int | None) -> UpMembers:
+    """Return the nodes of the demonstration. By default three vote, or one of two members: the hub first, and the edge last.
+
+    :raises ConfigError: if more voters are wanted than there are members
+    """
+    count = voters if voters is not None else (3 if nodes >= 3 else 1)
+    if count > nodes:
+        raise ConfigError(
+            f"{count} voters of {nodes} nodes",
+            fix=f"add --nodes {count}, or take fewer voters",
+            item="--voters",
+        )
+    readers = [f"node-{number}" for number in range(3, nodes + 1)]
+    return UpMembers(("hub", "edge", *readers, OUTSIDER), ("hub", *readers, "edge")[:count], is_demo=True)
+
+
+def empty_members(voters: int | None) -> UpMembers:
+    """Return the voters of an empty mesh; by default one.
+
+    :raises ConfigError: for another number than 1, 3, 5 or 7
+    """
+    if voters not in (None, 1, 3, 5, 7):
+        raise ConfigError(f"a mesh cannot have {voters} voters", fix="take 1, 3, 5 or 7", item="--voters")
+    names = ("hub", *(f"hub-{number}" for number in range(2, (voters or 1) + 1)))
+    return UpMembers(names, names, is_demo=False)

@@ -1,0 +1,153 @@
+"""The program of the node processes of `up`: `python -m meshfold_ops.demo.node_main NAME CONTEXT [MARKS]`.
+
+Without marks, it takes no part in the demonstration. It writes messages to its parent as JSON lines on stdout, and stops cleanly on SIGTERM.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.errors import GrantDenied, MeshfoldError, NotLeader
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route, route
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.node import Node
+from meshfold_mesh.node.apps.host_sampler import SCHEMA, Sample, Sampler, routes_of
+from meshfold_mesh.protocol.credentials import KEYS, FetchKeys
+from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.telemetry import TelemetrySettings
+
+__all__ = ("PRESSURE", "main")
+
+READY_S = 20.0
+#: Events of each route whose causes `why` can find.
+HISTORY = 1024
+#: The route that the hub derives from those of the edge, and the election whose leader derives it.
+PRESSURE: Route[Sample] = route("hub", "host", "pressure", schema=SCHEMA)
+WRITER = "pressure"
+
+
+def tell(event: str, **fields: Any) -> None:
+    """Send a message to the parent."""
+    sys.stdout.write(json.dumps({"event": event, **fields}) + "\n")
+    sys.stdout.flush()
+
+
+async def edge(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
+    """Publish measurements of this host."""
+    for r in routes_of().values():
+        node.graph.flow.retain(r, history=HISTORY)
+        await node.share(r).ready(READY_S)
+    node.read(PRESSURE)
+    tell("ready")
+    await Sampler(node.graph, routes_of(), marks).run(stop)
+
+
+async def hub(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
+    """Read everything, and derive one route from two while leading its election, so that only one hub derives it."""
+    for r in (*routes_of().values(), PRESSURE):
+        node.graph.flow.retain(r, history=HISTORY)
+    routes = routes_of()
+    cpu = routes["cpu"]
+    memory = routes["memory"]
+
+    def derive(event: Event[Sample]) -> None:
+        other = node.graph.latest(memory)
+        if other is not None:
+            pressure = max(event.value.values["percent"], other.value.values["percent"])
+            node.graph.publish(
+                PRESSURE,
+                Sample({"percent": pressure}, marks["pressure"]),
+                parents=(event, other),
+                correlation=marks["pressure"],
+            )
+
+    async def derive_while_leading() -> None:
+        while True:
+            with contextlib.suppress(NotLeader):
+                async with node.election(WRITER).lead():
+                    with node.graph.observe(cpu, derive):
+                        await asyncio.Event().wait()
+
+    for r in routes.values():
+        node.read(r)
+    await node.share(PRESSURE).ready(READY_S)
+    tell("ready")
+    await first_of(derive_while_leading(), stop.wait())
+
+
+def _refusal(node: Node, route: str, action: str, error: MeshfoldError) -> dict[str, str]:
+    return {"node": node.name, "route": route, "action": action, "code": error.code, "error": str(error)}
+
+
+async def outsider(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
+    """Try to read without a grant, and report the refusals of the node and of the broker."""
+    target = routes_of()["cpu"]
+    try:
+        node.read(target)
+    except GrantDenied as error:
+        tell("refused", **_refusal(node, target.text, "META_READ", error))
+    subjects = Subjects(node.admin.context.cluster, node.admin.context.site)
+    try:
+        await node.transport.subscribe(subjects.route_any_site("d", target.addr), lambda message: None)
+    except GrantDenied as error:
+        tell("refused", **_refusal(node, target.text, "subscribe", error))
+    try:
+        await node.query(KEYS, FetchKeys([]), timeout=READY_S)
+    except MeshfoldError as error:
+        tell("refused", **_refusal(node, "", "keys", error))
+    tell("ready")
+    await stop.wait()
+
+
+ROLES = {"edge": edge, "hub": hub, "outsider": outsider}
+
+
+async def run(name: str, context: Path, marks: dict[str, str] | None) -> None:
+    """Run one node until SIGTERM."""
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(signal.SIGTERM, stop.set)
+    # `up` shows a trace, so spans are recorded without a receiver, too. Each node is its own service.
+    telemetry = replace(TelemetrySettings.from_environ(os.environ), on=True, service=None)
+    async with Node(name, Context.load(context), telemetry=telemetry) as node:
+        tell("identity", name=name, id=node.id, incarnation=node.incarnation)
+        if marks is None:
+            tell("ready")
+            await stop.wait()
+        else:
+            # Members with other names are readers.
+            await ROLES.get(name, reader)(node, marks, stop)
+    tell("drained")
+
+
+async def reader(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
+    """Read everything."""
+    for r in routes_of().values():
+        node.read(r)
+    tell("ready")
+    await stop.wait()
+
+
+def main() -> None:
+    """Run the node process."""
+    name, context, *files = sys.argv[1:]
+    marks = json.loads(Path(files[0]).read_text()) if files else None
+    try:
+        asyncio.run(run(name, Path(context), marks))
+    except MeshfoldError as error:
+        sys.stderr.write(f"{name}: {error}\n")
+        sys.exit(2)
+
+
+if __name__ == "__main__":
+    main()

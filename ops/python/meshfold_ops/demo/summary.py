@@ -1,0 +1,85 @@
+"""`Summary`: what `meshfold up` shows while it runs, and prints at its end."""
+
+from __future__ import annotations
+
+from meshfold_mesh.protocol.call import Record
+from meshfold_mesh.protocol.lineage import Cause
+from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_mesh.protocol.traces import NO_TRACE, Trace
+
+__all__ = ("BrokerView", "ControlLeader", "NoCause", "ProcessSummary", "Refused", "Summary")
+
+
+class ProcessSummary(Record, frozen=True):
+    """The process of a node. The other fields are empty until it has told them."""
+
+    pid: int | None
+    name: str = ""
+    id: str = ""
+    incarnation: str = ""
+
+
+class Refused(Record, frozen=True):
+    """Something that the outsider has tried, and that was refused."""
+
+    node: str
+    route: str
+    action: str
+    code: str
+    error: str
+
+
+class ControlLeader(Record, frozen=True):
+    """Who leads the control log."""
+
+    group: str
+    node: str | None
+    term: int
+    token: str | None
+    voters: tuple[str, ...]
+
+
+class BrokerView(Record, frozen=True):
+    """What the wire tap has seen: frames, values that should have been sealed, and values of the plaintext route."""
+
+    version: str
+    frames_seen: int
+    plaintext_found: int
+    control_found: int
+
+
+class NoCause(Record, frozen=True, kw_only=True):
+    """Stands for a tree of causes that could not be fetched."""
+
+    event: None = None
+    causes: tuple[()] = ()
+    error: str = ""
+
+
+class Summary(Record, frozen=True, kw_only=True):
+    """The state of the mesh. `why` and `trace` are those of one event, and only the last summary has them."""
+
+    ready_s: float
+    nodes: list[ProcessSummary]
+    routes: list[FlowRow]
+    unexplained: int
+    refused: list[Refused]
+    leader: ControlLeader
+    #: None for an empty mesh, which has no wire tap
+    broker: BrokerView | None
+    problems: list[str]
+    warnings: list[str]
+    why: Cause | NoCause = NoCause()
+    trace: Trace = NO_TRACE
+
+    @property
+    def holds(self) -> bool:
+        """Whether every lost event was counted. In the demonstration, events must also arrive, and none be readable at the broker."""
+        if self.broker is None:
+            return self.unexplained == 0
+        return (
+            any(row.delivered for row in self.routes)
+            and self.unexplained == 0
+            and self.broker.plaintext_found == 0
+            and self.broker.control_found >= 1
+        )

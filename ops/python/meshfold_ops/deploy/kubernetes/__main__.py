@@ -1,0 +1,72 @@
+"""The containers of the chart: `python -m meshfold_ops.deploy.kubernetes prepare SECRET | control SECRET | join | test HOST...`."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from meshfold_core.errors import MeshfoldError
+from meshfold_ops.deploy.kubernetes.controller import Controller
+from meshfold_ops.deploy.kubernetes.pod import VoterPod, log
+from meshfold_ops.deploy.kubernetes.prepare import prepare
+from meshfold_ops.deploy.kubernetes.probes import require_voter
+from meshfold_ops.deploy.kubernetes.worker import join_worker
+
+__all__ = ()
+
+PAUSE_S: Final = 3.0
+PAUSE_S_MAX: Final = 20.0
+TEST_S: Final = 240.0
+
+
+def _retry(work: Callable[[], None], timeout_s: float = math.inf) -> None:
+    """Call `work` until it succeeds, and log each new reason why it did not. Exit with 1 after the timeout."""
+    deadline = time.monotonic() + timeout_s
+    reason = ""
+    pause_s = 1.0
+    while time.monotonic() < deadline:
+        try:
+            return work()
+        except MeshfoldError as error:
+            if str(error) != reason:
+                log.warning("waiting: %s", reason := str(error))
+        time.sleep(pause_s := min(1.5 * pause_s, PAUSE_S_MAX))
+    sys.exit(1)
+
+
+def _main(role: str, *arguments: str) -> None:
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
+    # The chart blocks SIGTERM while Python starts, so that it is kept until now.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+    logging.basicConfig(level=logging.INFO, format="%(levelname)s %(message)s")
+    port = int(os.environ["MESHFOLD_HEALTH_LISTEN"].rpartition(":")[2])
+    if role == "test":
+        for host in arguments:
+            _retry(partial(require_voter, host, port), TEST_S)
+            log.info("%s is a ready voter", host)
+        return
+    folder = Path(os.environ["MESHFOLD_STATE_DIR"])
+    token_file = Path(os.environ["MESHFOLD_JOIN_TOKEN_FILE"])
+    if role == "join":
+        _retry(partial(join_worker, folder, token_file))
+        return
+    pod = partial(VoterPod, arguments[0], os.environ["POD_NAME"], folder)
+    if role == "prepare":
+        _retry(lambda: prepare(pod(), token_file))
+        return
+    controller = Controller(port)
+    while True:
+        _retry(lambda: controller.step(pod()))
+        time.sleep(PAUSE_S)
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])

@@ -1,0 +1,102 @@
+"""The requests to the Kubernetes API that the controller needs. They use the service account of the pod."""
+
+from __future__ import annotations
+
+import json
+import os
+import ssl
+from base64 import b64decode, b64encode
+from collections.abc import Mapping
+from http import HTTPStatus
+from http.client import HTTPException, HTTPSConnection
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlencode
+
+from meshfold_core.errors import ConfigError
+
+__all__ = ("active_pods", "make_immutable", "read_secret", "update_secret", "volume_claims")
+
+ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+TIMEOUT_S: Final = 20.0
+MANAGER: Final = "meshfold-controller"
+#: The labels of the Secrets that the controller creates. They must not include `app.kubernetes.io/instance`: Argo CD can
+#: track the objects of an application by that label, and prunes those that the chart does not render.
+LABELS: Final = {"app.kubernetes.io/managed-by": MANAGER, "app.kubernetes.io/part-of": "meshfold"}
+
+
+def read_secret(name: str) -> dict[str, bytes]:
+    """Return the entries of a Secret. A Secret that does not exist has none.
+
+    :raises ConfigError: if the API cannot be reached, or refuses the request
+    """
+    secret = _request("GET", f"secrets/{name}", missing_ok=True)
+    return {key: b64decode(text) for key, text in secret.get("data", {}).items()}
+
+
+def update_secret(name: str, entries: Mapping[str, bytes | None]) -> None:
+    """Set entries of a Secret atomically, and keep the others. None deletes an entry.
+
+    The Secret is created if it does not exist. Raises as `read_secret`.
+    """
+    data = {key: None if raw is None else b64encode(raw).decode() for key, raw in entries.items()}
+    if not _request("PATCH", f"secrets/{name}", {"data": data}, missing_ok=True):
+        # Unlike POST, server-side apply names the object in its URL, so the Role can allow `create` for single names.
+        # It has no entries, so it removes none if another pod has created the Secret meanwhile.
+        empty = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name, "labels": LABELS}}
+        _request("PATCH", f"secrets/{name}?fieldManager={MANAGER}", empty, patch="apply-patch+yaml")
+        _request("PATCH", f"secrets/{name}", {"data": data})
+
+
+def make_immutable(name: str) -> None:
+    """Make Kubernetes refuse every change to the entries of a Secret. Idempotent. Raises as `read_secret`."""
+    _request("PATCH", f"secrets/{name}", {"immutable": True})
+
+
+def active_pods(selector: str) -> dict[str, str]:
+    """Return the id of each pending or running pod that matches a label selector, by name. Raises as `read_secret`."""
+    # A pending pod may have joined already, and wait for the image of its app.
+    return _list("pods", labelSelector=selector, fieldSelector="status.phase!=Succeeded,status.phase!=Failed")
+
+
+def volume_claims(selector: str) -> dict[str, str]:
+    """Return the id of each volume claim that matches a label selector, by name. Raises as `read_secret`."""
+    return _list("persistentvolumeclaims", labelSelector=selector)
+
+
+def _list(resource: str, **query: str) -> dict[str, str]:
+    items = _request("GET", f"{resource}?{urlencode(query)}")["items"]
+    return {item["metadata"]["name"]: item["metadata"]["uid"] for item in items}
+
+
+def _request(
+    method: str, path: str, body: object = None, *, patch: str = "merge-patch+json", missing_ok: bool = False
+) -> Any:
+    """Return the object of the response. With `missing_ok`, it is empty if the object does not exist."""
+    try:
+        # Kubernetes replaces the token before it expires, so it is read each time.
+        namespace, token = ((ACCOUNT / name).read_text().strip() for name in ("namespace", "token"))
+        headers = {"authorization": f"Bearer {token}", "content-type": f"application/{patch}"}
+        connection = HTTPSConnection(
+            os.environ["KUBERNETES_SERVICE_HOST"],
+            int(os.environ["KUBERNETES_SERVICE_PORT"]),
+            timeout=TIMEOUT_S,
+            context=ssl.create_default_context(cafile=ACCOUNT / "ca.crt"),
+        )
+        try:
+            text = None if body is None else json.dumps(body)
+            connection.request(method, f"/api/v1/namespaces/{namespace}/{path}", text, headers)
+            answer = connection.getresponse()
+            if missing_ok and answer.status == HTTPStatus.NOT_FOUND:
+                return {}
+            if answer.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
+                raise HTTPException(f"{answer.status} {answer.reason}")
+            return json.load(answer)
+        finally:
+            connection.close()
+    except (OSError, HTTPException, KeyError, ValueError) as error:
+        raise ConfigError(
+            f"{method} {path} failed at the Kubernetes API: {error}",
+            fix="run this in a voter's pod, and check its Role and the network policy",
+            item=path,
+        ) from error

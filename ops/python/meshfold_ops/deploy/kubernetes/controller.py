@@ -1,0 +1,166 @@
+"""Makes the mesh match its release. Every voter's pod reports its node; the pod of the leader makes the changes."""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from typing import Final, NamedTuple
+
+from meshfold_mesh.protocol.members import RecordedMember, RecordedMembers
+from meshfold_mesh.protocol.voters import VoterListing
+from meshfold_ops.deploy.kubernetes import api
+from meshfold_ops.deploy.kubernetes.plan import gone_members, of_fleet, voter_changes
+from meshfold_ops.deploy.kubernetes.pod import VoterPod, log
+from meshfold_ops.deploy.kubernetes.prepare import authority_of, publish_mesh
+from meshfold_ops.deploy.kubernetes.probes import leads
+from meshfold_ops.deploy.kubernetes.release_rules import apply_rules
+from meshfold_ops.deploy.kubernetes.tokens import renew_tokens
+
+__all__ = ("Controller",)
+
+#: How often the mesh is checked while the release, its pods and their volume claims do not change.
+CHECK_S: Final = 300.0
+#: A member is retired when it has had no folder for this long.
+GONE_S: Final = 20.0
+
+
+class _WorkerObjects(NamedTuple):
+    """The active pods and the volume claims of a kind of workers: the id of each, by name."""
+
+    pods: dict[str, str]
+    claims: dict[str, str]
+
+
+class Controller:
+    """The controller of one pod. Every step can be repeated, so another pod can continue at any time.
+
+    :param port: the health port of the pod's node
+    """
+
+    def __init__(self, port: int) -> None:
+        self._port = port
+        self._checked: object = None
+        self._next_check = -math.inf
+        #: id of a member without a folder -> when this was first seen
+        self._gone: dict[str, float] = {}
+
+    def step(self, pod: VoterPod) -> None:
+        """Do what is due.
+
+        :raises ConfigError: if a command or the Kubernetes API fails; the next step tries again
+        """
+        if (node := pod.node()) is None:
+            return
+        publish_mesh(pod)
+        pod.publish({f"node.{pod.ordinal}": node})
+        authority = authority_of(pod)
+        if authority is None or not leads(self._port):
+            self._checked = None
+            self._gone = {}
+            return
+        # A NATS server that starts must know the revoked logins.
+        pod.publish({"accounts.conf": authority.accounts.config()})
+        workers = _worker_objects(pod)
+        has_passphrase = pod.has_passphrase()
+        if (
+            self._checked == (pod.plan, pod.entries, workers, has_passphrase)
+            and time.monotonic() < self._next_check
+        ):
+            return
+        # First, so that a new kind of workers has its rights when it gets its token.
+        has_rules = apply_rules(pod)
+        renew_tokens(pod)
+        _change_voters(pod, has_passphrase)
+        has_settled_members = self._retire_members(pod, workers)
+        if pod.plan.generate_passphrase:
+            _protect_passphrase(pod, has_passphrase)
+        checked = pod.plan, pod.entries, workers, has_passphrase
+        settled = has_settled_members and has_rules and self._checked == checked
+        self._checked = checked
+        self._next_check = time.monotonic() + (CHECK_S if settled else GONE_S)
+
+    def _retire_members(self, pod: VoterPod, workers: dict[str, _WorkerObjects]) -> bool:
+        """Retire the members whose folders are gone. Return whether there are none, and each pod has a member that is alive."""
+        members = [row for row in pod.read(RecordedMembers, "node", "ls").nodes if not row.voter]
+        now = time.monotonic()
+        all_alive = True
+        gone = _former_voters(pod, members)
+        for kind, (pods, claims) in workers.items():
+            ours = [row for row in members if of_fleet(kind, row.name)]
+            if not ours and kind not in pod.plan.workers:
+                pod.delete(f"kind.{kind}")
+            # Fewer: a pod is starting, or cut off. More: a member that has just ended still counts as alive.
+            all_alive &= sum(row.alive for row in ours) == len(pods)
+            gone |= gone_members(ours, pods, claims)
+        self._gone = {member: self._gone.get(member, now) for member in gone}
+        for member, since in self._gone.items():
+            if now - since >= GONE_S:
+                pod.run("node", "retire", member)
+                log.info(
+                    "retired %s, because its folder is gone",
+                    pod.read(RecordedMember, "node", "rm", member).name,
+                )
+        return all_alive and not gone
+
+
+def _worker_objects(pod: VoterPod) -> dict[str, _WorkerObjects]:
+    """Return the objects of each kind that may have members, including the kinds that were removed from the release."""
+    kinds = {*pod.plan.workers, *(name for key, name in pod.entries.items() if key.startswith("kind."))}
+    selectors = {kind: pod.plan.selector_of(kind) for kind in kinds}
+    return {
+        kind: _WorkerObjects(api.active_pods(selector), api.volume_claims(selector))
+        for kind, selector in selectors.items()
+    }
+
+
+def _wanted_voters(pod: VoterPod) -> list[str | None]:
+    return [pod.entries.get(f"node.{ordinal}") for ordinal in range(pod.plan.voters)]
+
+
+def _protect_passphrase(pod: VoterPod, has_passphrase: bool) -> None:
+    """Make the generated passphrase immutable, or report its loss now, and not only when a voter has to be replaced."""
+    if has_passphrase:
+        api.make_immutable(pod.plan.root_secret)
+    else:
+        log.error(
+            "the Secret %s has no entry %s: create it again from your copy of the passphrase. "
+            "Without it, no voter can be changed and no backup can be restored",
+            pod.plan.root_secret,
+            pod.plan.root_entry,
+        )
+
+
+def _change_voters(pod: VoterPod, has_passphrase: bool) -> None:
+    voters = pod.read(VoterListing, "voter", "ls").voters
+    wanted = _wanted_voters(pod)
+    # A learner is a voter that is still being added. Adding it again continues that.
+    responds = {row.name: row.responds for row in voters if row.role != "learner" or row.name not in wanted}
+    changes = voter_changes(wanted, responds)
+    if changes and not has_passphrase:
+        log.error(
+            "cannot %s: put the passphrase of the root key into the entry %s of the Secret %s",
+            ", ".join(f"{verb} {name}" for verb, name in changes),
+            pod.plan.root_entry,
+            pod.plan.root_secret,
+        )
+        return
+    for verb, name in changes:
+        for key in [key for key, node in pod.entries.items() if key.startswith("node.") and node == name]:
+            if verb == "remove":
+                # If the pod returns with its volume, it must join as a new node.
+                pod.publish({key.replace("node.", "retired."): name})
+                pod.delete(key)
+        pod.run("voter", verb, name, root=True)
+        log.info("voter %s %s: done", verb, name)
+
+
+def _former_voters(pod: VoterPod, members: list[RecordedMember]) -> set[str]:
+    """Return the ids of the silent members that ran in a voter's pod, and no longer have one."""
+    wanted = _wanted_voters(pod)
+    return {
+        row.id
+        for row in members
+        if None not in wanted and re.fullmatch(r"voter-\d(-[0-9a-f]+)?", row.name)
+        if row.name not in wanted and not row.alive
+    }

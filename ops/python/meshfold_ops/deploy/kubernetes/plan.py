@@ -1,0 +1,82 @@
+"""What a release asks for, and which changes lead there. No input or output happens here."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from meshfold_mesh.protocol.members import InviteRow, RecordedMember
+from meshfold_security.join import FLEET_SUFFIX_CHARS
+
+__all__ = ("TOKEN_DAYS", "Plan", "gone_members", "is_due", "of_fleet", "voter_changes")
+
+TOKEN_DAYS: Final = 30
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """The values of a release that concern the controller. The chart renders them into a Secret of its own."""
+
+    mesh: str
+    #: where pods reach the NATS servers
+    url: str
+    voters: int
+    #: the names of the kinds of workers
+    workers: list[str]
+    #: the label selector of the release's objects
+    selector: str
+    #: the Secret with the passphrase of the root key, its entry, and whether to generate a missing passphrase
+    root_secret: str
+    root_entry: str
+    generate_passphrase: bool
+    #: the text of the rules; empty if the release has none
+    rules: str = ""
+
+    def selector_of(self, kind: str) -> str:
+        """Return the label selector of the pods and volume claims of a kind of workers."""
+        return f"{self.selector},app.kubernetes.io/component={kind}"
+
+    def tokens(self) -> list[str]:
+        """Return the entries of the join tokens that pods need, each as `token.NAME`."""
+        voters = (f"voter-{ordinal}" for ordinal in range(self.voters))
+        return [f"token.{name}" for name in (*voters, *self.workers)]
+
+
+def voter_changes(wanted: Sequence[str | None], responds: Mapping[str, bool]) -> list[tuple[str, str]]:
+    """Return the steps (`add` or `remove`, name) from the present voters to the wanted ones.
+
+    :param wanted: the node of each pod; None if the pod has not reported it. Then no voter is removed, because it may be that node.
+    :param responds: whether each present voter responds
+    """
+    added = [("add", name) for name in wanted if name is not None and name not in responds]
+    extra = [] if None in wanted else [name for name in responds if name not in wanted]
+    return added + [("remove", name) for name in sorted(extra, key=responds.__getitem__)]
+
+
+def of_fleet(fleet: str, name: str) -> bool:
+    """Whether a node of this name joined with the token `fleet`."""
+    return re.fullmatch(f"{re.escape(fleet)}-[0-9a-f]{{{FLEET_SUFFIX_CHARS}}}", name) is not None
+
+
+def gone_members(
+    members: Collection[RecordedMember], pods: Collection[str], claims: Collection[str]
+) -> set[str]:
+    """Return the ids of the members of one kind of workers whose folders no longer exist.
+
+    Nothing says which member has which folder. So the result is empty while a silent member may be a pod that is cut off, or may come
+    back with a volume that no pod uses now.
+
+    :param pods: the names of the pending and running pods
+    :param claims: the names of the volume claims
+    """
+    silent = {member.id for member in members if not member.alive}
+    has_unused_claim = not set(claims) <= {f"state-{pod}" for pod in pods}
+    return set() if has_unused_claim or len(members) - len(silent) < len(pods) else silent
+
+
+def is_due(invite: InviteRow, now_ms: int) -> bool:
+    """Whether half of a token's time or uses is over."""
+    left_days = (invite.expires_ms - now_ms) / 86_400_000
+    return left_days < TOKEN_DAYS / 2 or invite.used * 2 >= invite.uses

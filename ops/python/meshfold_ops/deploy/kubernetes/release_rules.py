@@ -1,0 +1,37 @@
+"""Keeps the rules of the mesh equal to the value `rules` of the release."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshfold_core.errors import ConfigError
+from meshfold_mesh.protocol.rules import RulesPlan
+from meshfold_ops.deploy.kubernetes.pod import VoterPod, log
+
+__all__ = ("apply_rules",)
+
+#: This entry of the release's Secret says that the rules in force may be from the values, so that removing them there ends them.
+FROM_VALUES: Final = "rules-from-values"
+
+
+def apply_rules(pod: VoterPod) -> bool:
+    """Apply the rules of the release if they are not in force. A release that never had any leaves the rules to the operator.
+
+    :returns: False if they were refused, which is logged. The earlier rules stay then, and the controller goes on
+    :raises ConfigError: if the Kubernetes API fails
+    """
+    text = pod.plan.rules.encode()
+    if text:
+        pod.publish({FROM_VALUES: "yes"})
+    elif FROM_VALUES not in pod.entries:
+        return True
+    try:
+        if pod.read(RulesPlan, "plan", "/dev/stdin", given=text).differs:
+            applied = pod.read(RulesPlan, "apply", "/dev/stdin", given=text)
+            log.info("applied the rules as revision %d", applied.revision)
+    except ConfigError as error:
+        log.error("the value `rules` is not in force: %s", error)
+        return False
+    if not text:
+        pod.delete(FROM_VALUES)
+    return True

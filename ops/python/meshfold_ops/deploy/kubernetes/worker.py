@@ -1,0 +1,35 @@
+"""Runs before the node of a worker's pod: joins the mesh, so that the container of the app needs no token."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+from meshfold_core.errors import ConfigError
+from meshfold_mesh.base.files import read_named_text
+from meshfold_mesh.member.config import configured_login, configured_tls, load_settings
+from meshfold_mesh.member.enrolment import MemberFolder
+from meshfold_mesh.member.enrolment.join_client import join
+from meshfold_security.join import TOKEN_TEXT_MAX
+
+__all__ = ("join_worker",)
+
+
+def join_worker(folder: Path, token_file: Path) -> None:
+    """Return when a node has joined in a folder. Idempotent.
+
+    :raises MeshfoldError: as joining does; the caller tries again
+    """
+    if MemberFolder.exists(folder):
+        return
+    settings = load_settings()
+    token = read_named_text(token_file, TOKEN_TEXT_MAX + 2, "MESHFOLD_JOIN_TOKEN_FILE")
+    login = configured_login(settings)
+    tls = configured_tls(settings)
+    try:
+        asyncio.run(join(token, folder, login=login, url=settings.nats, tls=tls))
+    except ConfigError:
+        # The controller may have replaced the token. An unfinished join would refuse the new one.
+        shutil.rmtree(folder, ignore_errors=True)
+        raise

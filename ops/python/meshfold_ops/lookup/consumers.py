@@ -1,0 +1,275 @@
+"""The consumers of a mesh, of all kinds: their tasks, their lag and their dead letters."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Literal
+
+import msgspec
+
+from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.errors import ConfigError, GrantDenied, MeshfoldError, NotLeader, TransportTimeout
+from meshfold_core.model.address import Address
+from meshfold_mesh.protocol.consumers import (
+    CONSUMER_COMMAND,
+    CONSUMER_LETTERS,
+    CONSUMER_LIST,
+    CONSUMER_SHOW,
+    CONSUMER_SYNC,
+    LETTERS_SHOWN_MAX,
+    TASKS_SHOWN_MAX,
+    ChangedLetters,
+    ChangeLetters,
+    CommandResult,
+    ConsumerKind,
+    ConsumerName,
+    LetterRow,
+    ListedTask,
+    ListTasks,
+    QueueDetails,
+    RunningTask,
+    SeekAction,
+    ShowTasks,
+    SubmitCommand,
+    SyncTask,
+    TaskProgress,
+)
+
+if TYPE_CHECKING:
+    from meshfold_mesh.node import Node
+
+__all__ = (
+    "ASK_S",
+    "ConsumerRow",
+    "change_letters",
+    "consumer_of",
+    "consumer_rows",
+    "find_consumer",
+    "listed_tasks",
+    "show_task",
+    "submit_command",
+)
+
+#: Long enough for a takeover.
+ASK_S = 8.0
+#: Pages of tasks that are read, and nodes that are asked at once.
+PAGES_MAX = 1024
+AT_ONCE = 64
+#: What a node answers, or causes, if it does not run a task.
+_NOT_RUNNING = (TransportTimeout, ConfigError, NotLeader)
+
+
+class ConsumerRow(msgspec.Struct, kw_only=True):
+    """A task as the commands show it. If it does not run, the numbers are those that it has last reported to the voters."""
+
+    name: str
+    task: str
+    kind: ConsumerKind
+    #: that runs it, or has run it last
+    node: str
+    failover: bool
+    routes: list[str]
+    running: bool
+    #: False if its node does not answer. It may be down, or cut off and still running the task
+    reachable: bool
+    #: stored events that it has not finished, in a partition of whichever key; None if that is not known
+    lag: int | None
+    dead: int
+    missed: int
+    #: the command that it has not applied yet
+    pending: SeekAction | None
+    #: these are empty unless it runs
+    counters: dict[str, int]
+    queue: QueueDetails | None
+    dead_letters: list[LetterRow]
+
+
+def consumer_of(task: ListedTask) -> ConsumerName:
+    """Return the consumer of a task."""
+    return ConsumerName(task.name, "" if task.failover else task.node)
+
+
+async def listed_tasks(node: Node, name: str = "") -> list[ListedTask]:
+    """Return the tasks that the voters know, of the consumers with a name or with "" of all. Raises as `Node.query`."""
+    tasks: list[ListedTask] = []
+    after = ""
+    for _ in range(PAGES_MAX):
+        page = await node.query(CONSUMER_LIST, ListTasks(name, after))
+        tasks += page.tasks
+        if not (after := page.after):
+            break
+    return sorted(
+        tasks,
+        key=lambda record: (
+            record.name,
+            consumer_of(record).node,
+            record.task.isdigit(),
+            len(record.task),
+            record.task,
+        ),
+    )
+
+
+async def find_consumer(node: Node, name: str, of_node: str = "") -> list[ListedTask]:
+    """Return the tasks of one consumer. One with failover is meant, unless the node has one of that name on its disk.
+
+    :raises ConfigError: if there is none, or several
+    """
+    places: dict[str, list[ListedTask]] = {}
+    for task in await listed_tasks(node, name) if name else ():
+        places.setdefault(consumer_of(task).node, []).append(task)
+    if tasks := places.get(of_node) or places.get(""):
+        return tasks
+    if not places or of_node:
+        what = f"{of_node} has no consumer {name}" if places else f"there is no consumer {name}"
+        raise ConfigError(what, fix="`meshfold consumer ls` lists all", item=name)
+    if len(places) > 1:
+        fix = f"pass --node with one of {', '.join(list(places)[:10])}"
+        raise ConfigError(f"{len(places)} nodes have a consumer {name}", fix=fix, item=name)
+    return next(iter(places.values()))
+
+
+async def show_task(node: Node, task: ListedTask, event: str = "") -> RunningTask | None:
+    """Return a task with its newest dead letters, or with one and its value. None if it does not run.
+
+    :raises GrantDenied: if this node may not see them
+    """
+    return await _show_task(node, task, event, set())
+
+
+async def _show_task(node: Node, task: ListedTask, event: str, silent: set[str]) -> RunningTask | None:
+    query = ShowTasks([(task.name, task.task)], LETTERS_SHOWN_MAX, event)
+    try:
+        answer = await node.query(CONSUMER_SHOW, query, node=task.node)
+    except _NOT_RUNNING as error:
+        if _is_silence(error):
+            silent.add(task.node)
+        return None
+    return next((shown for shown in answer.tasks if shown.failover == task.failover), None)
+
+
+def _is_silence(error: MeshfoldError) -> bool:
+    return isinstance(error, TransportTimeout)
+
+
+async def _running(node: Node, tasks: Sequence[ListedTask], silent: set[str]) -> list[RunningTask | None]:
+    """Ask each node for its tasks. Add those that do not answer to `silent`."""
+    by_node: dict[str, list[tuple[str, str]]] = {}
+    for task in tasks:
+        by_node.setdefault(task.node, []).append((task.name, task.task))
+    running: dict[tuple[str, str, str, bool], RunningTask] = {}
+    turns = asyncio.Semaphore(AT_ONCE)
+
+    async def ask(name: str, wanted: list[tuple[str, str]]) -> None:
+        try:
+            async with turns:
+                for start in range(0, len(wanted), TASKS_SHOWN_MAX):
+                    with contextlib.suppress(NotLeader, GrantDenied):
+                        query = ShowTasks(wanted[start : start + TASKS_SHOWN_MAX])
+                        for shown in (await node.query(CONSUMER_SHOW, query, node=name)).tasks:
+                            running[name, shown.name, shown.task, shown.failover] = shown
+        except MeshfoldError as error:
+            if _is_silence(error):
+                silent.add(name)
+
+    await all_of(ask(name, wanted) for name, wanted in by_node.items())
+    return [running.get((task.node, task.name, task.task, task.failover)) for task in tasks]
+
+
+async def consumer_rows(
+    node: Node, tasks: Sequence[ListedTask], *, letters: bool = False, event: str = ""
+) -> list[ConsumerRow]:
+    """Return a row for each task, with its newest numbers if it runs. With `letters` it raises as `show_task`."""
+    silent = set[str]()
+    states = await (
+        all_of(_show_task(node, task, event, silent) for task in tasks)
+        if letters
+        else _running(node, tasks, silent)
+    )
+    progress = [
+        task.progress if state is None else state.progress for task, state in zip(tasks, states, strict=True)
+    ]
+    return [
+        ConsumerRow(
+            name=task.name,
+            task=task.task,
+            kind=task.kind,
+            node=task.node,
+            failover=task.failover,
+            routes=[Address.parse(count.route).short for count in task.progress.inputs],
+            running=state is not None,
+            reachable=state is not None or task.node not in silent,
+            lag=_lag(task, own),
+            dead=own.dead,
+            missed=own.missed,
+            pending=None if task.command is None else task.command.action,
+            counters={} if state is None else state.counters,
+            queue=None if state is None else state.queue,
+            dead_letters=[] if state is None else state.letters,
+        )
+        for task, state, own in zip(tasks, states, progress, strict=True)
+    ]
+
+
+def _lag(task: ListedTask, progress: TaskProgress) -> int | None:
+    stored = {count.route: count for count in task.stored}
+    lag = progress.queued
+    for passed in progress.inputs:
+        total = stored.get(passed.route)
+        if total is None and Address.parse(passed.route).site is None:
+            continue
+        if total is None or passed.events is None or passed.generation not in ("", total.generation):
+            return progress.queued if progress.caught_up else None
+        lag += max(0, (total.events or 0) - passed.events)
+    return lag
+
+
+async def change_letters(
+    node: Node, tasks: Sequence[ListedTask], action: Literal["redrive", "discard"], events: list[str] | None
+) -> ChangedLetters:
+    """Redrive or discard the dead letters with some ids, or with None all, in the tasks of one consumer. Raises as `Node.query`.
+
+    :raises ConfigError: if a task does not run. The others may have done it
+    """
+
+    async def change(task: ListedTask) -> ChangedLetters:
+        try:
+            if task.failover:
+                return await node.admin.task(task.name, task.task).change_letters(action, events, ASK_S)
+            request = ChangeLetters(task.name, task.task, secrets.token_hex(8), action, events)
+            return await node.query(CONSUMER_LETTERS, request, node=task.node)
+        except _NOT_RUNNING as error:
+            where = "a node that declares it" if task.failover else f"its program on {task.node}"
+            raise ConfigError(
+                f"the consumer {task.name} does not run, or does not answer ({error.what})",
+                fix=f"start {where}: the dead letters are in its checkpoint",
+                item=task.name,
+            ) from None
+
+    answers = await all_of(map(change, tasks))
+    shared = max(answer.shared for answer in answers)
+    own = [(answer.letters, answer.events, answer.unusable) for answer in answers]
+    letters, changed_events, unusable = map(sum, zip(shared, *own, strict=True))
+    return ChangedLetters(letters, changed_events, unusable)
+
+
+async def submit_command(
+    node: Node, tasks: Sequence[ListedTask], action: SeekAction, since_ns: int | None = 0, event: str = ""
+) -> list[CommandResult | None]:
+    """Leave a command for one consumer at the voters. Return the result of each task; None while it waits.
+
+    :raises MeshfoldError: as `Node.query`
+    """
+    command = SubmitCommand(consumer_of(tasks[0]), secrets.token_hex(8), action, since_ns, event)
+    await node.query(CONSUMER_COMMAND, command)
+
+    async def sync(task: ListedTask) -> CommandResult | None:
+        with contextlib.suppress(*_NOT_RUNNING):
+            result = await node.query(CONSUMER_SYNC, SyncTask(task.name, task.task), node=task.node)
+            return result if result.id == command.id else None
+        return None
+
+    return await all_of(map(sync, tasks))

@@ -1,0 +1,57 @@
+"""All pages of a query about the graph of a node."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from meshfold_core.errors import TooLarge, WiringError
+from meshfold_core.query.commands import PAGE_ROWS_MAX
+from meshfold_core.query.rows import Answer, OperatorRow, Row
+from meshfold_mesh.protocol.node_queries import GRAPH, AskGraph
+from meshfold_mesh.protocol.paging import ListingDeadline
+from meshfold_mesh.protocol.report import Report
+
+__all__ = ("WIRING", "wiring_rows")
+
+#: The commands that give the operators of a graph, their connections and their counters.
+WIRING: Final = ("topology", "buffer_stats")
+#: Pages of one answer that are read from a node.
+PAGES_MAX: Final = 200
+
+
+async def wiring_rows(ask: Callable[[AskGraph], Awaitable[Answer]], report: Report) -> list[Row]:
+    """Return the rows of `WIRING` from the node that `ask` asks: of its own graph, and of its pipelines that have actors.
+
+    :param report: that of the node
+    :raises TooLarge: if there are too many pages
+    :raises TransportTimeout: if they take longer than a `ListingDeadline` allows
+    """
+    rows = await _rows_of(ask, None)
+    for task in report.work:
+        if task.task == "main":
+            # The task has no graph, or has ended meanwhile.
+            with contextlib.suppress(WiringError):
+                own = await _rows_of(ask, f"{task.work}/{task.task}")
+                if any(isinstance(row, OperatorRow) and row.label == "actor" for row in own):
+                    rows += own
+    return rows
+
+
+async def _rows_of(ask: Callable[[AskGraph], Awaitable[Answer]], task: str | None) -> list[Row]:
+    deadline = ListingDeadline(asyncio.get_running_loop().time, GRAPH.timeout_s)
+    rows: list[Row] = []
+    for command in WIRING:
+        after: str | None = ""
+        for _ in range(PAGES_MAX):
+            page = await ask(AskGraph(command, limit=PAGE_ROWS_MAX, after=after or "", task=task))
+            rows += page.rows
+            after = page.next
+            if not after:
+                break
+            deadline.check(len(page.rows))
+        if after:
+            raise TooLarge(f"its answer has more than {PAGES_MAX} pages", item=command)
+    return rows

@@ -1,0 +1,26 @@
+"""The problems of a mesh, as everything in `ops` gets them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from meshfold_mesh.protocol.call import Answers
+from meshfold_mesh.protocol.findings import findings
+from meshfold_mesh.protocol.problem import Problem
+from meshfold_mesh.protocol.report import Report
+
+if TYPE_CHECKING:
+    from meshfold_mesh.node import Node
+
+__all__ = ("problem_lines", "problems_of")
+
+
+def problems_of(node: Node, everyone: Answers[Report]) -> list[Problem]:
+    """Return the findings of the reports that a node has got, and what it knows to be wrong with its own clock."""
+    problems = findings(everyone.answers, everyone.silent, node.inspector.voters)
+    return problems + [problem for problem in node.inspector.clock_problems() if problem not in problems]
+
+
+def problem_lines(errors: list[str], warnings: list[str]) -> list[str]:
+    """Return what a command prints for two results of `lines_of`. Errors are last, so that they stay on the screen."""
+    return [*(f"warning: {line}" for line in warnings), *(f"problem: {line}" for line in errors)]

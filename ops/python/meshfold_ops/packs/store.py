@@ -1,0 +1,262 @@
+"""`Packs`: the packs that are loaded on a machine, and the keys that it trusts."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import fcntl
+import os
+import re
+import shutil
+from collections.abc import Generator, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from meshfold_core.actors.actor import Blueprint
+from meshfold_core.actors.names import unknown
+from meshfold_core.actors.spec import NetworkTemplate
+from meshfold_core.errors import ConfigError, PackRefused, WiringError
+from meshfold_core.files import sync_path
+from meshfold_core.formats import Format
+from meshfold_core.model.clocks import SystemClock
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.base.files import write_private
+from meshfold_mesh.base.folders import is_trusted, user_folder
+from meshfold_mesh.member.audit_log import AuditLog
+from meshfold_mesh.member.config.settings import load_pack_settings
+from meshfold_ops.packs.archive import write_archive
+from meshfold_ops.packs.manifest import NAME
+from meshfold_ops.packs.pack import Pack
+from meshfold_ops.packs.templates import check_declaration, install, make
+from meshfold_security import NodeKeys
+from meshfold_security.pack_key import is_pack_key
+
+__all__ = ("Packs",)
+
+#: In the folder of one pack: the pack itself, its wheels, and the mark that it needs no trusted signature.
+ARCHIVE = "pack.mfpack"
+SITE = "site"
+UNSIGNED = "unsigned"
+_ID: Final = re.compile(rf"({NAME})@([0-9]+)\.([0-9]+)\.([0-9]+)")
+
+
+class Packs:
+    """The loaded packs in a folder. Several processes can use the same folder.
+
+    :param folder: it is created by the first `load`
+    :param trust: the public keys of the authors whose packs may be loaded and used
+    :raises ConfigError: if a key is not valid
+    :raises NewerFormat: if a newer version has written the folder
+    """
+
+    def __init__(self, folder: str | Path, *, trust: Iterable[str] = ()) -> None:
+        self.folder = Path(folder).absolute()
+        Format.PACKS_FOLDER.check_folder(self.folder)
+        self.trust = frozenset(trust)
+        #: the ids of the packs that `template` has used without a trusted signature
+        self.used_unsigned: set[str] = set()
+        self._made: dict[tuple[str, str], Blueprint | NetworkTemplate] = {}
+        for key in self.trust:
+            if not is_pack_key(key):
+                raise ConfigError(
+                    f"{key!r:.20} is not a public key",
+                    fix="`meshfold pack key FILE` prints one",
+                    item="packs.trust",
+                )
+
+    @classmethod
+    def open(cls, config: str | Path | None = None) -> Packs:
+        """Return the packs that the commands use: those of the table `[packs]` in `meshfold.toml`.
+
+        :param config: that file; None takes `MESHFOLD_CONFIG`. One in the working directory is not read unless it is named
+        :raises ConfigError: if the settings are not valid
+        """
+        settings = load_pack_settings(None if config is None else Path(config))
+        if settings.dir is not None:
+            return cls(settings.dir, trust=settings.trust)
+        data = user_folder("XDG_DATA_HOME", ".local/share") or Path("/var/lib")
+        return cls(data / "meshfold" / "packs", trust=settings.trust)
+
+    def trusts(self, pack: Pack) -> bool:
+        """Whether a trusted key has signed a pack."""
+        return not self.trust.isdisjoint(pack.signers)
+
+    def allows(self, pack: Pack) -> bool:
+        """Whether a loaded pack may be used: a trusted key has signed it, or it was loaded with `unsigned`."""
+        return self.trusts(pack) or (self.folder / pack.id / UNSIGNED).exists()
+
+    def load(self, source: str | Path | bytes, *, unsigned: bool = False) -> Pack:
+        """Verify a pack, and copy it into the folder. Runs no code of it. Idempotent.
+
+        On return, the pack and an entry in `audit.log` of the folder are on disk.
+
+        :param source: the path of the file, or its content
+        :param unsigned: also load it if no trusted key has signed it
+        :raises PackRefused: if it is not intact or not trusted, or another pack has its name and version; nothing was loaded
+        :raises ConfigError: if the folder cannot be written; nothing was loaded
+        """
+        pack = Pack.inspect(source)
+        if not unsigned and not self.trusts(pack):
+            raise _untrusted(pack)
+        home = self.folder / pack.id
+        with self._changing() as scratch:
+            if not home.exists():
+                fresh = scratch / "pack"
+                fresh.mkdir()
+                install(pack, fresh / SITE)
+                self._admit(pack, fresh, scratch)
+                fresh.rename(home)
+            elif (known := self.get(pack.id)).digest != pack.digest:
+                raise PackRefused(
+                    f"{pack.id} is already loaded with another content",
+                    fix=f"give it a new version, or run `meshfold pack rm {pack.id}`",
+                    reason="version",
+                )
+            elif not self.allows(known) or (
+                self.trusts(pack) and not set(pack.signers) <= set(known.signers)
+            ):
+                self._admit(pack, home, scratch)
+        return pack
+
+    def remove(self, pack_id: str) -> None:
+        """Remove a pack, such as `vision@2.0.1`. Stop the networks that use it first.
+
+        :raises WiringError: if it is not loaded
+        :raises ConfigError: if the folder cannot be written
+        """
+        with self._changing() as scratch:
+            home = self._home(pack_id)
+            self._record("pack_remove", pack_id, "", scratch)
+            home.rename(scratch / "removed")
+
+    def ids(self) -> list[str]:
+        """Return the ids of the loaded packs, ordered by name and version."""
+        matches = [match for path in self.folder.glob("*@*") if (match := _ID.fullmatch(path.name))]
+        matches.sort(key=lambda match: (match[1], [int(number) for number in match.groups()[1:]]))
+        return [match[0] for match in matches]
+
+    def get(self, pack_id: str) -> Pack:
+        """Read and verify a loaded pack.
+
+        :raises WiringError: if it is not loaded
+        :raises PackRefused: if it was changed on disk
+        :raises ConfigError: if other users can change the folder
+        """
+        pack = Pack.inspect(self._home(pack_id) / ARCHIVE)
+        self._check_owner()
+        if pack.id != pack_id:
+            raise PackRefused(
+                f"the folder of {pack_id} contains {pack.id}", fix="remove it", reason="version"
+            )
+        return pack
+
+    def template(self, name: str, /, **parameters: Any) -> Blueprint | NetworkTemplate:
+        """Return a template of a loaded pack, for `Network.add`. This imports the code of a Python pack.
+
+        :param name: such as `vision@2/resize`. The newest version that begins with the given numbers is used
+        :raises WiringError: if there is no such pack or template
+        :raises PackRefused: if the pack is no longer intact or trusted, or the template is not what the manifest declares
+        :raises ConfigError: if other users can change the folder, or the pack needs `meshfold[wasm]`
+        """
+        wanted, _, own = name.partition("/")
+        ids = [pack_id for pack_id in self.ids() if f"{pack_id}.".startswith((f"{wanted}.", f"{wanted}@"))]
+        if not ids:
+            raise WiringError(
+                f"no pack {wanted!r:.100} is loaded in {self.folder}",
+                fix=f"run `meshfold pack load FILE`. Loaded are: {', '.join(self.ids()) or 'none'}",
+                item=name,
+            )
+        pack = self.get(ids[-1])
+        if not self.allows(pack):
+            raise _untrusted(pack)
+        if own not in pack.manifest.templates:
+            raise unknown("template", name, [f"{wanted}/{declared}" for declared in pack.manifest.templates])
+        if not self.trusts(pack):
+            self.used_unsigned.add(pack.id)
+        if (pack.digest, own) not in self._made:
+            made = make(pack, own, self.folder / pack.id / SITE)
+            check_declaration(pack, own, made)
+            self._made[pack.digest, own] = made
+        return dataclasses.replace(self._made[pack.digest, own], use=name, config=parameters)
+
+    def _home(self, pack_id: str) -> Path:
+        if pack_id not in self.ids():
+            raise unknown("pack", pack_id, self.ids())
+        return self.folder / pack_id
+
+    def _check_owner(self) -> None:
+        status = self.folder.stat()
+        if not is_trusted(status) or status.st_mode & 0o002:
+            raise ConfigError(
+                f"other users can change the packs in {self.folder}",
+                fix="use a folder of your own",
+                item="packs.dir",
+            )
+
+    @contextmanager
+    def _changing(self) -> Generator[Path]:
+        """Lock the folder. Yield an empty folder in it, which is removed afterwards, or after a crash by the next change."""
+        scratch = self.folder / ".scratch"
+        try:
+            self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            self._check_owner()
+            lock = os.open(self.folder, os.O_RDONLY)
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                Format.PACKS_FOLDER.check_folder(self.folder)
+                shutil.rmtree(scratch, ignore_errors=True)
+                scratch.mkdir()
+                try:
+                    yield scratch
+                finally:
+                    shutil.rmtree(scratch, ignore_errors=True)
+                os.fsync(lock)
+            finally:
+                os.close(lock)
+        except OSError as error:
+            raise ConfigError(
+                f"cannot change the packs in {self.folder}: {error.strerror}", item="packs.dir"
+            ) from None
+
+    def _admit(self, pack: Pack, home: Path, scratch: Path) -> None:
+        """Record why a pack may be used, then write it."""
+        Format.PACKS_FOLDER.mark_folder(self.folder)
+        signers = ", ".join(sorted(self.trust.intersection(pack.signers)))
+        because = f"signed by {signers}" if signers else "unsigned"
+        self._record("pack_load", pack.id, f"{because}, digest {pack.digest}", scratch)
+        if signers:
+            (home / UNSIGNED).unlink(missing_ok=True)
+        else:
+            write_private(home / UNSIGNED, b"")
+        write_private(home / ARCHIVE, write_archive(pack.files))
+
+    def _record(self, action: str, pack_id: str, because: str, scratch: Path) -> None:
+        """Write an entry to the audit log of the folder. The log has its own key, because packs need no mesh."""
+        keys = self.folder / "keys"
+        if not keys.exists():
+            fresh = scratch / "keys"
+            made = NodeKeys.generate()
+            fresh.mkdir(mode=0o700)
+            made.save(fresh)
+            sync_path(fresh)
+            write_private(self.folder / "audit.pub", made.node_pub)
+            fresh.rename(keys)
+        log = AuditLog(NodeKeys.load(keys), HybridClock(SystemClock()))
+        log.open(self.folder)
+        log.note(f"uid {os.getuid()}", action, pack_id, True, because)
+        # In another thread, because this one may be running an event loop.
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(asyncio.run, log.flush()).result()
+
+
+def _untrusted(pack: Pack) -> PackRefused:
+    signed = (
+        f"is signed by {', '.join(pack.signers)}, and by no trusted key" if pack.signers else "is not signed"
+    )
+    return PackRefused(
+        f"{pack.id} {signed}",
+        fix="add the key of its author to MESHFOLD_PACKS_TRUST or to packs.trust in the file of --config, or load it with --unsigned",
+        reason="key",
+    )

@@ -1,0 +1,145 @@
+"""Makes the templates of packs of all kinds, and compares them with the manifest."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from meshfold_core.actors.actor import Actor, Blueprint, FunctionActor
+from meshfold_core.actors.catalog import effects_of
+from meshfold_core.actors.files.document import read_network
+from meshfold_core.actors.files.syntax import syntax_of
+from meshfold_core.actors.network import Network
+from meshfold_core.actors.ports import In, Out, ports_of
+from meshfold_core.actors.spec import NetworkTemplate
+from meshfold_core.errors import ConfigError, PackRefused
+from meshfold_core.graph import Graph
+from meshfold_ops.packs.manifest import PackTemplate
+from meshfold_ops.packs.pack import Pack
+from meshfold_ops.packs.wheels import Wheel
+
+__all__ = ("check_declaration", "describe", "install", "make")
+
+
+def install(pack: Pack, site: Path) -> None:
+    """Unpack the wheel of a Python pack. Runs no code.
+
+    :raises PackRefused: if the pack has several wheels, or its wheel is not intact or lacks a template
+    """
+    if pack.manifest.kind == "python":
+        files = {template.file for template in pack.manifest.templates.values()}
+        if len(files) != 1:
+            raise PackRefused(f"{pack.id} must have exactly one wheel", reason="format")
+        wheel = Wheel(pack.files[files.pop()], site)
+        for name in pack.manifest.templates:
+            wheel.entry_point(name)
+        wheel.install()
+
+
+def make(pack: Pack, name: str, site: Path) -> Blueprint | NetworkTemplate:
+    """Return a template. Raises the errors of `Packs.template`."""
+    declared = pack.manifest.templates[name]
+    data = pack.files[declared.file]
+    if pack.manifest.kind == "network":
+        return NetworkTemplate(
+            read_network(data, syntax_of(declared.file), f"{pack.id}/{declared.file}"), name
+        )
+    return Blueprint(_actor_class(pack.manifest.kind, name, declared, data, site), name)
+
+
+def _actor_class(kind: str, name: str, declared: PackTemplate, data: bytes, site: Path) -> type[Actor]:
+    base = _from_wheel(name, data, site) if kind == "python" else _from_wasm(name, declared, data)
+
+    # A worker process cannot import the class by its name, so it makes the class again.
+    def reduce(self: Actor) -> tuple[Any, ...]:
+        state = dict(vars(self))
+        config = state.pop("config", None)
+        settings = None if config is None else msgspec.to_builtins(config)
+        return functools.partial(_instance, settings), (kind, name, declared, data, site), state
+
+    return type(base.__name__, (base,), {"__reduce__": reduce, "__module__": base.__module__})
+
+
+def _instance(settings: object, *source: Any) -> Actor:
+    made: Any = _actor_class(*source)()
+    made.config = None if settings is None else msgspec.convert(settings, made.Config)
+    actor: Actor = made
+    return actor
+
+
+def _from_wheel(name: str, data: bytes, site: Path) -> type[Actor]:
+    loaded = Wheel(data, site).load(name)
+    if isinstance(loaded, FunctionActor):
+        return loaded.kind
+    if isinstance(loaded, type) and issubclass(loaded, Actor):
+        return loaded
+    raise PackRefused(f"the entry point {name} is not an Actor class or an @actor function", reason="code")
+
+
+def _from_wasm(name: str, declared: PackTemplate, data: bytes) -> type[Actor]:
+    try:
+        from meshfold_ops.packs.wasm import wasm_actor
+    except ImportError as error:
+        raise ConfigError(f"{name} needs wasmtime", fix="install meshfold[wasm]", item=name) from error
+    return wasm_actor(name, declared, data)
+
+
+def describe(pack: Pack, name: str, made: Blueprint | NetworkTemplate) -> PackTemplate:
+    """Return the entry of the manifest with the ports and parameters that a template really has."""
+    declared = pack.manifest.templates[name]
+    if isinstance(made, NetworkTemplate):
+        return _describe_network(declared, made)
+    if pack.manifest.kind == "wasm":
+        return declared
+    config = getattr(made.kind, "Config", None)
+    return msgspec.structs.replace(
+        declared,
+        inputs={own: port.schema.name for own, port in ports_of(made.kind, In).items()},
+        outputs={own: port.schema.name for own, port in ports_of(made.kind, Out).items()},
+        parameters={
+            field.name: field.default if type(field.default) in (bool, int, float, str) else None
+            for field in (() if config is None else dataclasses.fields(config))
+        },
+    )
+
+
+def _describe_network(declared: PackTemplate, made: NetworkTemplate) -> PackTemplate:
+    with Graph() as graph:
+        net = Network(graph, "pack")
+        net.add("inner", made)
+        actors = net.actors()
+        inputs = {net.route(f"{info.name}.{own}") for info in actors for own in info.inputs}
+        routes = {name: net.route(f"inner.{name}") for name in made.spec.exposed}
+    used = {info.use for info in actors}
+    firsts = {name: settings[0].partition(".") for name, settings in made.spec.parameters.items()}
+    return msgspec.structs.replace(
+        declared,
+        inputs={name: r.schema.name for name, r in routes.items() if r in inputs},
+        outputs={name: r.schema.name for name, r in routes.items() if r not in inputs},
+        parameters={
+            name: made.spec.actors[actor].config.get(own) for name, (actor, _, own) in firsts.items()
+        },
+        effects=tuple(effects_of(used)),
+    )
+
+
+def check_declaration(pack: Pack, name: str, made: Blueprint | NetworkTemplate) -> None:
+    """Check that a template has the ports, parameters and effects that `inspect` shows.
+
+    :raises PackRefused: if it has others
+    """
+    declared = pack.manifest.templates[name]
+    actual = describe(pack, name, made)
+    for part in ("inputs", "outputs", "parameters", "effects"):
+        said = sorted(getattr(declared, part))
+        real = sorted(getattr(actual, part))
+        if said != real:
+            raise PackRefused(
+                f"{pack.id}/{name} has the {part} {real}, but its manifest declares {said}",
+                fix="build the pack again",
+                reason="code",
+            )

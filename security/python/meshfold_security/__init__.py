@@ -1,0 +1,97 @@
+"""Identities, grants, keys and encrypted frames.
+
+The other packages import these names. The public ones are in `meshfold.security`.
+"""
+
+from meshfold_core.errors import (
+    ClockSkew,
+    FrameRejected,
+    GrantDenied,
+    GrantExpired,
+    GrantRevoked,
+    KeyMissing,
+    SecurityError,
+)
+from meshfold_security.audit import AuditChain, AuditReport, read_audit
+from meshfold_security.authority import Authority
+from meshfold_security.budget import Budgets
+from meshfold_security.capability import Capability, covers, matches
+from meshfold_security.caveat import Caveat, CaveatKind
+from meshfold_security.epochs import Epochs, Raise
+from meshfold_security.frame import Header
+from meshfold_security.freshness import CLOCK_MS_MAX, FreshnessNonce
+from meshfold_security.grant import AT_ONCE, Grant, Link
+from meshfold_security.grant_book import GrantBook, Policy
+from meshfold_security.identity import Identity
+from meshfold_security.issuer import Issuer, IssuerCertificate, Trust
+from meshfold_security.key_store import KeyStore
+from meshfold_security.key_tree import KeyTree
+from meshfold_security.keyring import Keyring
+from meshfold_security.keys import NodeKeys, check_ed25519_public, check_x25519_public, tag_of, verify
+from meshfold_security.open import Opened, OpenedControl, Opener
+from meshfold_security.policy_keeper import PolicyKeeper
+from meshfold_security.policy_record import PolicyRecord, voters_hash
+from meshfold_security.pop import Challenges, prove_possession
+from meshfold_security.replay import ReplayGuard
+from meshfold_security.seal import EventFrame, Sealer
+from meshfold_security.sealed import seal_secret, unseal_secret
+from meshfold_security.starts import StartBook, StartRecord
+from meshfold_security.wrap_record import WrapRecord
+
+__all__ = (
+    "AT_ONCE",
+    "CLOCK_MS_MAX",
+    "AuditChain",
+    "AuditReport",
+    "Authority",
+    "Budgets",
+    "Capability",
+    "Caveat",
+    "CaveatKind",
+    "Challenges",
+    "ClockSkew",
+    "Epochs",
+    "EventFrame",
+    "FrameRejected",
+    "FreshnessNonce",
+    "Grant",
+    "GrantBook",
+    "GrantDenied",
+    "GrantExpired",
+    "GrantRevoked",
+    "Header",
+    "Identity",
+    "Issuer",
+    "IssuerCertificate",
+    "KeyMissing",
+    "KeyStore",
+    "KeyTree",
+    "Keyring",
+    "Link",
+    "NodeKeys",
+    "Opened",
+    "OpenedControl",
+    "Opener",
+    "Policy",
+    "PolicyKeeper",
+    "PolicyRecord",
+    "Raise",
+    "ReplayGuard",
+    "Sealer",
+    "SecurityError",
+    "StartBook",
+    "StartRecord",
+    "Trust",
+    "WrapRecord",
+    "check_ed25519_public",
+    "check_x25519_public",
+    "covers",
+    "matches",
+    "prove_possession",
+    "read_audit",
+    "seal_secret",
+    "tag_of",
+    "unseal_secret",
+    "verify",
+    "voters_hash",
+)

@@ -1,0 +1,87 @@
+"""Backups that any voter can write, and that only the holder of the root key can open.
+
+The backup key is an X25519 key that is derived from the root. Voters have its public half, which the root has signed. A voter encrypts
+for it with HPKE, and signs the result with its issuer. The root has certified that issuer, so one secret both opens and checks a backup.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from meshfold_core.errors import FrameRejected
+from meshfold_security.authority import Authority
+from meshfold_security.issuer import Issuer, IssuerCertificate
+from meshfold_security.key_tree import unwrap, wrap
+from meshfold_security.keys import verify
+
+__all__ = ("SealedBackup", "backup_key_record")
+
+KEY_DOMAIN: Final = b"MB1 backup key"
+DOMAIN: Final = b"MB1 backup"
+
+
+def backup_key_record(root: Authority) -> bytes:
+    """Return the public backup key of a mesh, followed by the root's signature."""
+    public = _private_key(root).public_key().public_bytes_raw()
+    return public + root.sign(KEY_DOMAIN, public)
+
+
+def _private_key(root: Authority) -> X25519PrivateKey:
+    return X25519PrivateKey.from_private_bytes(
+        HKDF(SHA256(), 32, root.cluster, KEY_DOMAIN).derive(root.secret())
+    )
+
+
+class SealedBackup(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """An encrypted and signed backup."""
+
+    #: the root under its passphrase or key file. It has to be opened first
+    sealed_root: bytes
+    #: of the issuer that has signed
+    certificate: bytes
+    box: bytes
+    #: of the other fields
+    signature: bytes
+
+    @classmethod
+    def seal(cls, content: bytes, key_record: bytes, issuer: Issuer, sealed_root: bytes) -> SealedBackup:
+        """Encrypt and sign a backup.
+
+        :raises FrameRejected: with reason `sig` if the root has not signed the key, so that nobody could open the backup
+        """
+        verify(issuer.certificate.root_pub, KEY_DOMAIN, key_record[:32], key_record[32:])
+        # The certificate is bound to the box, so that no other issuer can pass the box off as its own.
+        box = wrap(content, key_record[:32], DOMAIN + issuer.certificate.raw)
+        fields = (sealed_root, issuer.certificate.raw, box)
+        return cls(*fields, issuer.sign(DOMAIN, msgspec.msgpack.encode(fields)))
+
+    @classmethod
+    def decode(cls, raw: bytes) -> SealedBackup:
+        """Parse a backup. Nothing is verified yet.
+
+        :raises FrameRejected: with reason `decode` if it is malformed
+        """
+        try:
+            return msgspec.msgpack.decode(raw, type=cls)
+        except msgspec.MsgspecError as error:
+            raise FrameRejected("decode", str(error)) from None
+
+    def encode(self) -> bytes:
+        """Return the backup as bytes."""
+        return msgspec.msgpack.encode(self)
+
+    def open(self, root: Authority) -> bytes:
+        """Check that an issuer of this root has signed the backup, and return its content. The issuer may have been removed since.
+
+        :raises FrameRejected: if the certificate or the signature is not valid, or the backup is for another key
+        """
+        certificate = IssuerCertificate.parse(self.certificate)
+        certificate.verify(cluster=root.cluster, root_pub=root.identity_pub)
+        signed = msgspec.msgpack.encode((self.sealed_root, self.certificate, self.box))
+        verify(certificate.identity_pub, DOMAIN, signed, self.signature)
+        return unwrap(self.box, [_private_key(root)], DOMAIN + self.certificate, "the backup")

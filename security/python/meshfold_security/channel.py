@@ -1,0 +1,159 @@
+"""Secure channels (MC1): requests and answers between two incarnations, without a signature or key exchange for each.
+
+The first request and its answer are signed boxes. Each carries a new X25519 key. Both sides derive a key for each direction from
+these, bound to the mesh, both identities and both incarnations. Layouts, with sizes in bytes:
+
+request: magic 'MC' | version 1 | kind 1 | age 4 (ms) | recipient 8 | sender 8 | channel 16 | counter 8 | ciphertext
+answer:  magic 'MA' | version 1 | counter 8 | ciphertext
+
+A request is bound to its header and subject, an answer to the header of its request. `age` is the age of the channel by the
+sender's monotonic clock. So a request that the broker held back is refused, even if the wall clocks differ.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NamedTuple
+
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from meshfold_core.errors import FrameRejected
+from meshfold_native import SectionKey
+from meshfold_security.fork import Guarded
+from meshfold_security.freshness import CLOCK_MS_MAX
+from meshfold_security.keys import check_x25519_public, tag_of
+from meshfold_security.replay import WINDOW
+
+__all__ = ("REQUEST", "REQUEST_HEADER", "Channel", "KeyShare", "Party")
+
+REQUEST: Final = b"MC\x01"
+ANSWER: Final = b"MA\x01"
+REQUEST_HEADER: Final = struct.Struct(">3sBI8s8s16sQ")
+_ANSWER_HEADER: Final = struct.Struct(">3sQ")
+_WINDOW_BITS: Final = (1 << WINDOW) - 1
+
+
+class Party(NamedTuple):
+    """One side of a channel."""
+
+    node_pub: bytes
+    incarnation: bytes
+    #: its public X25519 key for this channel
+    share: bytes
+
+
+class KeyShare:
+    """An X25519 key for one channel.
+
+    :param mono_ms: the monotonic clock; the age of the channel counts from here
+    """
+
+    def __init__(self, mono_ms: int) -> None:
+        self._private = X25519PrivateKey.generate()
+        self._made_ms = mono_ms
+        self.public = self._private.public_key().public_bytes_raw()
+
+    def agree(self, cluster: bytes, suite: int, asker: Party, answerer: Party) -> Channel:
+        """Derive the channel, once. One party has this share. The other's must come from a message that it signed.
+
+        :raises FrameRejected: with reason `key` if the other share is unusable
+        """
+        asks = asker.share == self.public
+        ours, theirs = (asker, answerer) if asks else (answerer, asker)
+        check_x25519_public(theirs.share)
+        secret = self._private.exchange(X25519PublicKey.from_public_bytes(theirs.share))
+        del self._private
+        info = b"".join((b"MC1 keys", bytes([suite]), *asker, *answerer))
+        raw = HKDF(SHA256(), 80, cluster, info).derive(secret)
+        requests = SectionKey(suite, raw[:32])
+        answers = SectionKey(suite, raw[32:64])
+        keys = (requests, answers) if asks else (answers, requests)
+        return Channel(raw[64:], keys, ours, theirs, self._made_ms)
+
+
+class Channel(Guarded):
+    """One side of a channel. Times are ms of the monotonic clock. In a forked child every method raises `KeyMissing`."""
+
+    def __init__(
+        self, name: bytes, keys: tuple[SectionKey, ...], ours: Party, theirs: Party, begun_ms: int
+    ) -> None:
+        super().__init__()
+        self.id = name
+        #: tag and incarnation of the other side
+        self.peer = tag_of(theirs.node_pub)
+        self.incarnation = theirs.incarnation
+        self.begun_ms = begun_ms
+        #: when the last request was accepted; 0 if none was
+        self.used_ms = 0
+        #: for sending, and for receiving
+        self._keys: tuple[SectionKey, ...] = keys
+        self._tag = tag_of(ours.node_pub)
+        self._sent = 0
+        #: the highest counter that was accepted
+        self._top = 0
+        #: a bit for each counter up to the highest
+        self._seen = 1
+
+    def seal_request(self, kind: int, body: bytes, subject: str, now_ms: int) -> bytes:
+        """Encrypt a request."""
+        self.check_fork()
+        self._sent += 1
+        head = REQUEST_HEADER.pack(
+            REQUEST, kind, now_ms - self.begun_ms, self.peer, self._tag, self.id, self._sent
+        )
+        return head + self._keys[0].seal(self._sent, body, head + subject.encode())
+
+    def open_request(self, kind: int, request: bytes, subject: str, now_ms: int) -> bytes:
+        """Decrypt a request, at most once. A refused one changes nothing.
+
+        :raises FrameRejected: with reason `short`, `kind`, `replay`, `tag` or `age`
+        """
+        self.check_fork()
+        if len(request) < REQUEST_HEADER.size:
+            raise FrameRejected("short", "a request without a header")
+        head = request[: REQUEST_HEADER.size]
+        _, its_kind, age_ms, _, _, _, counter = REQUEST_HEADER.unpack(head)
+        if its_kind != kind:
+            raise FrameRejected("kind", "a request of another kind")
+        behind = self._top - counter
+        if behind >= 0 and (behind >= WINDOW or self._seen >> behind & 1):
+            raise FrameRejected("replay", "the request was seen before, or is too old to tell")
+        body = self._keys[1].open(counter, request[REQUEST_HEADER.size :], head + subject.encode())
+        if body is None:
+            raise FrameRejected("tag", "the request cannot be decrypted")
+        if now_ms - self.begun_ms - age_ms > CLOCK_MS_MAX:
+            raise FrameRejected("age", "the request was held back")
+        if behind < 0:
+            self._top = counter
+            self._seen = (self._seen << min(-behind, WINDOW) | 1) & _WINDOW_BITS
+        else:
+            self._seen |= 1 << behind
+        self.used_ms = now_ms
+        return body
+
+    def seal_answer(self, body: bytes, request: bytes) -> bytes:
+        """Encrypt the answer to a request."""
+        self.check_fork()
+        self._sent += 1
+        head = _ANSWER_HEADER.pack(ANSWER, self._sent)
+        return head + self._keys[0].seal(self._sent, body, head + request[: REQUEST_HEADER.size])
+
+    def open_answer(self, answer: bytes, request: bytes) -> bytes:
+        """Decrypt the answer to a request.
+
+        :raises FrameRejected: with reason `tag` if it is not authentic, or answers another request
+        """
+        self.check_fork()
+        head = answer[: _ANSWER_HEADER.size]
+        sealed = answer[_ANSWER_HEADER.size :]
+        counter = int.from_bytes(head[len(ANSWER) :])
+        body = self._keys[1].open(counter, sealed, head + request[: REQUEST_HEADER.size])
+        if body is None:
+            raise FrameRejected("tag", "the answer cannot be decrypted")
+        return body
+
+    def erase(self) -> None:
+        """Erase the keys."""
+        self._keys = ()

@@ -1,0 +1,193 @@
+"""The policy record (PR1): revocations, key epochs and decisions about clones. A majority of the voters signs it.
+
+Layout, with sizes in bytes:
+
+head: magic 'PR' | version 1 | suite 1 | cluster 16 | voters_hash 32 | log_index 8 | policy_epoch 4 | digest 32 (SHA-256 of body)
+body: n_revoked 4 | n x 32 | n_raises 2 | raises (`Raise`) | n_decided 2 | n x (tag 8, incarnation 8)
+      | grace_ms 4 (only if it is not the default)
+record: head | body_len 4 | body | n_signatures 1 | n x (voter tag 8, signature 64 over "MF1 policy" NUL head)
+
+Revocations and decided clones are sorted and unique, so a policy has exactly one encoding. `voters_hash` identifies the voters
+whose majority is needed. A record of a former set of voters is refused.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from meshfold_core.errors import FrameRejected
+from meshfold_security.codec import Reader
+from meshfold_security.epochs import Epochs, Raise
+from meshfold_security.frame import SUITES
+from meshfold_security.grant_book import Policy
+from meshfold_security.identity import Identity
+from meshfold_security.keys import NodeKeys, verify
+
+__all__ = ("PolicyRecord", "voters_hash")
+
+DOMAIN: Final = b"MF1 policy"
+RECORD_BYTES_MAX: Final = 900 * 1024
+REVOKED_MAX: Final = 16_384
+DECIDED_MAX: Final = 4096
+VOTERS_MAX: Final = 16
+#: How long routes keep working without a voter: by default, at least, and at most.
+GRACE_MS: Final = 3_600_000
+GRACE_MS_MIN: Final = 15_000
+GRACE_MS_MAX: Final = 30 * 86_400_000
+_HEAD: Final = struct.Struct(">2sBB16s32sQI32s")
+
+
+def voters_hash(voters: Iterable[Identity]) -> bytes:
+    """Return a hash that identifies a set of voters."""
+    return hashlib.sha256(b"MF1 voters\0" + b"".join(sorted(voter.node_pub for voter in voters))).digest()
+
+
+@dataclass(frozen=True)
+class PolicyRecord:
+    """A version of the policy. A record with a higher (policy_epoch, log_index) replaces one with a lower."""
+
+    cluster: bytes
+    voters: bytes
+    log_index: int
+    policy_epoch: int
+    revoked: frozenset[bytes] = frozenset()
+    epochs: Epochs = field(default_factory=Epochs)
+    #: (node tag, incarnation) of the copies that an operator refused after a clone was found
+    decided: tuple[tuple[bytes, bytes], ...] = ()
+    suite: int = 1
+    signatures: tuple[tuple[bytes, bytes], ...] = ()
+    #: how long routes keep working without a voter
+    grace_ms: int = GRACE_MS
+
+    @property
+    def rank(self) -> tuple[int, int]:
+        """The value by which records are ordered."""
+        return self.policy_epoch, self.log_index
+
+    @property
+    def policy(self) -> Policy:
+        """The revocations, for a `GrantBook`."""
+        return Policy(self.policy_epoch, self.revoked)
+
+    def _body(self) -> bytes:
+        revoked = sorted(self.revoked)
+        raises = self.epochs.raises
+        out = struct.pack(">I", len(revoked)) + b"".join(revoked)
+        out += struct.pack(">H", len(raises)) + b"".join(raised.encode() for raised in raises)
+        decided = sorted(self.decided)
+        out += struct.pack(">H", len(decided)) + b"".join(tag + inc for tag, inc in decided)
+        return out if self.grace_ms == GRACE_MS else out + struct.pack(">I", self.grace_ms)
+
+    def head(self) -> bytes:
+        """Return the part of the record that the voters sign."""
+        return _HEAD.pack(
+            b"PR",
+            1,
+            self.suite,
+            self.cluster,
+            self.voters,
+            self.log_index,
+            self.policy_epoch,
+            hashlib.sha256(self._body()).digest(),
+        )
+
+    def encode(self) -> bytes:
+        """Return the record with its signatures as bytes.
+
+        :raises FrameRejected: with reason `limit` if the record has too many entries
+        """
+        body = self._body()
+        if len(self.revoked) > REVOKED_MAX or len(body) > RECORD_BYTES_MAX or len(self.decided) > DECIDED_MAX:
+            raise FrameRejected("limit", "the policy has too many entries")
+        signatures = b"".join(tag + signature for tag, signature in self.signatures)
+        return self.head() + struct.pack(">I", len(body)) + body + bytes([len(self.signatures)]) + signatures
+
+    def sign(self, keys: NodeKeys) -> tuple[bytes, bytes]:
+        """Sign the record as a voter. Returns (tag of the voter, signature)."""
+        return keys.tag, keys.sign(DOMAIN, self.head())
+
+    def head_digest(self) -> bytes:
+        """Return a hash that distinguishes this record from others with the same rank."""
+        return hashlib.sha256(self.head()).digest()
+
+    def check_signature(self, voter: Identity, signature: bytes) -> None:
+        """Check the signature of a voter for this record.
+
+        :raises FrameRejected: with reason `sig` if it is not valid
+        """
+        verify(voter.node_pub, DOMAIN, self.head(), signature)
+
+    @classmethod
+    def parse(cls, raw: bytes) -> PolicyRecord:
+        """Parse a record. Call `verify` to check its signatures.
+
+        :raises FrameRejected: if the record is malformed, or not in its canonical encoding
+        """
+        if len(raw) > RECORD_BYTES_MAX:
+            raise FrameRejected(
+                "size", f"a policy record of {len(raw)} bytes; the maximum is {RECORD_BYTES_MAX}"
+            )
+        reader = Reader(raw)
+        magic, version, suite, cluster, voters, index, epoch, digest = reader.unpack(_HEAD.format)
+        if magic != b"PR" or version != 1:
+            raise FrameRejected("magic" if magic != b"PR" else "version", "not a policy record")
+        if suite not in SUITES:
+            raise FrameRejected("suite", f"unknown cipher suite {suite}")
+        (size,) = reader.unpack(">I")
+        body = reader.take(size)
+        (count,) = reader.unpack(">B")
+        if count > VOTERS_MAX:
+            raise FrameRejected("limit", f"a policy record with more than {VOTERS_MAX} signatures")
+        signatures = tuple((reader.take(8), reader.take(64)) for _ in range(count))
+        reader.end()
+        if hashlib.sha256(body).digest() != digest:
+            raise FrameRejected("format", "the body of the policy record does not match its head")
+        revoked, epochs, decided, grace_ms = _read_body(body)
+        return cls(cluster, voters, index, epoch, revoked, epochs, decided, suite, signatures, grace_ms)
+
+    def verify(self, cluster: bytes, voters: Mapping[bytes, Identity]) -> None:
+        """Check the mesh, the set of voters, and that a majority of them signed the record.
+
+        :raises FrameRejected: with reason `cluster`, `member` or `sig`
+        """
+        if self.cluster != cluster:
+            raise FrameRejected("cluster", "the policy belongs to another mesh")
+        if self.voters != voters_hash(voters.values()):
+            raise FrameRejected("member", "the policy is from another set of voters")
+        signed: set[bytes] = set()
+        for tag, signature in self.signatures:
+            voter = voters.get(tag)
+            if voter is None:
+                raise FrameRejected("member", "a signature of the policy is not from a voter")
+            self.check_signature(voter, signature)
+            signed.add(tag)
+        if 2 * len(signed) <= len(voters):
+            raise FrameRejected(
+                "sig",
+                f"only {len(signed)} of {len(voters)} voters signed the policy, which is not a majority",
+            )
+
+
+def _read_body(body: bytes) -> tuple[frozenset[bytes], Epochs, tuple[tuple[bytes, bytes], ...], int]:
+    reader = Reader(body)
+    (count,) = reader.unpack(">I")
+    if count > REVOKED_MAX:
+        raise FrameRejected("limit", f"a policy with more than {REVOKED_MAX} revocations")
+    revoked = [reader.take(32) for _ in range(count)]
+    (count,) = reader.unpack(">H")
+    raises = tuple(Raise.read(reader) for _ in range(count))
+    (count,) = reader.unpack(">H")
+    decided = [(reader.take(8), reader.take(8)) for _ in range(count)]
+    grace_ms = GRACE_MS
+    if reader.at < len(body):
+        (grace_ms,) = reader.unpack(">I")
+        if grace_ms == GRACE_MS or not GRACE_MS_MIN <= grace_ms <= GRACE_MS_MAX:
+            raise FrameRejected("format", f"a policy that states a grace period of {grace_ms} ms")
+    reader.end()
+    if revoked != sorted(set(revoked)) or decided != sorted(set(decided)):
+        raise FrameRejected("format", "the entries of the policy are repeated or not sorted")
+    return frozenset(revoked), Epochs(raises), tuple(decided), grace_ms

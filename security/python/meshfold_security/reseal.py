@@ -1,0 +1,97 @@
+"""Stored frames that are sealed twice, because their producer did not have the right key when it recorded them.
+
+Nouns
+- A **draft** is a stored frame under a key that only its producer has. It needs no grant, no policy and no clock.
+- The **current key** of a route is the one of its present epoch.
+
+Verbs
+- A `Sealer` with a `DraftKeyring` makes drafts.
+- `reseal` replaces the key of a frame of this node by the current one.
+
+Invariants
+- Resealing changes neither the events nor their ids, nor the time or the size of the frame.
+- It repeats no nonce. The frame may be from an earlier run, whose counters are not known, so it gets a random generation and counter.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import struct
+from typing import Final
+
+from meshfold_core.errors import FrameRejected
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import FrameKind
+from meshfold_native import SectionKey
+from meshfold_security.epochs import OUTSIDE, ZERO, Epochs, Raise, Vector, pack_vector, unpack_vector
+from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Header
+from meshfold_security.identity import Identity
+from meshfold_security.key_tree import commitment
+from meshfold_security.keyring import Keyring
+from meshfold_security.keys import NodeKeys
+from meshfold_security.seal import SIG_DOMAIN, section_aad, signed_bytes, subkey
+from meshfold_security.stored import stored_address
+
+__all__ = ("DRAFT", "DraftKeyring", "reseal")
+
+#: The epochs that a draft names. No route can have them.
+DRAFT: Final[Vector] = (OUTSIDE, *ZERO[1:])
+#: Random generations have this bit. A `Sealer` counts its own from 0, and never gets so far.
+_RESEALED: Final = 1 << 31
+
+
+class DraftKeyring(Keyring):
+    """Has a key for every route, which is derived from a secret of this node. It is the same in each run."""
+
+    def __init__(self, keys: NodeKeys, identity: Identity) -> None:
+        super().__init__(keys, identity)
+        self._epochs = Epochs((Raise((), OUTSIDE, 0, 0),))
+
+    def key_at(self, key_class: str, address: Address, vector: Vector) -> tuple[bytes, bytes]:
+        """Return (key, commitment) for the drafts of a route."""
+        key = self._keys.own_key(b"MF1 draft" + key_class.encode() + address.text.encode())
+        return key, commitment(key_class, address.tokens, vector, key)
+
+
+def reseal(
+    frame: bytes, address: Address, keys: NodeKeys, keyring: Keyring, drafts: DraftKeyring, vector: Vector
+) -> bytes:
+    """Return an encrypted stored frame of this node under the key of other epochs.
+
+    :raises KeyMissing: if this node lacks the key of the frame, or the new one
+    :raises FrameRejected: if the frame is damaged
+    """
+    address = stored_address(address)
+    old = Header.parse(frame)
+    old_vector = unpack_vector(old.key_epochs)
+    old_key_of = drafts.key_at if old_vector == DRAFT else keyring.recorded_key
+    generation, counter = struct.unpack(">IQ", os.urandom(12))
+    new = old._replace(
+        generation=generation | _RESEALED,
+        frame_ctr=counter >> 2 << 1,
+        suite=keyring.suite,
+        key_epochs=pack_vector(vector),
+    )
+
+    def cipher(header: Header, key_class: str, key: bytes, kc: bytes) -> tuple[SectionKey, bytes]:
+        sender = (address.digest, keys.node_pub)
+        raw = subkey(key, key_class, *sender, header.incarnation, header.generation, FrameKind.EVENT)
+        return SectionKey(header.suite, raw), section_aad(key_class, header.encode(), *sender, kc)
+
+    def replace_key(key_class: str, section: bytes, place: int) -> bytes:
+        if not section:
+            return b""
+        opening, bound = cipher(old, key_class, *old_key_of(key_class, address, old_vector))
+        plain = opening.open(old.frame_ctr + place, section, bound)
+        if plain is None:
+            raise FrameRejected("tag", f"the section {key_class} cannot be decrypted")
+        sealing, bound = cipher(new, key_class, *keyring.key_at(key_class, address, vector))
+        return sealing.seal(new.frame_ctr + place, plain, bound)
+
+    middle = HEADER_BYTES + old.meta_len
+    meta = replace_key("m", frame[HEADER_BYTES:middle], 0)
+    payload = replace_key("d", frame[middle:-SIGNATURE_BYTES], 1)
+    head = new.encode()
+    signed = signed_bytes(address.digest, head, meta, hashlib.sha256(payload).digest() if payload else b"")
+    return head + meta + payload + keys.sign(SIG_DOMAIN, signed)

@@ -1,0 +1,69 @@
+"""What the voters of one site tell those of another about producers that no longer own their routes.
+
+A voucher does not expire, so without this a former producer could go on signing frames for the other site.
+Layout, in bytes: statement (MessagePack) | signature 64
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+from meshfold_core.errors import FrameRejected
+from meshfold_security.frame import SIGNATURE_BYTES
+from meshfold_security.issuer import Issuer, IssuerCertificate, Trust
+from meshfold_security.keys import verify
+
+__all__ = ("FORMER_MAX", "FormerProducer", "Revocations")
+
+DOMAIN: Final = b"MT1 revocations"
+#: Former producers in one statement.
+FORMER_MAX: Final = 1024
+
+
+class FormerProducer(NamedTuple):
+    """Its vouchers for the route are revoked if their key epochs are below these. If it owns the route again, it gets later ones."""
+
+    route: Annotated[str, msgspec.Meta(max_length=320)]
+    tag: Annotated[bytes, msgspec.Meta(max_length=8)]
+    key_epochs: Annotated[tuple[int, ...], msgspec.Meta(max_length=8)]
+
+
+class _Statement(msgspec.Struct, array_like=True):
+    certificate: bytes
+    grant_root: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+    former: Annotated[list[FormerProducer], msgspec.Meta(max_length=FORMER_MAX)]
+
+
+class Revocations(NamedTuple):
+    """A checked statement."""
+
+    #: of the mesh that signed it
+    fingerprint: str
+    former: list[FormerProducer]
+
+    @staticmethod
+    def write(issuer: Issuer, former: Sequence[FormerProducer]) -> bytes:
+        """Sign a statement as a voter."""
+        body = msgspec.msgpack.encode(
+            _Statement(issuer.certificate.raw, issuer.trust.grant_root, list(former))
+        )
+        return body + issuer.sign(DOMAIN, body)
+
+    @classmethod
+    def check(cls, raw: bytes) -> Revocations:
+        """Check the signatures of a statement. The caller must compare its `fingerprint`.
+
+        :raises FrameRejected: if it is malformed, or no issuer of that mesh signed it
+        """
+        body = raw[:-SIGNATURE_BYTES]
+        try:
+            said = msgspec.msgpack.decode(body, type=_Statement)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+            raise FrameRejected("format", "not a list of revocations") from None
+        issuer = IssuerCertificate.parse(said.certificate)
+        issuer.verify(cluster=issuer.cluster, root_pub=issuer.root_pub)
+        verify(issuer.identity_pub, DOMAIN, body, raw[-SIGNATURE_BYTES:])
+        return cls(Trust(issuer.cluster, issuer.root_pub, said.grant_root).fingerprint, said.former)

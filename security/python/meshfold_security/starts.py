@@ -1,0 +1,300 @@
+"""Start records (SR1): they order the incarnations of a node, and reveal clones.
+
+An incarnation is one run of a node's process. At each start, a node signs a start record. Layout, with sizes in bytes:
+
+magic 'SR' | version 1 | cluster 16 | node_pub 32 | incarnation 8 | predecessor 8 (zeros: the first) | hlc 8
+| signature 64 over "MF1 start" NUL the rest
+
+Each record names the incarnation before it, and is on disk before the node sends its first frame. `hlc` is the time of the start.
+If the clock was set back, it is one more than in the record before. It orders the incarnations only; frames with earlier
+timestamps are accepted.
+
+A clone is a second copy of the same keys. It shows when an incarnation sends frames after a later one has started. It is then
+unknown which copy is the right one, so all are refused until an operator decides. After that, the other copies are refused, and all
+incarnations that follow them.
+
+Two incarnations with the same predecessor are a *restore*: the node runs from an older image. The restored one replaces the other.
+If that one, or its successor, is heard again, both are clones. A voter is never restored so, because it would have lost its votes.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import OrderedDict
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final
+
+from meshfold_core.errors import FrameRejected
+from meshfold_security.codec import Reader
+from meshfold_security.identity import SKEW_MS
+from meshfold_security.keys import NodeKeys, tag_of, verify
+
+__all__ = ("START_OVERLAP_MS", "StartBook", "StartRecord")
+
+DOMAIN: Final = b"MF1 start"
+FIRST: Final = bytes(8)
+#: How long frames of an incarnation are accepted after its successor became known, because they may still be in flight.
+START_OVERLAP_MS: Final = 60_000
+NODES_MAX: Final = 16_384
+LIVES_EACH_MAX: Final = 64
+#: Copies of one node that are named. Further ones are found after the decision.
+COPIES_MAX: Final = 40
+#: How many refused incarnations are remembered. This is more than a policy can contain; the oldest are dropped first.
+REFUSED_MAX: Final = 8192
+_FORM: Final = ">2sB16s32s8s8sQ"
+
+
+@dataclass(frozen=True, slots=True)
+class StartRecord:
+    """The start of an incarnation of a node."""
+
+    node_pub: bytes
+    incarnation: bytes
+    predecessor: bytes
+    hlc: int
+    raw: bytes
+
+    @property
+    def tag(self) -> bytes:
+        """The tag of the node."""
+        return tag_of(self.node_pub)
+
+    @classmethod
+    def issue(
+        cls, keys: NodeKeys, cluster: bytes, incarnation: bytes, predecessor: bytes, hlc: int
+    ) -> StartRecord:
+        """Create a start record and sign it."""
+        body = struct.pack(_FORM, b"SR", 1, cluster, keys.node_pub, incarnation, predecessor, hlc)
+        return cls(keys.node_pub, incarnation, predecessor, hlc, body + keys.sign(DOMAIN, body))
+
+    @classmethod
+    def parse(cls, raw: bytes, *, cluster: bytes) -> StartRecord:
+        """Parse a record and verify its signature.
+
+        :raises FrameRejected: if the record is malformed, belongs to another mesh, or is not signed by the node that it names
+        """
+        reader = Reader(raw)
+        magic, version, of_cluster, node_pub, incarnation, predecessor, hlc = reader.unpack(_FORM)
+        signature = reader.take(64)
+        reader.end()
+        if magic != b"SR" or version != 1:
+            raise FrameRejected("magic" if magic != b"SR" else "version", "not a start record")
+        if of_cluster != cluster:
+            raise FrameRejected("cluster", "the start record belongs to another mesh")
+        if incarnation in (predecessor, FIRST):
+            raise FrameRejected("incarnation", "an incarnation cannot follow itself, or be zero")
+        verify(node_pub, DOMAIN, raw[:-64], signature)
+        return cls(node_pub, incarnation, predecessor, hlc, raw)
+
+
+@dataclass(frozen=True, slots=True)
+class _Life:
+    record: StartRecord
+    #: when this node received the record, in ms of the monotonic clock
+    noted_ms: int
+    #: the timestamp from which on no earlier incarnation may send
+    since_hlc: int
+    #: whether it is a restore, which has replaced the incarnation before it in the list
+    is_restore: bool = False
+
+
+@dataclass(slots=True)
+class _Clone:
+    """The copies of one node, which are all refused until an operator decides."""
+
+    why: str
+    #: when the first two were found, by the wall clock of this node in ms
+    found_ms: int
+    #: by incarnation: the timestamps of its first and its last frame since then. The first two begin at 0
+    copies: dict[bytes, tuple[int, int]]
+
+
+class StartBook:
+    """The known incarnations of all nodes. Decides which incarnation may send frames."""
+
+    def __init__(self) -> None:
+        #: by tag, in the order in which they were heard. The times of their starts may be those of wrong clocks
+        self._lives: OrderedDict[bytes, list[_Life]] = OrderedDict()
+        self._fenced: dict[bytes, _Clone] = {}
+        #: (tag, incarnation) that an operator refused, and those that followed it, oldest first
+        self._refused: OrderedDict[tuple[bytes, bytes], None] = OrderedDict()
+
+    @property
+    def fenced(self) -> dict[bytes, str]:
+        """The nodes of which several copies were seen, by tag, with the reason and the incarnations."""
+        texts: dict[bytes, str] = {}
+        for tag, clone in self._fenced.items():
+            further = ", ".join(copy.hex() for copy in list(clone.copies)[2:])
+            texts[tag] = f"{clone.why}. Also refused are {further}" if further else clone.why
+        return texts
+
+    def rivals(self, tag: bytes, incarnation: bytes) -> list[bytes]:
+        """Return the other copies that have run beside an incarnation. There are none unless it belongs to a clone.
+
+        One that ran only before or after it may be the same copy, which was restarted.
+        """
+        copies = self._fenced[tag].copies if tag in self._fenced else {}
+        if incarnation not in copies:
+            return []
+        began, ended = copies[incarnation]
+        return [
+            other
+            for other, (first, last) in copies.items()
+            if other != incarnation and first <= ended and began <= last
+        ]
+
+    def note(self, record: StartRecord, mono_ms: int, *, wall_ms: int = 0, may_restore: bool = False) -> bool:
+        """Add the start record of an incarnation that was just heard, and return whether it was new.
+
+        :param mono_ms: the monotonic clock, in ms
+        :param wall_ms: the wall clock, in ms
+        :param may_restore: if not, two records with the same predecessor reveal a clone at once
+        """
+        if (record.tag, record.incarnation) in self._refused:
+            return False
+        if (record.tag, record.predecessor) in self._refused:
+            self._refuse(record.tag, record.incarnation)
+            return True
+        lives = self._lives.setdefault(record.tag, [])
+        if any(life.record.incarnation == record.incarnation for life in lives):
+            return False
+        predecessors = [life.record.predecessor for life in lives]
+        if record.incarnation in predecessors:
+            # Its last heartbeat came late.
+            lives.insert(predecessors.index(record.incarnation), _Life(record, mono_ms, record.hlc))
+        elif not lives or lives[-1].record.incarnation == record.predecessor:
+            lives.append(_Life(record, mono_ms, record.hlc))
+        else:
+            is_restore = record.predecessor in predecessors
+            replaced = [life.record.incarnation for life, later in pairwise(lives) if later.is_restore]
+            if record.predecessor in replaced or (is_restore and not may_restore):
+                both = (lives[-1].record.incarnation, record.incarnation)
+                self._fence(record.tag, "two incarnations run from one folder", both, wall_ms)
+            lives.append(_Life(record, mono_ms, max(record.hlc, wall_ms << 16), is_restore))
+        del lives[:-LIVES_EACH_MAX]
+        self._lives.move_to_end(record.tag)
+        while len(self._lives) > NODES_MAX:
+            self._lives.popitem(last=False)
+        return True
+
+    def _fence(self, tag: bytes, why: str, both: tuple[bytes, bytes], wall_ms: int) -> None:
+        text = f"{why}: {both[0].hex()} and {both[1].hex()}"
+        self._fenced.setdefault(tag, _Clone(text, wall_ms, dict.fromkeys(both, (0, 0))))
+
+    def check(self, tag: bytes, incarnation: bytes, hlc: int | None, wall_ms: int, mono_ms: int) -> None:
+        """Check whether an incarnation of a node may send a frame. Changes nothing.
+
+        :param hlc: the timestamp of the frame; None to ignore it
+        :param wall_ms: the wall clock of this node, in ms
+        :param mono_ms: the monotonic clock of this node, in ms
+        :raises FrameRejected: with reason `incarnation` if there is a clone of the node, if an operator refused the incarnation,
+            or if it has ended
+        """
+        if tag in self._fenced or (tag, incarnation) in self._refused:
+            self.check_copy(tag, incarnation)
+        lives = self._lives.get(tag)
+        if not lives or incarnation == lives[-1].record.incarnation:
+            return
+        successor = self._successor(lives, incarnation)
+        if successor is not None:
+            late = hlc is not None and hlc >= successor.since_hlc
+            if late or mono_ms > successor.noted_ms + START_OVERLAP_MS:
+                raise FrameRejected(
+                    "incarnation", "the incarnation of the sender has ended", ended=incarnation
+                )
+        elif hlc is not None and hlc < lives[-1].record.hlc <= wall_ms << 16:
+            # A start in the future was recorded by a wrong clock, so it is not compared with timestamps.
+            raise FrameRejected("incarnation", "an older incarnation of the node")
+
+    def check_copy(self, tag: bytes, incarnation: bytes) -> None:
+        """As `check`, for an incarnation that may have ended.
+
+        :raises FrameRejected: with reason `incarnation` if there is a clone of the node, or an operator refused the incarnation
+        """
+        if self.is_refused(tag, incarnation):
+            raise FrameRejected("incarnation", "an operator refused this copy of the node")
+        if tag in self._fenced:
+            # With `ended`, the signature of the frame is checked, and `spoke` learns of a further copy.
+            why = self._fenced[tag].why
+            raise FrameRejected("incarnation", f"there are two copies of the node: {why}", ended=incarnation)
+
+    def is_refused(self, tag: bytes, incarnation: bytes) -> bool:
+        """Return whether an operator refused an incarnation, or one that it follows."""
+        return (tag, incarnation) in self._refused
+
+    @staticmethod
+    def _successor(lives: list[_Life], incarnation: bytes) -> _Life | None:
+        """Return the successor of an incarnation, or None if the incarnation is not known."""
+        for place, life in enumerate(lives):
+            if life.record.predecessor == incarnation:
+                return life
+            if life.record.incarnation == incarnation:
+                return lives[place + 1] if place + 1 < len(lives) else None
+        return None
+
+    def spoke(self, tag: bytes, incarnation: bytes, hlc: int, wall_ms: int) -> bool:
+        """Record a frame with a valid signature from an incarnation that has ended. Returns whether it reveals a clone.
+
+        It does if its timestamp is later than the start of the successor. Timestamps too far in the future are ignored, because
+        the clock of the sender may have been ahead.
+        """
+        if hlc >> 16 > wall_ms + SKEW_MS:
+            return False
+        lives = self._lives.get(tag, [])
+        if tag in self._fenced:
+            self._note_copy(self._fenced[tag], lives, incarnation, hlc)
+            return False
+        successor = self._successor(lives, incarnation)
+        if successor is None or hlc < successor.since_hlc:
+            return False
+        newest = lives[-1].record.incarnation
+        if newest == incarnation:
+            return False
+        self._fence(tag, "one continues although the other has replaced it", (incarnation, newest), wall_ms)
+        return True
+
+    @staticmethod
+    def _note_copy(clone: _Clone, lives: list[_Life], incarnation: bytes, hlc: int) -> None:
+        """A repeated frame of an ancestor is no copy: refusing that would refuse all of them."""
+        if incarnation in clone.copies:
+            first, last = clone.copies[incarnation]
+            clone.copies[incarnation] = (first, max(last, hlc))
+            return
+        is_ancestor = any(life.record.predecessor == incarnation for life in lives)
+        if hlc >> 16 >= clone.found_ms and not is_ancestor and len(clone.copies) < COPIES_MAX:
+            clone.copies[incarnation] = (hlc, hlc)
+
+    def decide(self, refused: tuple[tuple[bytes, bytes], ...]) -> None:
+        """Apply the decision of the voters about clones: the (tag, incarnation) of each refused copy."""
+        decided: dict[bytes, None] = {}
+        for tag, incarnation in refused:
+            if (tag, incarnation) in self._refused:
+                continue
+            self._refuse(tag, incarnation)
+            kept = []
+            # Go through the incarnations in the order of their starts, so that successors come after their predecessors.
+            for life in self._lives.get(tag, []):
+                if (tag, life.record.predecessor) in self._refused:
+                    self._refuse(tag, life.record.incarnation)
+                if (tag, life.record.incarnation) not in self._refused:
+                    kept.append(life)
+            if tag in self._lives:
+                self._lives[tag] = kept
+            decided[tag] = None
+        for tag in decided:
+            # Copies that were not refused, and still run, are found again.
+            if (clone := self._fenced.pop(tag, None)) is not None and tag in self._lives:
+                # The copy that goes on is the newest from now on.
+                copies = clone.copies
+                self._lives[tag].sort(key=lambda life: life.record.incarnation in copies)
+
+    def _refuse(self, tag: bytes, incarnation: bytes) -> None:
+        self._refused[tag, incarnation] = None
+        while len(self._refused) > REFUSED_MAX:
+            self._refused.popitem(last=False)
+
+    def newest(self, tag: bytes) -> StartRecord | None:
+        """Return the latest known start record of a node, or None."""
+        lives = self._lives.get(tag)
+        return lives[-1].record if lives else None

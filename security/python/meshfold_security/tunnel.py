@@ -1,0 +1,368 @@
+"""Tunnels: encrypted messages between the two ends of a link, which belong to different meshes.
+
+The handshake is `Noise_IK_25519_ChaChaPoly_SHA256`, from the Rust crate `snow`. The end that joined begins it. Each end knows the
+other's key beforehand, and nothing depends on a wall clock. Messages may be lost and reordered; each is accepted once. Layouts:
+
+hello:   0x81 | Noise message 1, with the payload: conversation 8 | application
+reply:   0x82 | Noise message 2, with the payload: conversation 8 | why the application is refused
+knock:   0x83, with which the inviting end asks for a hello
+message: length of the counter 1 | counter | Noise transport message, with the counter as its nonce
+
+application: node_pub 32 | cluster 16 | identity_root 32 | grant_root 32 | HMAC of the token 32 | introduction
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import itertools
+import os
+import struct
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from meshfold_core.errors import FrameRejected
+from meshfold_native import NoiseHandshake, NoiseSession, SigningKey
+from meshfold_security.fork import Guarded
+from meshfold_security.frame import SIGNATURE_BYTES
+from meshfold_security.issuer import Trust
+from meshfold_security.keys import check_ed25519_public, check_x25519_public, verify
+
+__all__ = (
+    "KNOCK",
+    "REKEY_MS",
+    "SESSION_MS",
+    "Application",
+    "Card",
+    "LinkKey",
+    "Tunnel",
+    "check_statement",
+    "is_handshake",
+    "link_id",
+    "read_application",
+    "write_application",
+)
+
+HELLO: Final = b"\x81"
+REPLY: Final = b"\x82"
+KNOCK: Final = b"\x83"
+PROLOGUE: Final = b"meshfold tunnel 1"
+STATEMENT_DOMAIN: Final = b"MT1 statement"
+#: The age at which the keys of a session are replaced, and at which they are erased even if that has failed.
+REKEY_MS: Final = 3600 * 1000
+SESSION_MS: Final = 3 * REKEY_MS
+#: A message that so many others have overtaken is refused.
+WINDOW: Final = 4096
+#: Hellos whose sessions wait for their first message. A relay can repeat old hellos, but none of those gets one.
+ANSWERED_MAX: Final = 4
+HELLO_BYTES_MAX: Final = 4096
+REFUSAL_CHARACTERS_MAX: Final = 300
+CONVERSATION_BYTES: Final = 8
+_NO_CONVERSATION: Final = bytes(CONVERSATION_BYTES)
+_APPLICATION: Final = struct.Struct(">32s16s32s32s32s")
+
+
+class Card(NamedTuple):
+    """The public keys of one end: those of its `LinkKey`, and the roots of its mesh."""
+
+    #: signs its statements
+    node_pub: bytes
+    cluster: bytes
+    identity_root: bytes
+    grant_root: bytes
+    #: its static key in the handshake
+    tunnel_pub: bytes
+
+    @property
+    def fingerprint(self) -> str:
+        """32 hex digits that identify the mesh."""
+        return Trust(self.cluster, self.identity_root, self.grant_root).fingerprint
+
+
+class LinkKey(Guarded):
+    """The two private keys of an end. Whoever has their seed, 32 secret bytes, can be that end."""
+
+    def __init__(self, seed: bytes) -> None:
+        super().__init__()
+        signing = HKDF(SHA256(), 32, PROLOGUE, b"statements").derive(seed)
+        self._signer: SigningKey | None = SigningKey(signing)
+        self._static = HKDF(SHA256(), 32, PROLOGUE, b"handshake").derive(seed)
+        self.sign_pub = Ed25519PrivateKey.from_private_bytes(signing).public_key().public_bytes_raw()
+        self.tunnel_pub = X25519PrivateKey.from_private_bytes(self._static).public_key().public_bytes_raw()
+
+    def handshake(self, theirs: bytes | None) -> NoiseHandshake:
+        """Begin a handshake with the end that has this public key. None waits for a hello."""
+        self.check_fork()
+        return NoiseHandshake(PROLOGUE, self._static, theirs)
+
+    def sign_statement(self, statement: bytes) -> bytes:
+        """Return the signature of a statement."""
+        self.check_fork()
+        assert self._signer is not None
+        return self._signer.sign(STATEMENT_DOMAIN + b"\0" + statement)
+
+    def erase(self) -> None:
+        """Erase the keys."""
+        self._signer = None
+        self._static = b""
+
+    def __repr__(self) -> str:
+        return "LinkKey(REDACTED)"
+
+
+def link_id(one: Card, other: Card) -> bytes:
+    """Return the 16 public bytes that identify the link between two ends, in either order."""
+    return hashlib.sha256(PROLOGUE + b"".join(sorted((one.tunnel_pub, other.tunnel_pub)))).digest()[:16]
+
+
+def check_statement(link: bytes, signer: Card, signed: bytes) -> bytes:
+    """Return what `Tunnel.sign` signed. It needs no secret.
+
+    :raises FrameRejected: with reason `sig` if that end did not sign it for the link with this id
+    """
+    body = signed[:-SIGNATURE_BYTES]
+    verify(signer.node_pub, STATEMENT_DOMAIN, link + body, signed[-SIGNATURE_BYTES:])
+    return body
+
+
+def is_handshake(message: bytes) -> bool:
+    """Return whether a message is for `Tunnel.greet`."""
+    return message.startswith((HELLO, REPLY))
+
+
+def _proof(secret: bytes, card: Card, introduction: bytes) -> bytes:
+    return hmac.digest(secret, PROLOGUE + b"".join(card) + introduction, "sha256")
+
+
+def write_application(secret: bytes, card: Card, introduction: bytes) -> bytes:
+    """Return what shows the inviting end that the end with this card has a token. It is of no use to any other end.
+
+    :param introduction: what else the inviting end needs to know, at most 2 KiB
+    """
+    return _APPLICATION.pack(*card[:4], _proof(secret, card, introduction)) + introduction
+
+
+@dataclass(frozen=True, slots=True)
+class Application:
+    """What an unknown end says in its hello. It has proven the `tunnel_pub` of its card."""
+
+    card: Card
+    introduction: bytes
+    _proof: bytes = field(repr=False)
+    _handshake: NoiseHandshake = field(repr=False)
+
+    def has_token(self, secret: bytes) -> bool:
+        """Return whether a holder of this secret wrote it."""
+        return hmac.compare_digest(self._proof, _proof(secret, self.card, self.introduction))
+
+    def refuse(self, why: str) -> bytes:
+        """Return the reply that tells the end why it is not admitted. Call it at most once."""
+        text = why[:REFUSAL_CHARACTERS_MAX] or "refused"
+        return REPLY + self._handshake.write(_NO_CONVERSATION + text.encode())
+
+
+def _read_hello(key: LinkKey, hello: bytes) -> tuple[NoiseHandshake, bytes]:
+    handshake = key.handshake(None)
+    fits = hello.startswith(HELLO) and len(hello) <= HELLO_BYTES_MAX
+    payload = handshake.read(hello[1:]) if fits else None
+    if payload is None or len(payload) < CONVERSATION_BYTES:
+        raise FrameRejected("tag", "not a hello for this end")
+    check_x25519_public(handshake.theirs())
+    return handshake, payload
+
+
+def read_application(key: LinkKey, hello: bytes) -> Application:
+    """Return the application in a hello. It may be a copy of an old one.
+
+    :raises FrameRejected: with reason `tag`, `key` or `decode` if the message has none
+    """
+    handshake, payload = _read_hello(key, hello)
+    application = payload[CONVERSATION_BYTES:]
+    if len(application) < _APPLICATION.size:
+        raise FrameRejected("decode", "a hello without an application")
+    node_pub, cluster, identity_root, grant_root, proof = _APPLICATION.unpack_from(application)
+    check_ed25519_public(node_pub)
+    card = Card(node_pub, cluster, identity_root, grant_root, handshake.theirs())
+    return Application(card, application[_APPLICATION.size :], proof, handshake)
+
+
+@dataclass(slots=True, eq=False)
+class _Session:
+    keys: NoiseSession
+    conversation: bytes
+    made_ms: int
+    reply: bytes
+    #: the highest counter that was opened, and one bit for it and for each below it
+    top: int = 0
+    seen: int = 1
+
+    def accept(self, counter: int) -> None:
+        behind = self.top - counter
+        if behind < 0:
+            self.top = counter
+            self.seen = (self.seen << min(-behind, WINDOW) | 1) & ((1 << WINDOW) - 1)
+        elif behind >= WINDOW or self.seen >> behind & 1:
+            raise FrameRejected("replay", "the message was seen before, or is too old to tell")
+        else:
+            self.seen |= 1 << behind
+
+
+class Tunnel(Guarded):
+    """One end of a tunnel between two pinned keys. A refused message changes nothing. Times are those of a monotonic clock.
+
+    :param joins: whether this end begins the handshakes
+    :param application: from `write_application`, for an inviting end that does not know this one yet
+    """
+
+    def __init__(
+        self, key: LinkKey, ours: Card, theirs: Card, *, joins: bool, application: bytes = b""
+    ) -> None:
+        super().__init__()
+        self._key = key
+        self._application = application
+        self.joins = joins
+        self.ours = ours
+        self.theirs = theirs
+        self.id = link_id(ours, theirs)
+        #: the same at both ends and over all sessions, until one of them starts again
+        self.conversation = _NO_CONVERSATION
+        #: why the inviting end does not admit this one; empty if it has not said so
+        self.refusal = ""
+        #: the counter of the last message. It goes on from one session to the next
+        self.sent = 0
+        self._current: _Session | None = None
+        #: opens what was on its way when the keys were replaced
+        self._previous: _Session | None = None
+        #: at the joining end: the hello that waits for its reply
+        self._hello: tuple[bytes, NoiseHandshake] | None = None
+        #: at the inviting end, by hello: sessions that the other end has not used yet
+        self._answered: dict[bytes, _Session] = {}
+
+    @property
+    def connected(self) -> bool:
+        """Whether `seal` has keys."""
+        return self._current is not None
+
+    @property
+    def rekey_ms(self) -> int | None:
+        """When this end has to `call` for new keys; None without a session. The inviting end leaves the other one time to do so."""
+        if self._current is None:
+            return None
+        return self._current.made_ms + (REKEY_MS if self.joins else 2 * REKEY_MS)
+
+    def expire(self, now_ms: int) -> None:
+        """Erase the sessions that are older than `SESSION_MS`."""
+        oldest_ms = now_ms - SESSION_MS
+        if self._current is not None and self._current.made_ms < oldest_ms:
+            self._current = None
+        if self._previous is not None and self._previous.made_ms < oldest_ms:
+            self._previous = None
+        self._answered = {
+            hello: session for hello, session in self._answered.items() if session.made_ms >= oldest_ms
+        }
+
+    def call(self) -> bytes:
+        """Return the message that leads to a new session. Repeat it until there is one."""
+        self.check_fork()
+        if not self.joins:
+            return KNOCK
+        if self._hello is None:
+            handshake = self._key.handshake(self.theirs.tunnel_pub)
+            self._hello = HELLO + handshake.write(self.conversation + self._application), handshake
+        return self._hello[0]
+
+    def greet(self, message: bytes, now_ms: int) -> bytes | None:
+        """Take a hello and return its reply, or take a reply. The inviting end uses a session once the other one has.
+
+        :raises FrameRejected: with reason `tag` or `key`; `member` for the hello of another key
+        """
+        self.check_fork()
+        if self.joins:
+            self._take_reply(message, now_ms)
+            return None
+        if message not in self._answered:
+            self._answer(message, now_ms)
+        return self._answered[message].reply
+
+    def _answer(self, hello: bytes, now_ms: int) -> None:
+        handshake, payload = _read_hello(self._key, hello)
+        if handshake.theirs() != self.theirs.tunnel_pub:
+            raise FrameRejected("member", "the hello of another end")
+        conversation = payload[:CONVERSATION_BYTES]
+        known = (self.conversation, *(session.conversation for session in self._answered.values()))
+        if conversation not in known or conversation == _NO_CONVERSATION:
+            conversation = os.urandom(CONVERSATION_BYTES)
+        reply = REPLY + handshake.write(conversation)
+        self._answered[hello] = _Session(handshake.finish(), conversation, now_ms, reply)
+        if len(self._answered) > ANSWERED_MAX:
+            del self._answered[next(iter(self._answered))]
+
+    def _take_reply(self, reply: bytes, now_ms: int) -> None:
+        if self._current is not None and reply == self._current.reply:
+            return
+        handshake = self._hello[1] if self._hello and reply.startswith(REPLY) else None
+        payload = handshake.read(reply[1:]) if handshake else None
+        if handshake is None or payload is None:
+            raise FrameRejected("tag", "not the reply to this end's hello")
+        self._hello = None
+        self.refusal = payload[CONVERSATION_BYTES:].decode(errors="replace")[:REFUSAL_CHARACTERS_MAX]
+        if not self.refusal:
+            self._use(_Session(handshake.finish(), payload, now_ms, reply))
+
+    def _use(self, session: _Session) -> None:
+        self._previous = self._current if session.conversation == self.conversation else None
+        self._current = session
+        self.conversation = session.conversation
+        # The other end may have gone on to a later session of this conversation.
+        later = itertools.dropwhile(lambda item: item[1] is not session, self._answered.items())
+        self._answered = {
+            hello: other
+            for hello, other in later
+            if other is not session and other.conversation == session.conversation
+        }
+
+    def seal(self, body: bytes) -> bytes:
+        """Encrypt a message of at most 65,519 bytes. The tunnel must be `connected`."""
+        self.check_fork()
+        assert self._current is not None
+        self.sent += 1
+        length = (self.sent.bit_length() + 7) // 8
+        return bytes([length]) + self.sent.to_bytes(length) + self._current.keys.seal(self.sent, body)
+
+    def open(self, message: bytes) -> tuple[int, bytes]:
+        """Decrypt a message, at most once. Return its counter and its body.
+
+        :raises FrameRejected: with reason `tag` or `replay`
+        """
+        if len(message) < 2 or not 0 < message[0] < 8 or not message[1]:
+            raise FrameRejected("tag", "not a message of a tunnel")
+        start = 1 + message[0]
+        counter = int.from_bytes(message[1:start])
+        sealed = message[start:]
+        for session in filter(None, (self._current, self._previous, *self._answered.values())):
+            body = session.keys.open(counter, sealed)
+            if body is None:
+                continue
+            session.accept(counter)
+            if session is self._current:
+                self._previous = None
+            elif session is not self._previous:
+                self._use(session)
+            return counter, body
+        raise FrameRejected("tag", "the message cannot be decrypted")
+
+    def sign(self, body: bytes) -> bytes:
+        """Return a statement that the other end can keep as evidence. See `check_statement`."""
+        return body + self._key.sign_statement(self.id + body)
+
+    def erase(self) -> None:
+        """Erase the keys."""
+        self._current = None
+        self._previous = None
+        self._hello = None
+        self._answered = {}

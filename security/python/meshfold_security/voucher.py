@@ -1,0 +1,152 @@
+"""Vouchers: what a reader in another mesh needs to verify and open the stored frames of one producer, route and key epoch.
+
+A voter signs that the producer owned the route, and encrypts the route's keys for the voters of the other mesh. Whoever carries a
+voucher learns no key. Layout, in bytes: statement (MessagePack) | signature 64 | HPKE box 112
+
+It has the route's keys and not the subkeys, so that the reader computes the commitments. Whoever could choose a commitment could
+make a signed ciphertext open under another key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Annotated, Final
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+
+from meshfold_core.errors import FrameRejected, WiringError
+from meshfold_core.model.address import Address
+from meshfold_security.epochs import Vector, unpack_vector
+from meshfold_security.frame import SIGNATURE_BYTES
+from meshfold_security.identity import Identity
+from meshfold_security.issuer import Issuer, IssuerCertificate, Trust
+from meshfold_security.key_tree import KeyTree, commitment, unwrap, wrap
+from meshfold_security.keys import verify
+
+__all__ = ("Voucher",)
+
+DOMAIN: Final = b"MT1 voucher"
+BOX_BYTES: Final = 112
+_Bytes32 = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+
+
+class _Statement(msgspec.Struct, array_like=True):
+    certificate: bytes
+    grant_root: _Bytes32
+    route: str
+    producer: bytes
+    key_epochs: Annotated[bytes, msgspec.Meta(min_length=14, max_length=14)]
+    token: int | None
+    commitments: tuple[_Bytes32, _Bytes32]
+    description: bytes
+
+
+def _box(keys: Mapping[str, bytes], voters_pub: bytes, mirror: Address) -> bytes:
+    return wrap(keys["m"] + keys["d"], voters_pub, DOMAIN + mirror.text.encode())
+
+
+@dataclass(frozen=True, slots=True)
+class Voucher:
+    """A checked voucher. `raw` is the record."""
+
+    #: of the mesh that signed it
+    fingerprint: str
+    address: Address
+    producer: Identity
+    vector: Vector
+    #: of a `latest` route: the highest fencing token that a writer had shown to the voters
+    token: int | None
+    commitments: Mapping[str, bytes]
+    #: of the schema of the frames; empty if the voters had none
+    description: bytes
+    raw: bytes
+
+    @staticmethod
+    def write(
+        issuer: Issuer,
+        tree: KeyTree,
+        address: Address,
+        producer: bytes,
+        key_epochs: bytes,
+        *,
+        token: int | None,
+        voters_pub: bytes,
+        mirror: Address,
+        description: bytes = b"",
+    ) -> bytes:
+        """Sign a voucher as a voter.
+
+        :param producer: an identity record
+        :param voters_pub: the key of the receiving voters
+        :param mirror: the route whose readers those voters give the keys to
+        :raises KeyMissing: if this voter has no keys of these epochs
+        """
+        vector = unpack_vector(key_epochs)
+        keys = {key_class: tree.key(key_class, address.tokens, vector) for key_class in "md"}
+        meta, payload = (
+            commitment(key_class, address.tokens, vector, key) for key_class, key in keys.items()
+        )
+        signer = issuer.certificate.raw, issuer.trust.grant_root
+        body = msgspec.msgpack.encode(
+            _Statement(*signer, address.text, producer, key_epochs, token, (meta, payload), description)
+        )
+        return body + issuer.sign(DOMAIN, body) + _box(keys, voters_pub, mirror)
+
+    @classmethod
+    def check(cls, raw: bytes) -> Voucher:
+        """Check the signatures of a voucher. The caller must compare its `fingerprint`. It does not expire, as frames do not.
+
+        :raises FrameRejected: if it is malformed, or no issuer of that mesh signed it
+        """
+        body = raw[: -BOX_BYTES - SIGNATURE_BYTES]
+        try:
+            said = msgspec.msgpack.decode(body, type=_Statement)
+            address = Address.parse(said.route)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, WiringError):
+            raise FrameRejected("format", "not a voucher") from None
+        issuer = IssuerCertificate.parse(said.certificate)
+        issuer.verify(cluster=issuer.cluster, root_pub=issuer.root_pub)
+        verify(issuer.identity_pub, DOMAIN, body, raw[len(body) : -BOX_BYTES])
+        return cls(
+            Trust(issuer.cluster, issuer.root_pub, said.grant_root).fingerprint,
+            address,
+            Identity.parse(said.producer),
+            unpack_vector(said.key_epochs),
+            said.token,
+            dict(zip("md", said.commitments, strict=True)),
+            said.description,
+            raw,
+        )
+
+    def open(self, enrol_keys: Iterable[X25519PrivateKey], mirror: Address) -> dict[str, bytes]:
+        """Return the keys by class, as a voter of the receiving mesh.
+
+        :raises FrameRejected: with reason `unwrap` if they are for another mesh or mirror, `commit` if they are not the signed ones
+        """
+        box = self.raw[-BOX_BYTES:]
+        try:
+            both = unwrap(box, enrol_keys, DOMAIN + mirror.text.encode(), "the voucher")
+        except FrameRejected:
+            raise FrameRejected("unwrap", f"the voucher is not for {mirror.short} of this mesh") from None
+        keys = {"m": both[:32], "d": both[32:]}
+        for key_class in keys:
+            self.key_of(keys, key_class, self.address, self.vector)
+        return keys
+
+    def forward(self, enrol_keys: Iterable[X25519PrivateKey], mirror: Address, voters_pub: bytes) -> bytes:
+        """Return the same statement, with the keys encrypted for the voters of a third mesh. Raises as `open`."""
+        return self.raw[:-BOX_BYTES] + _box(self.open(enrol_keys, mirror), voters_pub, mirror)
+
+    def key_of(
+        self, keys: Mapping[str, bytes], key_class: str, address: Address, vector: Vector
+    ) -> tuple[bytes, bytes]:
+        """Return (key, commitment), for `Opener.open_stored`.
+
+        :raises FrameRejected: with reason `commit` if the voucher is not about that key, route and epoch
+        """
+        key = keys.get(key_class, b"")
+        if commitment(key_class, address.tokens, vector, key) != self.commitments[key_class]:
+            raise FrameRejected("commit", "the voucher names another key")
+        return key, self.commitments[key_class]

@@ -1,0 +1,55 @@
+"""Sources and sinks for other systems. Give one to `Node.source` or `Node.sink`.
+
+Each is imported when it is first used. If its library is missing, that raises `ConfigError` with the command that installs it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from meshfold_connectors.catalog import load_class
+from meshfold_connectors.tls import Tls
+from meshfold_core.ports.connectors import Reading, Readings, Sink, Source
+from meshfold_core.ports.connectors import Setup as Setup
+
+if TYPE_CHECKING:
+    from meshfold_connectors.can_bus import CanBus
+    from meshfold_connectors.influx import Influx
+    from meshfold_connectors.kafka import KafkaSink, KafkaSource
+    from meshfold_connectors.modbus import Modbus
+    from meshfold_connectors.mqtt import MqttSink, MqttSource
+    from meshfold_connectors.nats import NatsSink, NatsSource
+    from meshfold_connectors.opcua import OpcUa
+    from meshfold_connectors.parquet import Parquet
+    from meshfold_connectors.postgres import Postgres
+    from meshfold_connectors.serial_lines import SerialLines
+    from meshfold_connectors.web_feed import WebFeed
+
+__all__ = (
+    "CanBus",
+    "Influx",
+    "KafkaSink",
+    "KafkaSource",
+    "Modbus",
+    "MqttSink",
+    "MqttSource",
+    "NatsSink",
+    "NatsSource",
+    "OpcUa",
+    "Parquet",
+    "Postgres",
+    "Reading",
+    "Readings",
+    "SerialLines",
+    "Sink",
+    "Source",
+    "Tls",
+    "WebFeed",
+)
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return load_class(name)

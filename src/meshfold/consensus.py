@@ -1,0 +1,18 @@
+"""The control log of a mesh, and elections.
+
+The control log is a durable, linearizable key-value log that can be watched. Each voter keeps a `RaftLog`, which
+implements `meshfold.core.ports.ControlLog`. Elections store their leases in the log and give each leader
+a fencing token.
+"""
+
+from meshfold_consensus import Fence, RaftLog, Token, election_address
+from meshfold_consensus import FencedSink as FencedSink
+from meshfold_consensus import Leadership as Leadership
+from meshfold_consensus import Leading as Leading
+from meshfold_consensus import Lease as Lease
+from meshfold_core.errors import ConsensusError as ConsensusError
+from meshfold_core.errors import Fenced as Fenced
+from meshfold_core.errors import NoQuorum as NoQuorum
+from meshfold_core.errors import NotLeader as NotLeader
+
+__all__ = ("Fence", "RaftLog", "Token", "election_address")

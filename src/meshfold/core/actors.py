@@ -1,0 +1,63 @@
+"""Actors: components with named, typed ports, connected to a network.
+
+An actor is an operator of the graph, a port is a route, and a connection is an edge. So everything that works with routes works
+with ports: observe, retain, replay, trace and share them. The README of this folder explains the terms and the rules.
+
+>>> @actor
+... def to_fahrenheit(celsius: float) -> float:
+...     return celsius * 1.8 + 32
+>>> net = Network(graph, "desk")
+>>> net.add("convert", to_fahrenheit)
+>>> net.publish("convert.celsius", 100.0)
+>>> net.start()
+>>> graph.latest(net.route("convert.out")).value
+212.0
+"""
+
+from meshfold_core.actors.actor import Actor, actor
+from meshfold_core.actors.actor import Blueprint as Blueprint
+from meshfold_core.actors.actor import FunctionActor as FunctionActor
+from meshfold_core.actors.catalog import Parameter as Parameter
+from meshfold_core.actors.catalog import TemplateInfo as TemplateInfo
+from meshfold_core.actors.catalog import template, templates
+from meshfold_core.actors.effects import Effects
+from meshfold_core.actors.network import ActorOptions as ActorOptions
+from meshfold_core.actors.network import Network
+from meshfold_core.actors.ports import ByKey as ByKey
+from meshfold_core.actors.ports import In, Out, Var, by_key
+from meshfold_core.actors.report import NetworkEvent as NetworkEvent
+from meshfold_core.actors.spec import ActorInfo as ActorInfo
+from meshfold_core.actors.spec import ActorSpec as ActorSpec
+from meshfold_core.actors.spec import ConnectionSpec as ConnectionSpec
+from meshfold_core.actors.spec import InitialSpec as InitialSpec
+from meshfold_core.actors.spec import NetworkSpec as NetworkSpec
+from meshfold_core.actors.spec import Placement as Placement
+from meshfold_core.actors.state import Pool
+from meshfold_core.actors.streams.reader import ByteStream
+from meshfold_core.actors.streams.writer import StreamWriter as StreamWriter
+from meshfold_core.actors.tick import Sender as Sender
+from meshfold_core.actors.tick import Tick
+from meshfold_core.folder import Folder as Folder
+from meshfold_core.model.failure_policy import DeadLetter, Restart, Skip, Stop
+from meshfold_core.model.failure_policy import Policy as Policy
+from meshfold_core.model.failure_policy import Retry as Retry
+
+__all__ = (
+    "Actor",
+    "ByteStream",
+    "DeadLetter",
+    "Effects",
+    "In",
+    "Network",
+    "Out",
+    "Pool",
+    "Restart",
+    "Skip",
+    "Stop",
+    "Tick",
+    "Var",
+    "actor",
+    "by_key",
+    "template",
+    "templates",
+)

@@ -1,0 +1,28 @@
+"""The standard library of templates, and the records that they exchange.
+
+Get a template by its name, such as `template("signal.filter", kind="lowpass", hz=40)`. Each family is an extra of the package.
+
+>>> import numpy
+>>> Signal(numpy.zeros((480, 2)), rate=48_000).samples.shape
+(480, 2)
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from meshfold_library.records import Box as Box
+    from meshfold_library.records import Boxes as Boxes
+    from meshfold_library.records import Classes as Classes
+    from meshfold_library.records import Image, Points, Poses, Signal
+    from meshfold_library.records import Motion as Motion
+    from meshfold_library.records import Spectrum as Spectrum
+
+__all__ = ("Image", "Points", "Poses", "Signal")
+
+if not TYPE_CHECKING:
+    # The records need NumPy, which the family `web` does not.
+    def __getattr__(name: str) -> object:
+        if name in (*__all__, "Box", "Boxes", "Classes", "Motion", "Spectrum"):
+            return getattr(import_module("meshfold_library.records"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

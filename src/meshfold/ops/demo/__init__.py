@@ -1,0 +1,3 @@
+"""Simulated devices for trying Meshfold."""
+
+__all__ = ()

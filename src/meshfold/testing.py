@@ -1,0 +1,45 @@
+"""A whole mesh in one process, on simulated time: real nodes, voters and commands, and a network that a test can cut.
+
+With pytest, use the fixture `mesh`. Without it, call `simulate`. See `docs/guide/testing.md`.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from meshfold_testing.commands import CommandFailed
+    from meshfold_testing.commands import CommandResult as CommandResult
+    from meshfold_testing.faults import Fault as Fault
+    from meshfold_testing.mesh import SimulatedMesh
+    from meshfold_testing.running import simulate
+    from meshfold_testing.timeline import MeshFailed
+    from meshfold_testing.timeline import Timeline as Timeline
+    from meshfold_testing.timeline import TimelineEntry as TimelineEntry
+
+__all__ = (
+    "CommandFailed",
+    "MeshFailed",
+    "SimulatedMesh",
+    "simulate",
+)
+
+_MODULES = {
+    "CommandFailed": "commands",
+    "CommandResult": "commands",
+    "TimelineEntry": "timeline",
+    "Fault": "faults",
+    "MeshFailed": "timeline",
+    "SimulatedMesh": "mesh",
+    "Timeline": "timeline",
+    "simulate": "running",
+}
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        """Import a name on first use."""
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"meshfold_testing.{_MODULES[name]}"), name)

@@ -1,7 +1,0 @@
-"""The part of a NATS server and of JetStream that Meshfold uses, as an asyncio server."""
-
-from meshfold.testing.broker.limits import BrokerLimits
-from meshfold.testing.broker.server import Broker
-from meshfold.testing.broker.store import BrokerStore
-
-__all__ = ("Broker", "BrokerLimits", "BrokerStore")

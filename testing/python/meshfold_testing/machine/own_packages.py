@@ -1,0 +1,15 @@
+"""The import packages of Meshfold. The simulation treats their code differently from a program's."""
+
+from importlib.util import find_spec
+from typing import Final
+
+__all__ = ("OWN_FOLDERS", "OWN_PACKAGES")
+
+_PARTS: Final = ("core", "security", "consensus", "mesh", "connectors", "library", "ops", "testing")
+OWN_PACKAGES: Final = ("meshfold", *(f"meshfold_{part}" for part in _PARTS))
+OWN_FOLDERS: Final = tuple(
+    folder
+    for spec in map(find_spec, OWN_PACKAGES)
+    if spec is not None
+    for folder in spec.submodule_search_locations or ()
+)
