@@ -21,7 +21,8 @@ __all__ = (
 os.environ.pop("PYTHONUNBUFFERED", None)
 # Without cached bytecode, every process that a test starts would compile the whole package.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-# A shell that starts us in its background lets Ctrl-C be ignored, and with us every process that a test starts.
+# A shell that starts us in its background lets Ctrl-C be ignored,
+# and with us every process that a test starts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -33,10 +34,14 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Hide the collected tests and their modules from the garbage collector, which would examine them again and again."""
+    """Hide the collected tests and their modules from the garbage collector,
+    which would examine them again and again.
+    """
     gc.freeze()
 
 
 def pytest_xdist_auto_num_workers() -> int:
-    """Return how many tests run at once with `-n auto`: twice the cores, because many tests wait for processes."""
+    """Return how many tests run at once with `-n auto`:
+    twice the cores, because many tests wait for processes.
+    """
     return 2 * (os.cpu_count() or 1)

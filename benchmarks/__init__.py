@@ -1,3 +1,5 @@
-"""Benchmarks: every figure is a ratio to a plain-Python reference measured just before and after it in the same run."""
+"""Benchmarks: every figure is a ratio to a plain-Python reference measured just before and after it
+in the same run.
+"""
 
 __all__ = ()

@@ -1,4 +1,7 @@
-"""One process: what actors cost, in processor time of all threads. Memory is measured in a process of its own."""
+"""One process: what actors cost, in processor time of all threads.
+
+Memory is measured in a process of its own.
+"""
 
 from __future__ import annotations
 

@@ -24,7 +24,10 @@ def clustered(mesh: LocalMesh) -> Generator[dict[str, EmbeddedServer]]:
         routes = ", ".join(f'"nats://127.0.0.1:{listener.getsockname()[1]}"' for listener in held)
         servers: dict[str, EmbeddedServer] = {}
         for name, listener in zip("abc", held, strict=True):
-            extra = f'server_name: {name}\ncluster {{ name: local, listen: "127.0.0.1:{listener.getsockname()[1]}", routes: [{routes}] }}\n'
+            extra = (
+                f"server_name: {name}\ncluster"
+                f' {{ name: local, listen: "127.0.0.1:{listener.getsockname()[1]}", routes: [{routes}] }}\n'
+            )
             listener.close()
             servers[name] = EmbeddedServer.start(mesh.state_dir / f"server-{name}", accounts, extra=extra)
             stack.callback(servers[name].stop)

@@ -1,6 +1,7 @@
 """Durable routes over a real nats-server and real files, beside nats-py on a server with the same settings.
 
-The producer and the reader are nodes of this process, and the voter has its own. The records are random, so nothing is compressed.
+The producer and the reader are nodes of this process, and the voter has its own.
+The records are random, so nothing is compressed.
 """
 
 from __future__ import annotations
@@ -137,7 +138,9 @@ async def _publish_singly(items: int, sync_interval: str = SYNC_INTERVAL) -> flo
 
 
 async def _consume(items: int, live: int = 0) -> float:
-    """A reader from its start until its graph has all events, while `live` more are published in each pause."""
+    """A reader from its start until its graph has all events,
+    while `live` more are published in each pause.
+    """
     async with _producer() as (mesh, edge, shared), mesh.node("reader") as reader:
         await _fill(edge, shared, items)
         begin = perf_counter()
@@ -173,7 +176,9 @@ async def _peer(items: int, *, consume: bool) -> float:
 
 
 async def _single(rounds: int) -> float:
-    """The median time of one durable event, over that of an fsync plus that of nats-py's acknowledged publish, in turns."""
+    """The median time of one durable event, over that of an fsync plus that of nats-py's acknowledged
+    publish, in turns.
+    """
     record = os.urandom(RECORD_BYTES)
     times = list[tuple[float, float, float]]()
     async with _producer() as (mesh, edge, bridge), _plain_stream(mesh) as stream:
@@ -203,7 +208,9 @@ def _run(work: Callable[..., Coroutine[Any, Any, float]], **options: object) -> 
 
 
 def durable_cases(*, peers: bool) -> tuple[Case, ...]:
-    """The rates of durable routes; with `peers` beside nats-py, which neither batches, seals, nor keeps an outbox."""
+    """The rates of durable routes; with `peers` beside nats-py, which neither batches, seals,
+    nor keeps an outbox.
+    """
     writing = {"nats-py": _run(_peer, consume=False)} if peers else {}
     reading = {"nats-py": _run(_peer, consume=True)} if peers else {}
     return (

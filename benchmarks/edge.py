@@ -1,4 +1,6 @@
-"""The publishing process of the mesh benchmark: its argument is a context file, lines on stdin tell it what to do."""
+"""The publishing process of the mesh benchmark: its argument is a context file,
+lines on stdin tell it what to do.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The time from `kill -9` of the leading voter until another one leads, and until a write of a client has succeeded.
+"""The time from `kill -9` of the leading voter until another one leads,
+and until a write of a client has succeeded.
 
 Three voters run in processes of their own. The killed one is started again before the next round.
 """

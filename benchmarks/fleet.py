@@ -1,8 +1,8 @@
 """What fifty idle edges cost their centre: `python -m benchmarks.fleet [EDGES]`.
 
-The centre is this process with its voter, its broker, and `meshfold link run` with the relay that it starts. The edges share one more
-process. Each is a whole mesh that joins with the same token and sends events on two routes. Then only its end of the link goes on. All
-options are the defaults.
+The centre is this process with its voter, its broker, and `meshfold link run` with the relay that it starts.
+The edges share one more process. Each is a whole mesh that joins with the same token and sends events on two
+routes. Then only its end of the link goes on. All options are the defaults.
 """
 
 from __future__ import annotations

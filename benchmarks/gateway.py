@@ -1,9 +1,10 @@
-"""Processor time for each message from MQTT to PostgreSQL: a gateway file beside a script on the same two libraries.
+"""Processor time for each message from MQTT to PostgreSQL:
+a gateway file beside a script on the same two libraries.
 
     python -m benchmarks.gateway [--messages N] [--rate PER_SECOND] [--json]
 
-It needs mosquitto and PostgreSQL, and uses the servers of the connectors' tests. Each path gets the same messages. The time counts from
-the first message until the database has the last row, so starting is left out.
+It needs mosquitto and PostgreSQL, and uses the servers of the connectors' tests. Each path gets the same
+messages. The time counts from the first message until the database has the last row, so starting is left out.
 """
 
 from __future__ import annotations
@@ -93,7 +94,10 @@ def _seconds(pid: int) -> float:
 
 
 def _send(port: int, numbers: range, rate: int) -> None:
-    """Send at an even pace. Each message is 100 ms of event time after the one before, and a last one closes the windows."""
+    """Send at an even pace.
+
+    Each message is 100 ms of event time after the one before, and a last one closes the windows.
+    """
     client = paho.Client(CallbackAPIVersion.VERSION2, protocol=paho.MQTTv5)
     client.max_inflight_messages = 1000
     client.connect("127.0.0.1", port)

@@ -1,4 +1,5 @@
-"""One process: what grows and what must not - cost with routes and observers, memory, import, the way to another thread.
+"""One process: what grows and what must not - cost with routes and observers, memory, import,
+the way to another thread.
 
 What changes the process for good (memory, imports) is measured in a process of its own.
 """
@@ -45,7 +46,9 @@ def _round_robin(graph: Graph, routes: list[Route[float]], items: int) -> float:
 
 
 def _best_ratio(measure: Callable[[], float], other: Callable[[], float], rounds: int) -> float:
-    """Best of `one` over best of `other`, taken in turns: what else runs on the machine counts for neither."""
+    """Best of `one` over best of `other`, taken in turns:
+    what else runs on the machine counts for neither.
+    """
     pairs = [(measure(), other()) for _ in range(rounds)]
     return min(pair[0] for pair in pairs) / min(pair[1] for pair in pairs)
 
@@ -105,7 +108,9 @@ def rest(count: int) -> float:
 
 
 def flat(count: int) -> float:
-    """MB that a graph grows by over so many events, after a tenth of them, each to an observer and a queue."""
+    """MB that a graph grows by over so many events, after a tenth of them,
+    each to an observer and a queue.
+    """
     graph = Graph()
     (at,) = _floats(1)
     graph.observe(at, lambda event: None)
@@ -139,7 +144,9 @@ def memory_flat(quick: bool) -> float:
 
 
 def import_core(quick: bool) -> float:
-    """Milliseconds of processor time of `import meshfold.core` in a fresh process whose byte code is cached; the best of some."""
+    """Milliseconds of processor time of `import meshfold.core` in a fresh process whose byte code is cached;
+    the best of some.
+    """
     code = (
         "import time; t = time.process_time(); import meshfold.core; print((time.process_time() - t) * 1000)"
     )
@@ -151,7 +158,9 @@ def import_core(quick: bool) -> float:
 
 
 def _paced(items: int, attach: Callable[[Graph, Route[int], Callable[[Event[int]], None]], object]) -> float:
-    """Median microseconds from before a publish until another thread has the event; one event on the way at a time."""
+    """Median microseconds from before a publish until another thread has the event;
+    one event on the way at a time.
+    """
     graph = Graph()
     at = route("bench", "growth", "moment", schema=Schema.int("ns"))
     taken: list[int] = []

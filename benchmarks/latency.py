@@ -1,4 +1,6 @@
-"""Requests and single events between two processes, in rounds that alternate with other libraries; and a broker restart."""
+"""Requests and single events between two processes, in rounds that alternate with other libraries;
+and a broker restart.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +31,16 @@ __all__ = ("run_latency",)
 ROUNDS: Final = 9
 REQUESTS: Final = 300
 IN_FLIGHT: Final = 60
-#: Events of a round, and the seconds between two. The longer the pause, the colder the caches of the processor.
+#: Events of a round, and the seconds between two.
+#: The longer the pause, the colder the caches of the processor.
 SINGLE_EVENTS: Final = 50
 APART_S: Final = 0.01
 #: The broker is away for this time, while so many events are published each second.
 OUTAGE_S: Final = 20.0
 OUTAGE_RATE_HZ: Final = 2000
 
-#: Returns how long each of the next so many events took to the second process, in ns; fewer if some do not arrive.
+#: Returns how long each of the next so many events took to the second process, in ns;
+#: fewer if some do not arrive.
 _Collect = Callable[[int], Awaitable[list[int]]]
 
 

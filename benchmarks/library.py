@@ -1,7 +1,9 @@
-"""What a template of the standard library adds to the call that it wraps: `python -m benchmarks.library [NAME...] [--json]`.
+"""What a template of the standard library adds to the call that it wraps:
+`python -m benchmarks.library [NAME...] [--json]`.
 
-It needs the packages of `make test-library`. Figures are processor time of the process, the medians of rounds that take turns.
-A template adds the difference between publishing to it, and publishing to nobody and then making the call. Both read the same frames.
+It needs the packages of `make test-library`. Figures are processor time of the process, the medians of rounds
+that take turns. A template adds the difference between publishing to it, and publishing to nobody and then
+making the call. Both read the same frames.
 """
 
 from __future__ import annotations
@@ -198,7 +200,9 @@ def _cost_us(work: Callable[[], object], count: int) -> float:
 
 
 def measure(case: Case) -> dict[str, Any]:
-    """Return the cost of the call and what the template adds, in µs, and whether that is within 10 % or 50 µs."""
+    """Return the cost of the call and what the template adds, in µs,
+    and whether that is within 10 % or 50 µs.
+    """
     case.call()
     count = max(round(ROUND_S * 1e6 / (_cost_us(case.call, 1) + 50)), 4)
     with Graph() as graph, Network(graph, "bench") as net:

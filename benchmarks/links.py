@@ -1,6 +1,7 @@
 """The same requests and events over Meshfold, nats-py and zenoh, between the benchmark and a second process.
 
-The second process answers each request with its value, and notes how long each event took. Both read the same monotonic clock.
+The second process answers each request with its value, and notes how long each event took.
+Both read the same monotonic clock.
 """
 
 from __future__ import annotations
@@ -168,6 +169,9 @@ async def _serve(context: Path, zenoh_port: int, names: list[str]) -> None:
 
 
 def main() -> None:
-    """Run the second process. It answers each line on its standard input with the times of the events since the last."""
+    """Run the second process.
+
+    It answers each line on its standard input with the times of the events since the last.
+    """
     context, zenoh_port, *names = sys.argv[1:]
     asyncio.run(_serve(Path(context), int(zenoh_port), names))

@@ -97,7 +97,9 @@ def capacitor(items: int) -> float:
 
 
 def capacitor_demand(items: int) -> float:
-    """Publish floats one by one into a capacitor that keeps the newest; each tenth is followed by a demand."""
+    """Publish floats one by one into a capacitor that keeps the newest;
+    each tenth is followed by a demand.
+    """
     graph = Graph()
     source = _route("source")
     sink = _route("sink")

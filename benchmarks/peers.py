@@ -1,7 +1,8 @@
 """Other libraries doing the same work in the same run, where they are installed.
 
-None of them is a dependency: what cannot be imported is named in one line and left out. Each works as its documents say it is
-used; where one has no per-event entry, a replay of a prepared array stands beside the batched case.
+None of them is a dependency: what cannot be imported is named in one line and left out. Each works as
+its documents say it is used; where one has no per-event entry, a replay of a prepared array stands
+beside the batched case.
 """
 
 from __future__ import annotations

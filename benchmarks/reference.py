@@ -1,7 +1,7 @@
 """The reference and the runner.
 
-The reference is a list of three lambdas applied to n floats. Machines differ and share their cores, so absolute figures
-drift by a factor of two where ratios hold.
+The reference is a list of three lambdas applied to n floats.
+Machines differ and share their cores, so absolute figures drift by a factor of two where ratios hold.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ def reference(items: int = REFERENCE_ITEMS, clock: Callable[[], float] = perf_co
     return items / (clock() - begin)
 
 
-#: Of the servers of all benchmarks, also those of peers, so that the results depend little on the disk. `durable.py` measures `always`.
+#: Of the servers of all benchmarks, also those of peers, so that the results depend little on the disk.
+#: `durable.py` measures `always`.
 SYNC_INTERVAL = "1s"
 
 
@@ -90,7 +91,9 @@ class Result:
 
 
 def run_cases(cases: Iterable[Case], *, quick: bool = False, runs: int = 5) -> list[Result]:
-    """Measure each case `runs` times (once with `quick`, a twentieth of the size), reference before and after."""
+    """Measure each case `runs` times (once with `quick`, a twentieth of the size),
+    reference before and after.
+    """
     results: list[Result] = []
     for case in cases:
         items = max(1, case.items // QUICK_DIVISOR) if quick else case.items

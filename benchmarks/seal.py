@@ -1,6 +1,7 @@
 """Sealing, opening, deciding: what the package `security` costs, each beside what it is made of.
 
-No network and no disk. Sender and reader are two parties in this process, so the whole path counts both sides' work.
+No network and no disk. Sender and reader are two parties in this process,
+so the whole path counts both sides' work.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Links between sites: a backlog on a slow line, and the bytes of a trickle and of silence.
 
-Four edges run at once, each behind a line of its own, in a new network namespace. All options of the links are the defaults, apart from
-one priority. It takes about five minutes, and mostly waits.
+Four edges run at once, each behind a line of its own, in a new network namespace. All options of the links
+are the defaults, apart from one priority. It takes about five minutes, and mostly waits.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ DELAYED_LEVELS = mf.route("sensor/water/level", float, keep="1d", delay="1m")
 
 
 class Line:
-    """The way to the relay at `url`. A packet comes back with its two addresses swapped, so one device is both ends."""
+    """The way to the relay at `url`.
+
+    A packet comes back with its two addresses swapped, so one device is both ends.
+    """
 
     def __init__(self, number: int, shape: Shape) -> None:
         self.url = f"nats://10.79.{number}.2:{PORT}"
@@ -186,7 +189,10 @@ async def _measure(folder: Path, *, quick: bool) -> list[Result]:
 
 
 def run_sites(*, quick: bool) -> tuple[list[Result], list[str]]:
-    """Return the figures, or a line that says why there are none. With `quick` they say little, because nothing settles."""
+    """Return the figures, or a line that says why there are none.
+
+    With `quick` they say little, because nothing settles.
+    """
     if not (shutil.which("ip") and shutil.which("unshare") and os.access("/dev/net/tun", os.W_OK)):
         return [], ["links are not measured: that needs Linux with unshare, iproute2 and /dev/net/tun"]
     command = ["unshare", "-rn", sys.executable, "-m", "benchmarks.sites", *["--quick"] * quick]

@@ -1,7 +1,9 @@
-"""The time of a takeover: from the end of a frozen node's leases until a reader has outputs of all its tasks again.
+"""The time of a takeover: from the end of a frozen node's leases until a reader has outputs of all
+its tasks again.
 
-The nodes are threads of this process, with a real server. The state is a window for each of 1,000 keys. On a cluster, the server that leads
-the stream is killed as well, and the time counts from the first write that the stream accepts again.
+The nodes are threads of this process, with a real server. The state is a window for each of 1,000 keys. On a
+cluster, the server that leads the stream is killed as well, and the time counts from the first write that the
+stream accepts again.
 """
 
 from __future__ import annotations
@@ -99,7 +101,9 @@ def _kill(server: EmbeddedServer) -> None:
 
 
 def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
-    """Return the milliseconds of one takeover: of a pipeline, or of one of two nodes with so many partitions."""
+    """Return the milliseconds of one takeover: of a pipeline,
+    or of one of two nodes with so many partitions.
+    """
     with (
         tempfile.TemporaryDirectory() as folder,
         LocalMesh(Path(folder), sync_interval=SYNC_INTERVAL) as mesh,

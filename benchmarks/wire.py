@@ -1,7 +1,7 @@
 """Edge to hub over a real nats-server: two processes, sealed, counted where the events are of use.
 
-The edge is a child process (`benchmarks/edge.py`) that publishes when told; the hub is this one. Losses are not hidden: they fail
-the run.
+The edge is a child process (`benchmarks/edge.py`) that publishes when told; the hub is this one.
+Losses are not hidden: they fail the run.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 unshare -rn python -m integration.five_edges SECONDS FOLDER
 
-Each edge is a process with a mesh of its own, in a network namespace behind a shaped line. The relay and the centre are in this namespace.
+Each edge is a process with a mesh of its own, in a network namespace behind a shaped line.
+The relay and the centre are in this namespace.
 """
 
 from __future__ import annotations

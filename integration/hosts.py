@@ -1,6 +1,8 @@
-"""`Host`: a machine with a network, users, `/etc`, `/usr/local/bin` and `/var/lib` of its own, on which units can be installed and run.
+"""`Host`: a machine with a network, users, `/etc`, `/usr/local/bin` and `/var/lib` of its own, on which units
+can be installed and run.
 
-It has no systemd. A stand-in for `systemctl` notes what it is asked, and the host starts the command of a unit as the unit's user.
+It has no systemd. A stand-in for `systemctl` notes what it is asked, and the host starts the command of a
+unit as the unit's user.
 """
 
 from __future__ import annotations
@@ -22,7 +24,10 @@ CHECKOUT = Path(__file__).parents[1]
 
 
 def _open_to_all_users(needed: list[Path], scratch: Path) -> list[list[object]]:
-    """Return the commands that make folders reachable, such as a Python in `/root`. The rest of a closed folder is hidden."""
+    """Return the commands that make folders reachable, such as a Python in `/root`.
+
+    The rest of a closed folder is hidden.
+    """
     hidden = {
         path: closed for path in needed for closed in path.parents if not closed.stat().st_mode & stat.S_IXOTH
     }

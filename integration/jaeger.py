@@ -1,7 +1,8 @@
 """Starts a real Jaeger 2 for a test, on free ports, and reads traces from its query API.
 
-The binary is the one in `MESHFOLD_TEST_JAEGER`, `jaeger` on the PATH, or the one that `tools/build_jaeger.sh` has cached. If
-there is none, the test is skipped, and fails if `CI` is set. The message names the command that builds Jaeger.
+The binary is the one in `MESHFOLD_TEST_JAEGER`, `jaeger` on the PATH, or the one that `tools/build_jaeger.sh`
+has cached. If there is none, the test is skipped, and fails if `CI` is set. The message names the command
+that builds Jaeger.
 """
 
 from __future__ import annotations
@@ -70,7 +71,10 @@ class JaegerSpan:
 
 
 class JaegerServer:
-    """A context manager that runs Jaeger. Nodes send spans to `otlp_url`, and `query_url` is the address of the query API."""
+    """A context manager that runs Jaeger.
+
+    Nodes send spans to `otlp_url`, and `query_url` is the address of the query API.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._binary = find_jaeger()
@@ -154,7 +158,10 @@ class JaegerServer:
         return _spans(found["data"][0]) if found and found["data"] else []
 
     def find(self, service: str, **tags: str) -> list[list[JaegerSpan]]:
-        """Return the traces with a span of the service that has these tags. Write `_` for each dot in the name of a tag."""
+        """Return the traces with a span of the service that has these tags.
+
+        Write `_` for each dot in the name of a tag.
+        """
         wanted = {name.replace("_", "."): value for name, value in tags.items()}
         query = {"service": service, "tags": json.dumps(wanted), "limit": "20", "lookback": "1h"}
         found = self._get(f"/api/traces?{urllib.parse.urlencode(query)}")

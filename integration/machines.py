@@ -1,4 +1,6 @@
-"""Simulated machines for tests: each one has its own files and contexts, and optionally its own network namespace."""
+"""Simulated machines for tests: each one has its own files and contexts,
+and optionally its own network namespace.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,10 @@ PAUSE_MAX_S = 2.0
 
 
 def wait_for(condition: Callable[[], Any], what: Callable[[], str]) -> Any:
-    """Wait until `condition` returns a true value, and return it. `what` describes the state for the error message."""
+    """Wait until `condition` returns a true value, and return it.
+
+    `what` describes the state for the error message.
+    """
     deadline = time.monotonic() + RUN_S
     while time.monotonic() < deadline:
         begun = time.monotonic()

@@ -1,7 +1,9 @@
-"""`MovingClock`: lets days pass for real processes, including a NATS server. It needs Linux on x86-64 and a C compiler.
+"""`MovingClock`: lets days pass for real processes, including a NATS server.
 
-Python gets a library by LD_PRELOAD. The server is a static Go program that calls the kernel's vDSO directly, so `clock_gettime` is
-replaced in its own copy of that page, before its first instruction.
+It needs Linux on x86-64 and a C compiler.
+
+Python gets a library by LD_PRELOAD. The server is a static Go program that calls the kernel's vDSO directly,
+so `clock_gettime` is replaced in its own copy of that page, before its first instruction.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ asyncio.BaseEventLoop.time = lambda loop: time.clock_gettime(time.CLOCK_BOOTTIME
 
 
 class MovingClock:
-    """The clock of all Python processes that have its `environ`, and of one server. At a step, each timer that is due fires once."""
+    """The clock of all Python processes that have its `environ`, and of one server.
+
+    At a step, each timer that is due fires once.
+    """
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir()

@@ -1,4 +1,6 @@
-"""A mirror of the official releases of nats-server in a folder, from which `tools/download_nats.sh` downloads."""
+"""A mirror of the official releases of nats-server in a folder,
+from which `tools/download_nats.sh` downloads.
+"""
 
 from __future__ import annotations
 

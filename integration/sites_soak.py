@@ -2,9 +2,9 @@
 
 unshare -rn python integration/sites_soak.py --sites 3 --seconds 600 --rate 1000
 
-Each site is a process with its own namespace and server. The relay is in this namespace. Packets pass through this process, which
-delays them and loses 1 %. One site is cut off and returns with another address. The relay is killed, and a client of it repeats and
-changes messages.
+Each site is a process with its own namespace and server. The relay is in this namespace. Packets pass through
+this process, which delays them and loses 1 %. One site is cut off and returns with another address. The relay
+is killed, and a client of it repeats and changes messages.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Wrong input leads to a one-line message with the problem and the solution, and to the right exit code. Nothing is changed."""
+"""Wrong input leads to a one-line message with the problem and the solution, and to the right exit code.
+
+Nothing is changed.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,9 @@ def meshfold(tmp_path: Path) -> Callable[..., subprocess.CompletedProcess[str]]:
 
 
 def refused(answer: subprocess.CompletedProcess[str], code: int, *named: str) -> None:
-    """Check that a command printed one line on stderr with these texts and nothing on stdout, and the exit code."""
+    """Check that a command printed one line on stderr with these texts and nothing on stdout,
+    and the exit code.
+    """
     assert answer.returncode == code, answer.stderr
     assert answer.stdout == ""
     assert len(answer.stderr.strip().splitlines()) == 1, answer.stderr

@@ -1,4 +1,6 @@
-"""Every public command has an example in its help, and prints one JSON document with the documented fields for `--json`."""
+"""Every public command has an example in its help,
+and prints one JSON document with the documented fields for `--json`.
+"""
 
 from __future__ import annotations
 
@@ -242,7 +244,9 @@ TESTED_BY_THEIR_OWNERS = frozenset(
 
 
 def kept_out(answer: subprocess.CompletedProcess[str]) -> None:
-    """Check that a retired node is refused by the members at once, and by the NATS server after its login was revoked there."""
+    """Check that a retired node is refused by the members at once,
+    and by the NATS server after its login was revoked there.
+    """
     assert answer.returncode == 3, answer.stderr
     assert "grant" in answer.stderr or "it was retired" in answer.stderr
     assert answer.stdout == ""

@@ -1,4 +1,6 @@
-"""Five edges behind shaped lines, with real processes. MESHFOLD_TEST_EDGES_S sets for how many seconds they publish.
+"""Five edges behind shaped lines, with real processes.
+
+MESHFOLD_TEST_EDGES_S sets for how many seconds they publish.
 
 It needs unshare, iproute2 and /dev/net/tun.
 """

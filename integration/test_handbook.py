@@ -1,6 +1,9 @@
-"""Runs the commands of docs/operate on hosts that are network namespaces. They have real users, and no systemd.
+"""Runs the commands of docs/operate on hosts that are network namespaces.
 
-If MESHFOLD_TEST_PREVIOUS names a checkout of the previous version after `make bootstrap`, the hosts start with that version.
+They have real users, and no systemd.
+
+If MESHFOLD_TEST_PREVIOUS names a checkout of the previous version after `make bootstrap`,
+the hosts start with that version.
 """
 
 from __future__ import annotations
@@ -67,7 +70,10 @@ def section_of(page: str, section: str) -> str:
 
 
 def commands_in(text: str) -> list[tuple[str, str, str]]:
-    """Return the host, the prompt and the line of each command. The host is empty for a command that runs on each one."""
+    """Return the host, the prompt and the line of each command.
+
+    The host is empty for a command that runs on each one.
+    """
     blocks = "".join(re.findall(r"```console\n(.*?)```", text, re.DOTALL))
     commands = re.findall(r"^([a-e]?|clone)([$#]) (.*)$", blocks, re.MULTILINE)
     assert commands and len(commands) == len(blocks.splitlines())
@@ -91,7 +97,8 @@ class Plant:
             hardware = f"02:00:00:00:00:0{number}"
             ip(f"netns add {space}")
             ip(
-                f"-n {self._switch} link add to-{name} type veth peer name wire address {hardware} netns {space}"
+                f"-n {self._switch} link add to-{name} type veth peer name wire address {hardware}"
+                f" netns {space}"
             )
             for command in (f"addr add 10.78.0.{number}/24 dev wire", "link set wire up", "link set lo up"):
                 ip(f"-n {space} {command}")
@@ -103,7 +110,8 @@ class Plant:
         for name in "bc":
             self.run(name, "#", "meshfold new app")
             self.run(name, "#", "mv app /var/lib/app")
-        # Host b has a disk of its own, with a little more space than `status` asks for, and host c a clock of its own.
+        # Host b has a disk of its own, with a little more space than `status` asks for,
+        # and host c a clock of its own.
         self.run("b", "#", "mount --mkdir -t tmpfs -o size=320m,mode=755 disk /var/lib/meshfold")
         source = Path(__file__).with_name("wrong_clock.c")
         self.run("c", "#", f"cc -shared -fPIC -o /var/lib/clock.so {source}")

@@ -1,4 +1,6 @@
-"""Health checks of real processes: of a node while its NATS server is killed and restarted, and of `meshfold up`."""
+"""Health checks of real processes: of a node while its NATS server is killed and restarted,
+and of `meshfold up`.
+"""
 
 from __future__ import annotations
 

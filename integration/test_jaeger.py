@@ -29,7 +29,9 @@ def jaeger(tmp_path: Path) -> Iterator[JaegerServer]:
 
 @pytest.fixture
 def events(jaeger: JaegerServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str]]:
-    """The (event id, trace id) of the published event, of the event derived from it, and of an event with two causes."""
+    """The (event id, trace id) of the published event, of the event derived from it,
+    and of an event with two causes.
+    """
     monkeypatch.setenv("MESHFOLD_CONTEXTS", str(tmp_path / "contexts"))
     environment = {**os.environ, "OTEL_EXPORTER_OTLP_ENDPOINT": jaeger.otlp_url}
     command = [sys.executable, str(APP)]

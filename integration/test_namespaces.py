@@ -1,7 +1,8 @@
 """Three machines, each in its own network namespace: two nodes, and a NATS server between them.
 
-`init`, `invite`, `join` and `node run` lead to the same encrypted routes as `up`, and somebody who listens on the server's
-network can read nothing. The tests need root and iproute2. Without them, they are skipped, and fail if `CI` is set.
+`init`, `invite`, `join` and `node run` lead to the same encrypted routes as `up`, and somebody who listens on
+the server's network can read nothing. The tests need root and iproute2. Without them, they are skipped, and
+fail if `CI` is set.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ BROKER = "10.77.0.1"
 HUB = "10.77.0.2"
 EDGE = "10.77.0.3"
 
-#: A program that reads every packet in its network namespace until SIGTERM. Then it prints the number of bytes, and how often
-#: each text occurred.
+#: A program that reads every packet in its network namespace until SIGTERM.
+#: Then it prints the number of bytes, and how often each text occurred.
 SNIFFER = """
 import json, signal, socket, sys
 texts = [text.encode() for text in sys.argv[1:]]
@@ -149,7 +150,8 @@ def test_two_machines_and_a_broker_give_the_sealed_routes_of_up(
     )
     assert len(rows) >= 12
     assert all(row["unexplained"] == 0 for row in rows.values())
-    # Commands on the hub's machine run as the operator, and those on the edge's machine as the node that has joined there.
+    # Commands on the hub's machine run as the operator,
+    # and those on the edge's machine as the node that has joined there.
     assert {node["name"] for node in hub.ask("status")["nodes"]} == {"hub", "edge-1"}
     assert {node["name"] for node in edge.ask("status")["nodes"]} == {"hub", "edge-1"}
     event = hub.ask("route", "latest", "edge-1/host/memory")

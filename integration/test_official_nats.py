@@ -1,4 +1,6 @@
-"""Every way to deploy gets the same official release of nats-server, and the handbook verifies its download."""
+"""Every way to deploy gets the same official release of nats-server,
+and the handbook verifies its download.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A mesh with NATS servers of the user: without authentication, with a login, with TLS, as a cluster, and not reachable."""
+"""A mesh with NATS servers of the user: without authentication, with a login, with TLS, as a cluster,
+and not reachable.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ def started() -> Iterator[list[Any]]:
 
 
 class Site:
-    """Two machines with a NATS server of the user: a hub that reads, and an edge node that publishes telemetry."""
+    """Two machines with a NATS server of the user:
+    a hub that reads, and an edge node that publishes telemetry.
+    """
 
     def __init__(
         self, folder: Path, started: list[Any], url: str, environ: dict[str, str] | None = None

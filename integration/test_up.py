@@ -1,4 +1,6 @@
-"""`meshfold up` runs a complete encrypted mesh with real telemetry of this machine, and survives kills and interrupts."""
+"""`meshfold up` runs a complete encrypted mesh with real telemetry of this machine,
+and survives kills and interrupts.
+"""
 
 from __future__ import annotations
 
@@ -248,7 +250,8 @@ def test_ctrl_c_at_any_moment_of_the_start_leaves_nothing(
     process.ctrl_c()
     until(lambda: process.process.poll() is not None or "ready in" in process.errors(), "its end")
     if process.process.poll() is None and children == 0:
-        # Python loses about one in a hundred signals while it starts, before it runs our code. So send it again.
+        # Python loses about one in a hundred signals while it starts, before it runs our code.
+        # So send it again.
         process.ctrl_c()
     code, _ = process.finish()
     assert process.leftovers() == []

@@ -1,4 +1,7 @@
-"""Real processes and a real server run for three years, in steps of 20 days. Nobody gives a command that changes anything."""
+"""Real processes and a real server run for three years, in steps of 20 days.
+
+Nobody gives a command that changes anything.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,8 @@ _FIRES: Final[dict[str, Callable[[Sample, float], bool]]] = {
     "meshfold_credential_expiry_timestamp_seconds": lambda sample, now_s: sample.value - now_s < 7 * DAY_S,
     "meshfold_members": lambda sample, now_s: sample.labels["state"] == "silent" and sample.value > 0,
 }
-#: The other alerts fire when these rise. That is not checked across a step, which makes frames on their way 20 days old.
+#: The other alerts fire when these rise. That is not checked across a step,
+#: which makes frames on their way 20 days old.
 _COUNTERS: Final = ("meshfold_route_dropped_total", "meshfold_queue_dropped_total", "meshfold_rejected_total")
 
 

@@ -1,6 +1,9 @@
-"""The two processes of the Jaeger test: `python tracing_app.py edge|hub`. They print a line when they are ready.
+"""The two processes of the Jaeger test: `python tracing_app.py edge|hub`.
 
-The edge shares a value, and reads the mean that the hub derives from it. So one trace covers the way there and back.
+They print a line when they are ready.
+
+The edge shares a value, and reads the mean that the hub derives from it.
+So one trace covers the way there and back.
 """
 
 from __future__ import annotations

@@ -119,7 +119,10 @@ class Event(Generic[_T_co]):
         """The route on which the event was published."""
     @property
     def site(self) -> str | None:
-        """The name of the site at which the event was published, as its signatures prove. None for an event of this site."""
+        """The name of the site at which the event was published, as its signatures prove.
+
+        None for an event of this site.
+        """
     @property
     def value(self) -> _T_co:
         """The decoded value.
@@ -380,13 +383,14 @@ class GraphBase:
     ) -> Event[_T]:
         """Publish a value on a route and return its event.
 
-        When this returns, the event has its number and is retained, and all observers without a queue have been called. Every
-        reader gets the values of a route in the order they were published. If a reader with the overflow rule `block` is
-        full, this waits until there is room. Inside an observer it raises `WouldBlock` instead.
+        When this returns, the event has its number and is retained, and all observers without a queue have
+        been called. Every reader gets the values of a route in the order they were published. If a reader
+        with the overflow rule `block` is full, this waits until there is room. Inside an observer it raises
+        `WouldBlock` instead.
 
         :param r: the route; its schema defines which values are valid
-        :param envelope: optional fields of the event: `time` (ns), `key`, `parents`, `taints` and the other fields of
-            `Envelope`
+        :param envelope: optional fields of the event:
+            `time` (ns), `key`, `parents`, `taints` and the other fields of `Envelope`
         :raises EncodeError: if the value does not fit the schema; nothing was published
         :raises QueueFull: if a reader with the overflow rule `reject` is full; nothing was published
         :raises WouldBlock: if this would have to wait inside an observer
@@ -405,7 +409,9 @@ class GraphBase:
     def latest(self, r: Route[_T]) -> Event[_T] | None:
         """Return the newest retained event of a route, or None if there is none."""
     def advance(self) -> int | None:
-        """Run the operators whose deadline has passed. Call this after you move a clock that you passed to the graph.
+        """Run the operators whose deadline has passed.
+
+        Call this after you move a clock that you passed to the graph.
 
         Return the time of the next deadline in ns of that clock, or None if no operator waits for time.
         """
@@ -414,7 +420,10 @@ class GraphBase:
 
 @final
 class EdgeCounters:
-    """The counters of one edge: `offered = delivered + sum(dropped) + pending`. `replayed` is counted separately."""
+    """The counters of one edge: `offered = delivered + sum(dropped) + pending`.
+
+    `replayed` is counted separately.
+    """
 
     def __new__(
         cls,

@@ -1,4 +1,7 @@
-"""Write the reference of the Python API from the docstrings, as Markdown that needs no build. `--check` only compares."""
+"""Write the reference of the Python API from the docstrings, as Markdown that needs no build.
+
+`--check` only compares.
+"""
 
 from __future__ import annotations
 
@@ -161,7 +164,8 @@ def pages() -> dict[str, str]:
     texts = {"index.md": "# Python API\n\nWritten from the docstrings by `tools/api_pages.py`.\n\n"}
     everyday = ", ".join(f"`{name}`" for name in importlib.import_module("meshfold").__all__)
     texts["index.md"] += (
-        f"`import meshfold as mf` has `mf.__version__` and the everyday names of these packages: {everyday}.\n\n"
+        "`import meshfold as mf` has `mf.__version__` and the everyday names of these packages:"
+        f" {everyday}.\n\n"
     )
     for package, things in packages().items():
         file = f"{package.removeprefix('meshfold.')}.md"

@@ -5,8 +5,8 @@
     python -m tools.chaos growth --rounds 50    grow from 1 to 3 to 5 voters and back, while voters are killed
     python -m tools.chaos failover --rounds 20  kill a voter, and measure until the mesh works again
 
-It prints a JSON document. The exit code is 1 if a check failed; the folder with the logs is kept then. The seed repeats the
-choices, but not the timing. `chaos_workloads.py` has the load and its checks.
+It prints a JSON document. The exit code is 1 if a check failed; the folder with the logs is kept then.
+The seed repeats the choices, but not the timing. `chaos_workloads.py` has the load and its checks.
 """
 
 from __future__ import annotations
@@ -96,7 +96,10 @@ class Faults:
             os.kill(pid, signal.SIGCONT)
 
     async def disconnect(self, name: str, *, only_routes: bool = False) -> None:
-        """Cut the connections of a node or a server. With `only_routes`, the server keeps its clients, so the mesh splits."""
+        """Cut the connections of a node or a server.
+
+        With `only_routes`, the server keeps its clients, so the mesh splits.
+        """
         silently = self._chance.random() < 0.5
         with contextlib.ExitStack() as stack:
             for link in self._mesh.network.links(name, only_routes=only_routes):
@@ -233,7 +236,10 @@ async def chaos(faults: Faults, checks: Checks, seconds: float) -> None:
 
 
 async def growth(mesh: ChaosMesh, faults: Faults, chance: random.Random, rounds: int) -> None:
-    """Grow to five voters and shrink to a random one of them. During one change in four, a voter is killed."""
+    """Grow to five voters and shrink to a random one of them.
+
+    During one change in four, a voter is killed.
+    """
     faults.long_share = 0.0
     names = ["v1", *[await mesh.add_spare() for _ in range(4)]]
     for number in range(1, rounds + 1):
@@ -247,7 +253,10 @@ async def growth(mesh: ChaosMesh, faults: Faults, chance: random.Random, rounds:
 
 
 async def failover(mesh: ChaosMesh, driver: Node, rounds: int) -> dict[str, Any]:
-    """Kill the leader and a follower in turn. Return the ms until a join, a grant, a key rotation and a login have succeeded."""
+    """Kill the leader and a follower in turn.
+
+    Return the ms until a join, a grant, a key rotation and a login have succeeded.
+    """
     times: dict[str, list[float]] = defaultdict(list)
 
     async def measure(what: str, began_s: float, work: Awaitable[object]) -> None:

@@ -1,7 +1,7 @@
 """The workload `durable` of `chaos.py`: no acknowledged event is lost, and none is processed twice.
 
-`source` stores numbers at least once. `relay` numbers them in a stateful operator, effectively once. The driver reads both routes
-during the run, and a new node reads them from the beginning afterwards.
+`source` stores numbers at least once. `relay` numbers them in a stateful operator, effectively once.
+The driver reads both routes during the run, and a new node reads them from the beginning afterwards.
 """
 
 from __future__ import annotations
@@ -61,7 +61,9 @@ async def _share(node: Node) -> Bridge:
 
 
 async def source(node: Node, stop: asyncio.Event) -> None:
-    """Publish while the file `store` exists, and write down how many events have reached the level `queued`."""
+    """Publish while the file `store` exists, and write down how many events have reached the
+    level `queued`.
+    """
     bridge = await _share(node)
     run = _next_run()
     count = 0

@@ -1,4 +1,6 @@
-"""The mesh of `chaos.py`: servers, and nodes that each have their own process, folder and connection, which can be cut."""
+"""The mesh of `chaos.py`: servers, and nodes that each have their own process, folder and connection,
+which can be cut.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,8 @@ from tools.chaos_network import Network
 WAIT_S: Final = 180.0
 VOTER_APP: Final = "chaos_workloads:note_terms"
 
-# Nodes are forked from a process that has done their imports. Otherwise these take most of the processor time of a run.
+# Nodes are forked from a process that has done their imports.
+# Otherwise these take most of the processor time of a run.
 _FORKS: Final = multiprocessing.get_context("forkserver")
 _PRELOADED: Final = (
     "ops.cli.app",
@@ -235,7 +238,9 @@ class ChaosMesh:
         return grant
 
     def terms(self) -> list[tuple[int, float, str]]:
-        """(term, time of the monotonic clock, voter) for each time that a voter found itself leading, by term."""
+        """(term, time of the monotonic clock, voter) for each time that a voter found itself
+        leading, by term.
+        """
         rows = [
             (*line.split(), path.stem)
             for path in self.folder.glob("*.terms")

@@ -19,7 +19,10 @@ from meshfold_ops.deploy.systemd import CLUSTER_OPTIONS
 
 
 class _End(asyncio.Protocol):
-    """One socket of a proxied connection. It reads only while the link is up and the other socket takes bytes."""
+    """One socket of a proxied connection.
+
+    It reads only while the link is up and the other socket takes bytes.
+    """
 
     def __init__(self, link: Link, other: _End | None = None) -> None:
         self._link = link
@@ -121,7 +124,8 @@ class Link:
 class Network:
     """The servers `s1`, `s2` and so on. Several form a cluster.
 
-    A server has new ports after each start, because another program may have taken the old ones. The links keep their addresses.
+    A server has new ports after each start, because another program may have taken the old ones.
+    The links keep their addresses.
     """
 
     def __init__(self, folder: Path, accounts: BrokerAccounts, servers: int) -> None:

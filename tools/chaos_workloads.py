@@ -1,6 +1,7 @@
 """What runs while `chaos.py` causes faults, and what must hold afterwards.
 
-To add a workload, subclass `Workload` and add it to `WORKLOADS`. Apps run in processes of their own, in the folder of the run.
+To add a workload, subclass `Workload` and add it to `WORKLOADS`.
+Apps run in processes of their own, in the folder of the run.
 """
 
 from __future__ import annotations
@@ -52,7 +53,10 @@ class Workload(ABC):
 
     @abstractmethod
     async def finish(self, *, only_voters_failed: bool) -> tuple[dict[str, Any], list[str]]:
-        """End the load, after every fault was repaired. Return figures, and a sentence for each check that failed."""
+        """End the load, after every fault was repaired.
+
+        Return figures, and a sentence for each check that failed.
+        """
 
 
 def _write(name: str, document: object) -> None:
@@ -101,8 +105,9 @@ async def produce(node: Node, stop: asyncio.Event) -> None:
 class EventCounts:
     """Counts what a reader gets, independently of the mesh's own accounting.
 
-    The route has one key. So within an incarnation every event is newer than the one before, also one that was fetched again.
-    No order is promised between incarnations: a step back to an earlier one is reported, and does not fail the run.
+    The route has one key. So within an incarnation every event is newer than the one before, also one that
+    was fetched again. No order is promised between incarnations: a step back to an earlier one is reported,
+    and does not fail the run.
     """
 
     def __init__(self) -> None:
@@ -133,13 +138,17 @@ class EventCounts:
         self._counts[kind] += 1
         if self._counts[kind] <= EVIDENCE_MAX:
             texts = (
-                f"number {event.seq} of {event.incarnation.hex()} (value {event.value}, {' '.join(sorted(event.taints))})"
+                f"number {event.seq} of {event.incarnation.hex()} (value {event.value},"
+                f" {' '.join(sorted(event.taints))})"
                 for event in events
             )
             self._evidence.append(f"{time.strftime('%X')} {kind}: {' after '.join(texts)}")
 
     def report(self, attach_seq: Callable[[bytes, bytes], int]) -> dict[str, Any]:
-        """The figures. `retained` are the first events of incarnations that were published before the reader attached."""
+        """The figures.
+
+        `retained` are the first events of incarnations that were published before the reader attached.
+        """
         retained = sum(seq < attach_seq(*producer) for producer, seq in self._first_seqs.items())
         return self._counts | {"retained": retained, "evidence": self._evidence}
 
@@ -160,7 +169,10 @@ async def count_numbers(node: Node, stop: asyncio.Event) -> None:
 
 
 class Events(Workload):
-    """2,000 events a second to two readers. `witness` is never killed, so its accounting covers the whole run."""
+    """2,000 events a second to two readers.
+
+    `witness` is never killed, so its accounting covers the whole run.
+    """
 
     killable = ("producer", "reader")
 
@@ -225,7 +237,10 @@ def event_faults(reader: dict[str, Any], producer: dict[str, Any], lossless: boo
 
 
 class Decisions(Workload):
-    """Raises a counter in the control log. Each read must show the last acknowledged value, or one that was tried since."""
+    """Raises a counter in the control log.
+
+    Each read must show the last acknowledged value, or one that was tried since.
+    """
 
     KEY: Final = "app/driver/counter"
 

@@ -1,10 +1,11 @@
-"""Generate the table of the chart's values, and the schema of its value `config`, or check that they are up to date.
+"""Generate the table of the chart's values, and the schema of its value `config`,
+or check that they are up to date.
 
 python -m tools.chart_values          write docs/reference/chart-values.md, and `config` in values.schema.json
 python -m tools.chart_values --check  exit with 1 if one of them is outdated, or if a value has no description
 
-The table comes from the `# --` comments in helm/meshfold/values.yaml. The schema of `config` comes from the types of the node's
-settings, without those that the chart sets itself.
+The table comes from the `# --` comments in helm/meshfold/values.yaml.
+The schema of `config` comes from the types of the node's settings, without those that the chart sets itself.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ VALUES = Path("helm/meshfold/values.yaml")
 SCHEMA = Path("helm/meshfold/values.schema.json")
 TABLE = Path("docs/reference/chart-values.md")
 KEY = re.compile(r"^(?P<indent> *)(?P<key>[A-Za-z_][\w.-]*):(?:\s|$)")
-#: Settings that are not allowed in `config`, because the chart sets them from other values with environment variables.
+#: Settings that are not allowed in `config`, because the chart sets them from other values with
+#: environment variables.
 SET_BY_CHART = frozenset(
     ("name", "dir", "app", "read", "health_listen", "join_token_file", "nats", "creds", "nkey", "user")
     + ("password_file", "token_file", "ca", "cert", "key", "temporary_state")

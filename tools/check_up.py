@@ -1,4 +1,6 @@
-"""Check the JSON document that `meshfold up` prints. Writes one line for each check, and exits with 1 if one fails.
+"""Check the JSON document that `meshfold up` prints.
+
+Writes one line for each check, and exits with 1 if one fails.
 
 python -m tools.check_up [--short] FILE
 
@@ -52,7 +54,9 @@ def named_refusals(document: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 def whole_trace(trace: Any) -> tuple[bool, str]:
-    """Return whether the trace of a derived event covers both nodes and contains the parent of every span, and a description."""
+    """Return whether the trace of a derived event covers both nodes and contains the parent of every span,
+    and a description.
+    """
     spans = trace.get("spans", []) if isinstance(trace, dict) else []
     ids = {span.get("span_id") for span in spans}
     services = sorted({str(span.get("service")) for span in spans})

@@ -1,7 +1,7 @@
 """Add up the results of the test stages of .ci/run: python -m tools.ci_summary FOLDER
 
-Reads every JUnit file (*.xml) and every log of cargo (*.log) in the folder. Prints the test files that took longest, each skipped
-test with its reason, and then `N passed, N failed`.
+Reads every JUnit file (*.xml) and every log of cargo (*.log) in the folder.
+Prints the test files that took longest, each skipped test with its reason, and then `N passed, N failed`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ def outcome(case: ElementTree.Element) -> str:
 def count(folder: Path) -> tuple[int, int, list[str]]:
     """Return how many tests passed and failed, and a line for each skipped test.
 
-    A test that ran in several stages counts once: as failed if it failed in one, as skipped if it ran in none.
+    A test that ran in several stages counts once:
+    as failed if it failed in one, as skipped if it ran in none.
     """
     outcomes: dict[str, str] = {}
     for path in sorted(folder.glob("*.xml")):

@@ -1,4 +1,7 @@
-"""Measure the processor time of `meshfold ui` and of the browser, with a view of a large mesh open. Prints one JSON document."""
+"""Measure the processor time of `meshfold ui` and of the browser, with a view of a large mesh open.
+
+Prints one JSON document.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,9 @@ async def fill(stack: contextlib.AsyncExitStack, mesh: LocalMesh, options: argpa
 
 
 async def sample(page: Page, console: psutil.Process, seconds: int) -> dict[str, float]:
-    """Return the shares of a core in percent, the updates per second, and the median age of the oldest figure at the top of the page."""
+    """Return the shares of a core in percent, the updates per second, and the median age of the oldest figure
+    at the top of the page.
+    """
     browser = [child for child in psutil.Process().children(recursive=True) if "chrom" in child.name()]
     await page.evaluate("ages.length = 0")
     begun = time.monotonic()

@@ -3,8 +3,8 @@
 python -m tools.examples          write the tables
 python -m tools.examples --check  exit with 1 if a table is outdated
 
-The description comes from the docstring of each example, or from the first comment of its run.sh. The text after "Needs:" says
-what the example needs.
+The description comes from the docstring of each example, or from the first comment of its run.sh.
+The text after "Needs:" says what the example needs.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """Run the fuzz targets. `--quick` runs each target for 15 s, and `--seconds N` for N seconds.
 
-Each input is a valid one with random changes. An input that is refused in a new way is kept and changed further, so the fuzzer
-also reaches later checks. If an input causes an unexpected error, it is written to a file together with the traceback and the
-seed, and the exit code is 1.
+Each input is a valid one with random changes. An input that is refused in a new way is kept and changed
+further, so the fuzzer also reaches later checks. If an input causes an unexpected error, it is written to a
+file together with the traceback and the seed, and the exit code is 1.
 
-`--quick` always uses the same seed, so that the result does not depend on luck. Use `--seconds` to search with a new seed.
+`--quick` always uses the same seed, so that the result does not depend on luck.
+Use `--seconds` to search with a new seed.
 """
 
 from __future__ import annotations
@@ -73,7 +74,10 @@ def changed(data: bytes, corpus: list[bytes], rng: random.Random) -> bytes:
 
 
 def fuzz(target: Target, seconds: float, seed: int) -> tuple[int, int, str]:
-    """Run one target. Returns the number of inputs, the number of different results, and the error that was found, if any."""
+    """Run one target.
+
+    Returns the number of inputs, the number of different results, and the error that was found, if any.
+    """
     rng = random.Random(seed)
     corpus = list(target.seeds)
     ways = {target.run(data) for data in corpus}

@@ -1,4 +1,5 @@
-"""Generate docs/contributing/hostile.md from docs/contributing/hostile.toml and the markers of the tests, or check it.
+"""Generate docs/contributing/hostile.md from docs/contributing/hostile.toml and the markers of the
+tests, or check it.
 
 python -m tools.hostile_rows                        write the table
 python -m tools.hostile_rows --check                exit with 1 if the table is outdated, or if a row has no test
@@ -42,7 +43,10 @@ class Row:
 
 
 def table(source: dict[str, Any], marked: list[Test]) -> dict[str, Row]:
-    """Return the rows by name, with the tests that always have to pass. Exits with a message if a test names a row that does not exist."""
+    """Return the rows by name, with the tests that always have to pass.
+
+    Exits with a message if a test names a row that does not exist.
+    """
     rows = {name: Row(name, **entry) for name, entry in source["rows"].items()}
     for test in marked:
         for name in test.rows:
@@ -50,7 +54,8 @@ def table(source: dict[str, Any], marked: list[Test]) -> dict[str, Row]:
                 continue
             if name not in rows:
                 raise SystemExit(
-                    f"hostile: {test.file}: {test.name} names {name}, which is not in docs/contributing/hostile.toml"
+                    f"hostile: {test.file}: {test.name} names {name},"
+                    " which is not in docs/contributing/hostile.toml"
                 )
             rows[name].tests.append(test)
     return rows

@@ -1,8 +1,8 @@
 """Count the elections of idle voters: `python -m tools.idle_voters --minutes 10 --disk-ms 100`.
 
-Idle voters should not hold elections, even on a busy machine or with a slow disk. Each group is a mesh with three voters, each in
-its own process, that gets no requests. The tool reads the term of each group once a minute. A higher term means that there was an
-election. The exit code is 1 if there was one.
+Idle voters should not hold elections, even on a busy machine or with a slow disk. Each group is a mesh with
+three voters, each in its own process, that gets no requests. The tool reads the term of each group once a
+minute. A higher term means that there was an election. The exit code is 1 if there was one.
 """
 
 from __future__ import annotations
@@ -116,7 +116,9 @@ def slow_disk(folder: Path, disk_ms: int) -> tuple[dict[str, str], Path]:
 
 
 def watch(groups: list[Group], first: list[int], outcome: Outcome, tell: Callable[[str], object]) -> None:
-    """Read the terms of the groups until the time is over, and count the elections since the terms in `first`."""
+    """Read the terms of the groups until the time is over,
+    and count the elections since the terms in `first`.
+    """
     begun = time.monotonic()
     while (left_s := outcome.seconds - (time.monotonic() - begun)) > 0:
         time.sleep(min(READ_EACH_S, left_s))

@@ -1,8 +1,10 @@
-"""Kill and pause three worker processes at random, and compare their outputs with those of an undisturbed run.
+"""Kill and pause three worker processes at random,
+and compare their outputs with those of an undisturbed run.
 
-`python -m tools.kill_workers work --kills 200` runs a pipeline with failover, partitioned windows and a partitioned join, and compares them
-with one graph in this process. `python -m tools.kill_workers queue --events 1000000` runs a queue with ten consumers, and checks that
-each job has one result. The exit code is 1 if anything is missing or repeated.
+`python -m tools.kill_workers work --kills 200` runs a pipeline with failover, partitioned windows and a
+partitioned join, and compares them with one graph in this process.
+`python -m tools.kill_workers queue --events 1000000` runs a queue with ten consumers, and checks that each
+job has one result. The exit code is 1 if anything is missing or repeated.
 """
 
 from __future__ import annotations
@@ -205,13 +207,15 @@ def run(
         workers = Workers(mode, mesh)
         try:
             both.feed(events // (kills + 1), chance)
-            # Each kill waits for most outputs of the round before it, so that it hits workers that have something to lose.
+            # Each kill waits for most outputs of the round before it,
+            # so that it hits workers that have something to lose.
             while killed < kills and both.wait_for(len(both.expected) - events // (kills + 1) // 4):
                 killed += 1
                 both.feed(events * (killed + 1) // (kills + 1), chance)
                 workers.disturb(chance)
                 say(
-                    f"seed {seed}, kill {killed} of {kills}: {len(both.got)} of {len(both.expected)} outputs\n"
+                    f"seed {seed}, kill {killed} of {kills}:"
+                    f" {len(both.got)} of {len(both.expected)} outputs\n"
                 )
             if killed == kills and both.wait_for(len(both.expected)):
                 # Repeated outputs would come with the last takeover.

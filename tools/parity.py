@@ -1,4 +1,5 @@
-"""Generate docs/contributing/parity.md from docs/contributing/parity.toml and the markers of the tests, or check it.
+"""Generate docs/contributing/parity.md from docs/contributing/parity.toml and the markers of the
+tests, or check it.
 
 python -m tools.parity                        write the table
 python -m tools.parity --check                exit with 1 if the table is outdated
@@ -134,7 +135,10 @@ def tests(root: Path = ROOT) -> Iterator[Test]:
 
 
 def table(source: dict[str, Any], marked: list[Test]) -> dict[str, Row]:
-    """Return the rows by key, with their tests. Exits with a message if a test names a row that does not exist."""
+    """Return the rows by key, with their tests.
+
+    Exits with a message if a test names a row that does not exist.
+    """
     rows = {key: Row(key, **entry) for key, entry in source["rows"].items()}
     for test in marked:
         for key in test.rows:
@@ -142,7 +146,8 @@ def table(source: dict[str, Any], marked: list[Test]) -> dict[str, Row]:
                 continue
             if key not in rows:
                 raise SystemExit(
-                    f"parity: {test.file}: {test.name} names {key}, which is not in docs/contributing/parity.toml"
+                    f"parity: {test.file}: {test.name} names {key},"
+                    " which is not in docs/contributing/parity.toml"
                 )
             rows[key].tests.append(test)
     return rows
@@ -181,8 +186,10 @@ def components() -> str:
     }
     covered, missing = (sum(len(names.split()) for names in group.values()) for group in (COVERED, MISSING))
     head = (
-        f"\n## Each template of reflow\n\nOf {len(imported) + covered + missing}, the importer maps {len(imported)}. "
-        f"{covered} are covered, and must be rebuilt by hand. {missing} are missing. Names are without `tpl_`.\n\n"
+        f"\n## Each template of reflow\n\nOf {len(imported) + covered + missing},"
+        f" the importer maps {len(imported)}. "
+        f"{covered} are covered, and must be rebuilt by hand. {missing} are missing."
+        " Names are without `tpl_`.\n\n"
         "| templates | state |\n|---|---|\n"
     )
     return head + "".join(f"| {', '.join(names)} | {state} |\n" for state, names in states.items())

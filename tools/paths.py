@@ -1,8 +1,9 @@
-"""Measure the cost of an event on each path through the engine, in ns of processor time: `python -m tools.paths`.
+"""Measure the cost of an event on each path through the engine, in ns of processor time:
+`python -m tools.paths`.
 
-Use a release build. `core/src/engine/path.rs` contains the table. The engine uses the cheapest path that is possible. The tool
-disables paths with features that exclude them: with a failure handler, events cannot be deferred; with declared taint bounds,
-every event is queued.
+Use a release build. `core/src/engine/path.rs` contains the table. The engine uses the cheapest path that is
+possible. The tool disables paths with features that exclude them: with a failure handler, events cannot be
+deferred; with declared taint bounds, every event is queued.
 """
 
 from __future__ import annotations

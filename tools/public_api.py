@@ -1,8 +1,9 @@
 """Write the list of public names, or check it with `--check`.
 
-The list has one line for each name, so that a review shows every name that is added or removed. Public names are those in the
-`__all__` of a module in src/meshfold: what a program constructs, calls, subclasses or catches. A type that programs only get from a call is
-*returned*. Its package imports it without listing it, so that it can be used in annotations.
+The list has one line for each name, so that a review shows every name that is added or removed. Public names
+are those in the `__all__` of a module in src/meshfold: what a program constructs, calls, subclasses or
+catches. A type that programs only get from a call is *returned*. Its package imports it without listing it,
+so that it can be used in annotations.
 """
 
 from __future__ import annotations

@@ -62,7 +62,8 @@ def rust(lists: dict[str, Any]) -> str:
     reasons = lists["drop_reasons"]
     out = [f"//! Every closed list the engine needs.\n//!\n//! {NOTE}\n"]
     out.append(
-        f"/// Names of all taints; a taint's bit is its position here.\npub const TAINTS: [&str; {len(taints)}] = ["
+        "/// Names of all taints; a taint's bit is its position here.\npub const TAINTS: [&str;"
+        f" {len(taints)}] = ["
     )
     out += [f'    "{value}",' for value in taints]
     out.append("];\n")
@@ -77,14 +78,16 @@ def rust(lists: dict[str, Any]) -> str:
     out.append("];\n")
     out.append("/// Why an accepted event is not delivered on an edge.")
     out.append(
-        "#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]\n#[repr(u8)]\npub enum DropReason {"
+        "#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]\n#[repr(u8)]\n"
+        "pub enum DropReason {"
     )
     for number, reason in enumerate(reasons):
         name = "".join(part.title() for part in reason.split("_"))
         out.append(f"    /// `{reason}`\n    {name} = {number},")
     out.append("}\n")
     out.append(
-        f"/// Names of all drop reasons; a reason's number is its position here.\npub const DROP_REASONS: [&str; {len(reasons)}] = ["
+        "/// Names of all drop reasons; a reason's number is its position here.\npub const DROP_REASONS:"
+        f" [&str; {len(reasons)}] = ["
     )
     out += [f'    "{reason}",' for reason in reasons]
     out.append("];\n")

@@ -2,7 +2,8 @@
 
 python -m tools.sample_fleet VANS SILENT
 
-The nodes and the console's survey are the real ones. They run in the simulation, so that hundreds need no fast machine.
+The nodes and the console's survey are the real ones.
+They run in the simulation, so that hundreds need no fast machine.
 """
 
 from __future__ import annotations

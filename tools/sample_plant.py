@@ -1,4 +1,6 @@
-"""A small plant for the screenshots and the browser tests: real nodes with simulated sensors, all in this process."""
+"""A small plant for the screenshots and the browser tests:
+real nodes with simulated sensors, all in this process.
+"""
 
 from __future__ import annotations
 
@@ -186,7 +188,9 @@ async def store_earlier_parts(press: Node) -> None:
 
 
 def pair_parts(net: Network) -> None:
-    """Start a network in which three masses wait for their volumes, and two parts for a printer that has failed."""
+    """Start a network in which three masses wait for their volumes,
+    and two parts for a printer that has failed.
+    """
 
     @actor
     def calibrate(raw: float) -> float:

@@ -52,7 +52,9 @@ class Ledger:
 
 @contextlib.asynccontextmanager
 async def running_shop(mesh: LocalMesh, currencies: Sequence[str]) -> AsyncGenerator[Billing]:
-    """Run a shop with an order in each currency, and a node whose handler knows only euros and whose sink cannot connect."""
+    """Run a shop with an order in each currency, and a node whose handler knows only euros and whose sink
+    cannot connect.
+    """
     billing = Billing()
     async with mesh.node("shop") as shop, mesh.node("billing") as office:
 

@@ -1,7 +1,7 @@
 """Print a software bill of materials in CycloneDX 1.5: python -m tools.sbom Cargo.lock NATS_SERVER
 
-It lists the packages of the Python that runs it, that nats-server, and the crates of the lock file, including those that only build or test the engine.
-The image runs it, so it uses only the standard library.
+It lists the packages of the Python that runs it, that nats-server, and the crates of the lock file, including
+those that only build or test the engine. The image runs it, so it uses only the standard library.
 """
 
 from __future__ import annotations

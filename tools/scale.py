@@ -105,7 +105,10 @@ def real(mesh: LocalMesh, count: int, routes: int, seconds: float) -> dict[str, 
 
 
 async def simulated(mesh: SimulatedMesh, count: int, seconds: float) -> dict[str, float]:
-    """Run so many nodes for a simulated time. Return the bytes of the messages that they get in each second."""
+    """Run so many nodes for a simulated time.
+
+    Return the bytes of the messages that they get in each second.
+    """
     hub = mesh.node("hub")
     assert hub is not None
     first, second, *more = (f"n{number}" for number in range(1, count))

@@ -106,7 +106,10 @@ async def take(images: Path, state: Path) -> None:
 
 async def hide_folder(page: Page) -> None:
     """Remove the folder of this repository from the tracebacks on a page."""
-    script = "(all, folder) => all.forEach((pre) => { pre.firstChild.data = pre.firstChild.data.replaceAll(folder, '') })"
+    script = (
+        "(all, folder) => all.forEach((pre) => { pre.firstChild.data ="
+        " pre.firstChild.data.replaceAll(folder, '') })"
+    )
     await page.locator("pre").evaluate_all(script, f"{ROOT}/")
 
 

@@ -1,8 +1,8 @@
 """A stress test of one graph: `python -m tools.stress --events 10000000`.
 
-Four threads publish events. Meanwhile, one observer is slow, another one raises errors, and an operator is removed and added
-again. The exit code is 0 if all events arrived in order, every loss and failure was counted, nothing got stuck, and memory did
-not grow. The tests of the tools run this with few events.
+Four threads publish events. Meanwhile, one observer is slow, another one raises errors, and an operator is
+removed and added again. The exit code is 0 if all events arrived in order, every loss and failure was
+counted, nothing got stuck, and memory did not grow. The tests of the tools run this with few events.
 """
 
 from __future__ import annotations
@@ -125,7 +125,10 @@ class Stress:
             self.graph.publish(SOURCE, number)
 
     def read(self) -> None:
-        """Read all events from the lossless stream. If no event arrives for a long time, record that the run is stuck."""
+        """Read all events from the lossless stream.
+
+        If no event arrives for a long time, record that the run is stuck.
+        """
         while self.lossless.count < self.events:
             before = self.lossless.count
             for event in self.stream.blocking(timeout=STUCK_S):

@@ -1,7 +1,7 @@
 """Check rules of this repository that no other tool knows: sizes, names, exports and forbidden words.
 
-Prints one line for each problem, and exits with 1 if there is one. import-linter checks the layers (pyproject.toml), and ruff and
-rustfmt check the style.
+Prints one line for each problem, and exits with 1 if there is one.
+import-linter checks the layers (pyproject.toml), and ruff and rustfmt check the style.
 """
 
 from __future__ import annotations
@@ -34,8 +34,10 @@ GENERATED = (
     "tools/requirements/",
     "docs/reference/api/",
     "docs/reference/commands.md",
+    "docs/reference/templates.md",
 )
-#: The code in which every task has an owner, and the file whose task belongs to the user who gets the `Reply`.
+#: The code in which every task has an owner, and the file whose task belongs to the user who
+#: gets the `Reply`.
 OWNED_TASKS = ("consensus/python/", "mesh/python/", "connectors/python/", "ops/python/")
 REPLY = "mesh/python/meshfold_mesh/base/reply.py"
 TEXT_SUFFIXES = {
@@ -192,7 +194,10 @@ def top_folder(root: Path, paths: list[Path]) -> Iterator[str]:
     """Check that the top folder has few entries."""
     entries = {path.parts[0] for path in paths if not path.parts[0].startswith(".")}
     if len(entries) > TOP_ENTRIES_MAX:
-        yield f"the top folder has {len(entries)} entries, and may have {TOP_ENTRIES_MAX}: move one into a folder"
+        yield (
+            f"the top folder has {len(entries)} entries, and may have {TOP_ENTRIES_MAX}:"
+            " move one into a folder"
+        )
 
 
 def words(root: Path, paths: list[Path]) -> Iterator[str]:
@@ -211,7 +216,7 @@ def sleeps(root: Path, paths: list[Path]) -> Iterator[str]:
     A file that imports `meshfold.testing` may sleep, because that takes only simulated time.
     """
     for path, tree in trees(root, [path for path in paths if is_test(path)], containing="sleep"):
-        if "from meshfold.testing" in (root / path).read_text(encoding="utf-8"):
+        if re.search(r"from meshfold[._]testing", (root / path).read_text(encoding="utf-8")):
             continue
         for node in ast.walk(tree):
             if not isinstance(node, ast.Call) or not node.args:
@@ -219,11 +224,16 @@ def sleeps(root: Path, paths: list[Path]) -> Iterator[str]:
             name = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
             duration = node.args[0]
             if name == "sleep" and isinstance(duration, ast.Constant) and duration.value != 0:
-                yield f"{path}:{node.lineno}: a test sleeps for {duration.value!r} s: wait for a condition instead"
+                yield (
+                    f"{path}:{node.lineno}: a test sleeps for {duration.value!r} s:"
+                    " wait for a condition instead"
+                )
 
 
 def abstract(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check that methods for subclasses are abstract, so that Python and the type checker detect when one is missing."""
+    """Check that methods for subclasses are abstract,
+    so that Python and the type checker detect when one is missing.
+    """
     for path, tree in trees(root, paths, containing="NotImplementedError"):
         for node in ast.walk(tree):
             if not isinstance(node, ast.Raise) or node.exc is None:
@@ -234,7 +244,9 @@ def abstract(root: Path, paths: list[Path]) -> Iterator[str]:
 
 
 def owned_tasks(root: Path, paths: list[Path]) -> Iterator[str]:
-    """Check that the parts of a node start no task on an event loop directly. ruff finds the functions of asyncio for that."""
+    """Check that the parts of a node start no task on an event loop directly.
+    ruff finds the functions of asyncio for that.
+    """
     checked = [path for path in paths if path.as_posix().startswith(OWNED_TASKS) and path.as_posix() != REPLY]
     for path, tree in trees(root, checked, containing="create_task"):
         for node in ast.walk(tree):

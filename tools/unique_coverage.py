@@ -2,9 +2,9 @@
 
 python -m tools.unique_coverage PATTERN...  exit with 1 if the tests that match cover a line or branch that no other test does
 
-A pattern is a regular expression for a part of a test's id, such as `test_queues.py::test_a_job`. `12->15` is a branch between two
-lines. Only the bodies of functions count, because the rest of a module runs in whichever test imports it first. Code that runs in
-other processes is not measured.
+A pattern is a regular expression for a part of a test's id, such as `test_queues.py::test_a_job`. `12->15` is
+a branch between two lines. Only the bodies of functions count, because the rest of a module runs in whichever
+test imports it first. Code that runs in other processes is not measured.
 """
 
 from __future__ import annotations

@@ -177,11 +177,14 @@ class Bench(contextlib.ExitStack):
         return role
 
     def plain_broker(self) -> str:
-        """Start a NATS server for a peer, and return its URL. It writes to its disk as often as that of a mesh."""
+        """Start a NATS server for a peer, and return its URL.
+        It writes to its disk as often as that of a mesh.
+        """
         port = free_port()
         settings = self.folder / "nats.conf"
         settings.write_text(
-            f'listen: 127.0.0.1:{port}\njetstream {{ store_dir: "{self.folder}", sync_interval: "{SYNC_INTERVAL}" }}\n'
+            f"listen: 127.0.0.1:{port}\n"
+            f'jetstream {{ store_dir: "{self.folder}", sync_interval: "{SYNC_INTERVAL}" }}\n'
         )
         server = self.enter_context(
             subprocess.Popen([find_server(), "-c", settings], stderr=subprocess.DEVNULL)
@@ -228,7 +231,10 @@ def free_port() -> int:
 
 
 def events_read(pipeline: Consumer) -> int:
-    """Return the events that a pipeline has read by now. Its `counters` follow only with its next checkpoint."""
+    """Return the events that a pipeline has read by now.
+
+    Its `counters` follow only with its next checkpoint.
+    """
     runner = pipeline.runner("main") if isinstance(pipeline, TaskConsumer) else None
     return runner.state.counters["read"] if isinstance(runner, GraphRunner) else 0
 

@@ -1,7 +1,8 @@
-"""A handler and a pipeline with failover catch up on events that were stored one at a time, as those of a slow sensor are.
+"""A handler and a pipeline with failover catch up on events that were stored one at a time,
+as those of a slow sensor are.
 
-The pipeline has a window of ten values for each key. It was stopped while they were stored, and its start is measured apart.
-The peer is an ordered consumer of nats-py.
+The pipeline has a window of ten values for each key. It was stopped while they were stored, and its start is
+measured apart. The peer is an ordered consumer of nats-py.
 """
 
 from __future__ import annotations

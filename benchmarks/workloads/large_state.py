@@ -1,7 +1,8 @@
-"""A pipeline with failover and a running total for each of many keys, while 1,000 events a second have random keys.
+"""A pipeline with failover and a running total for each of many keys,
+while 1,000 events a second have random keys.
 
-The peer is the design of Kafka Streams and Quix Streams on plain JetStream: every 20 ms it writes the changed keys to the broker and
-to its disk, and then the outputs. It has no standby.
+The peer is the design of Kafka Streams and Quix Streams on plain JetStream:
+every 20 ms it writes the changed keys to the broker and to its disk, and then the outputs. It has no standby.
 """
 
 from __future__ import annotations

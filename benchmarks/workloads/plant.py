@@ -1,4 +1,6 @@
-"""A plant with 2,000 tags at 1 Hz and 20 at 200 Hz. A scan every 5 ms publishes 30 floats, each by a call of its own.
+"""A plant with 2,000 tags at 1 Hz and 20 at 200 Hz.
+
+A scan every 5 ms publishes 30 floats, each by a call of its own.
 
 One reader takes each value. The peers are nats-py, live and on JetStream.
 """

@@ -1,7 +1,10 @@
-"""What a sensor with one durable event a second writes to its disk, and its reader. With and without a delay of 10 s.
+"""What a sensor with one durable event a second writes to its disk, and its reader.
 
-Five of each run side by side, for long enough that the row log of a sensor without a delay is full once. Before, each log grows to its
-full size, which otherwise takes the first hour of a sensor's life and costs two more blocks for each write.
+With and without a delay of 10 s.
+
+Five of each run side by side, for long enough that the row log of a sensor without a delay is full once.
+Before, each log grows to its full size, which otherwise takes the first hour of a sensor's life and costs two
+more blocks for each write.
 """
 
 from __future__ import annotations

@@ -113,7 +113,8 @@ def test_no_connector_and_no_template_opens_a_file_by_its_path() -> None:
     """They use a `Folder`."""
     by_path = {"read_bytes", "read_text", "write_bytes", "write_text", "mkdir", "makedirs", "touch", "unlink"}
     by_path |= {"rename", "rmdir", "rmtree", "glob", "rglob", "iterdir", "listdir", "scandir", "symlink_to"}
-    #: what else has a method `open`: folders, FFmpeg on an open file or a device, a serial port, and byte streams
+    #: what else has a method `open`: folders, FFmpeg on an open file or a device, a serial port,
+    #: and byte streams
     may_open = {"folder.open", "self._folder.open", "av.open", "self._port.open", "tick.open"}
     files = [
         *ROOT.glob("connectors/python/meshfold_connectors/*.py"),

@@ -105,7 +105,10 @@ def test_a_route_has_the_options_that_it_has_in_python(tmp_path: Path) -> None:
 
 
 def test_tags_are_not_read_from_the_folder_of_secrets(tmp_path: Path) -> None:
-    source = '[sources.press]\nuse = "modbus"\ninto = "weights"\nconfig = { url = "rtu:///dev/ttyS0", tags = "%s" }\n'
+    source = (
+        '[sources.press]\nuse = "modbus"\ninto = "weights"\nconfig = { url = "rtu:///dev/ttyS0",'
+        ' tags = "%s" }\n'
+    )
     (tmp_path / "tags.csv").write_text("key,coil\na,0\n")
     (error,) = plan_of(tmp_path, EXAMPLE + source % "secrets/database").errors
     assert "in the folder of secrets" in str(error)

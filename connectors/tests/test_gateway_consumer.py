@@ -1,4 +1,6 @@
-"""The actors of a gateway are a consumer: it has dead letters, works offline, and takes checkpoints only when it has to."""
+"""The actors of a gateway are a consumer: it has dead letters, works offline,
+and takes checkpoints only when it has to.
+"""
 
 from __future__ import annotations
 

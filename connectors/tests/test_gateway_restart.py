@@ -1,4 +1,6 @@
-"""A gateway in the simulation keeps its states through edits, and starts with the last file that it has accepted."""
+"""A gateway in the simulation keeps its states through edits,
+and starts with the last file that it has accepted.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,10 @@ actors.alarm = { use = "hysteresis", config = { low = 5, high = 8 } }
 
 
 class Meter:
-    """A source of another package. Each second it reads the number that a file had when the source was made."""
+    """A source of another package.
+
+    Each second it reads the number that a file had when the source was made.
+    """
 
     replays = False
     reaches = (("connect", "meter.local:502"),)
@@ -121,7 +126,9 @@ class Plant:
         file.write_text(file.read_text().replace(old, new))
 
     async def next_sum(self) -> float:
-        """Return the result of a window that has begun after the call, and after the gateway has seen each edit."""
+        """Return the result of a window that has begun after the call,
+        and after the gateway has seen each edit.
+        """
         before = len(self.sums)
         await self.mesh.until(lambda: len(self.sums) >= before + 3)
         return self.sums[-1]

@@ -31,7 +31,8 @@ class Publishing(Mosquitto):
 
     async def send(self, numbers: Sequence[int]) -> None:
         await self.publish("line/a", [{"v": number, "n": number} for number in numbers])
-        # Mosquitto does not save for a message that is in flight, but for a retained one. It has saved when it answers the next client.
+        # Mosquitto does not save for a message that is in flight, but for a retained one.
+        # It has saved when it answers the next client.
         await self.publish("other", [0], retain=True)
         await self.publish("other", [0])
 

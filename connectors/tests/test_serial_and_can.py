@@ -1,4 +1,6 @@
-"""Serial lines on a pseudo-terminal, and CAN on the virtual bus of python-can and through a serial adapter."""
+"""Serial lines on a pseudo-terminal, and CAN on the virtual bus of python-can and through a
+serial adapter.
+"""
 
 from __future__ import annotations
 
@@ -208,7 +210,8 @@ class TestCanAdapter(SourceConformance):
     @pytest.fixture
     def peer(self, tmp_path: Path) -> Iterator[Adapter]:
         yield Adapter(tmp_path)
-        # If the adapter is unplugged while python-can opens it, the finalizer of the unfinished bus raises. That must not hit a later test.
+        # If the adapter is unplugged while python-can opens it, the finalizer of the unfinished bus raises.
+        # That must not hit a later test.
         gc.collect()
 
 

@@ -1,7 +1,7 @@
 """Each parameter of each built-in template is edited in a running gateway.
 
-Templates and parameters come from the catalog, and values are found by trying some. If none is valid for a new parameter, the test
-fails and names it.
+Templates and parameters come from the catalog, and values are found by trying some.
+If none is valid for a new parameter, the test fails and names it.
 """
 
 from __future__ import annotations
@@ -115,7 +115,9 @@ class Catalog:
             return list(net.actors()[0].inputs)
 
     def edits(self, info: TemplateInfo, parameter: Parameter) -> Iterator[Edit]:
-        """Yield an edit from the example, which may leave the parameter unset, and one between two further values."""
+        """Yield an edit from the example, which may leave the parameter unset,
+        and one between two further values.
+        """
         timers = [own for own in info.parameters if own.type.startswith("Seconds") or own.name == "seconds"]
         example = info.example | self._examples.get(info.name, {})
         example |= {own.name: LONG[0] for own in timers if own.name in example or own.default}

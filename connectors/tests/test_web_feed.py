@@ -1,6 +1,7 @@
 """The feed for web pages, with Chromium as its visitor.
 
-It is a server, and keeps nothing for visitors that are away. So the conformance tests of sinks do not apply, and these have their cases.
+It is a server, and keeps nothing for visitors that are away.
+So the conformance tests of sinks do not apply, and these have their cases.
 """
 
 from __future__ import annotations

@@ -141,7 +141,9 @@ def test_power_cuts_at_any_operation_undo_no_vote_and_no_entry_that_was_promised
 
 
 def test_what_a_failed_sync_left_in_memory_is_written_anew_before_it_counts() -> None:
-    """After a failed sync, Linux considers pages written: they can be read, but the next sync does not write them."""
+    """After a failed sync, Linux considers pages written:
+    they can be read, but the next sync does not write them.
+    """
     disk = SimDisk()
     store = LogStore(Path("control"), disk)
     store.append([Entry(1, 1, Kind.COMMAND, b"kept")])

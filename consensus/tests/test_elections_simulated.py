@@ -1,7 +1,8 @@
-"""Elections in a simulation with a fake clock, a fake network and clocks that drift: two nodes never lead at the same time.
+"""Elections in a simulation with a fake clock, a fake network and clocks that drift:
+two nodes never lead at the same time.
 
-Messages are delayed, lost or duplicated at random, voters restart, and leaders are paused. The tests check what sinks and users
-observe, not the internal state of the nodes.
+Messages are delayed, lost or duplicated at random, voters restart, and leaders are paused.
+The tests check what sinks and users observe, not the internal state of the nodes.
 """
 
 from __future__ import annotations

@@ -43,7 +43,8 @@ async def test_an_owner_that_fills_its_share_leaves_room_for_others_and_for_the_
     await log.put("policy", bytes(5000))
     await log.put("grant/00", bytes(5000))
     await log.close()
-    # What takes up more than a newer version allows stays readable, may shrink, and stops nothing of the mesh's own.
+    # What takes up more than a newer version allows stays readable, may shrink,
+    # and stops nothing of the mesh's own.
     log = RaftLog.alone(FOLDER, disk=disk)
     await log.snapshot()
     assert log.state.usage.of("greedy") == (800 + 12 + 4 * 12, 5)

@@ -1,4 +1,6 @@
-"""The control log on a disk that loses power, is full, fails or returns wrong data: no acknowledged entry is lost."""
+"""The control log on a disk that loses power, is full, fails or returns wrong data:
+no acknowledged entry is lost.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The control log in real processes with real files: processes are killed while they write, and run out of disk space."""
+"""The control log in real processes with real files:
+processes are killed while they write, and run out of disk space.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,8 @@ from meshfold_consensus.disk import OsDisk
 #: Kills of one run; set MESHFOLD_KILLS for a longer one.
 KILLS = int(os.environ.get("MESHFOLD_KILLS", "5"))
 
-#: Writes for ever, several at a time, compacting often; says each acknowledged entry after it was acknowledged.
+#: Writes for ever, several at a time, compacting often;
+#: says each acknowledged entry after it was acknowledged.
 WRITER = """
 import asyncio, sys
 from pathlib import Path
@@ -128,7 +131,10 @@ def test_a_file_that_may_not_grow_is_refused_and_then_goes_on(tmp_path: Path) ->
 
 
 def test_a_process_that_holds_the_folder_is_named(tmp_path: Path) -> None:
-    code = "import sys; from pathlib import Path; from meshfold.consensus import RaftLog; RaftLog.alone(Path(sys.argv[1]))"
+    code = (
+        "import sys; from pathlib import Path; from meshfold.consensus import RaftLog;"
+        " RaftLog.alone(Path(sys.argv[1]))"
+    )
     disk = OsDisk(tmp_path, "hub")
     done = subprocess.run(
         (sys.executable, "-c", code, str(tmp_path)), check=False, capture_output=True, text=True, timeout=100

@@ -1,4 +1,6 @@
-"""Three voters in one event loop, with real disks and a network that loses, delays, duplicates and partitions messages."""
+"""Three voters in one event loop, with real disks and a network that loses, delays,
+duplicates and partitions messages.
+"""
 
 from __future__ import annotations
 

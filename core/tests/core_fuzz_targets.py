@@ -1,7 +1,7 @@
 """Fuzz targets of the local graph: schema decoders, descriptors, the manifest loader, the batch decoder.
 
-Each target receives bytes. It may reject them with a typed error. A value that it accepts must stay the same when it is
-encoded and decoded again. Any other exception is a bug. `tools/fuzz.py` runs the targets.
+Each target receives bytes. It may reject them with a typed error. A value that it accepts must stay the same
+when it is encoded and decoded again. Any other exception is a bug. `tools/fuzz.py` runs the targets.
 """
 
 from __future__ import annotations

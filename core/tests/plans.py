@@ -1,4 +1,7 @@
-"""Graphs with every kind of operator, and a summary of their state. Tests use them to compare two ways of publishing."""
+"""Graphs with every kind of operator, and a summary of their state.
+
+Tests use them to compare two ways of publishing.
+"""
 
 from __future__ import annotations
 

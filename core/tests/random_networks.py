@@ -1,8 +1,8 @@
 """Random networks, and a single-threaded reference for each.
 
-Where actors run at the same time, the order across inputs is not fixed. So an actor that depends on it (`any`, `latest`, or
-two connections to one input) has no readers, and only what holds for every order is compared. Other actors have one result
-for each input of the network, so that no `zip` waits forever.
+Where actors run at the same time, the order across inputs is not fixed. So an actor that depends on it
+(`any`, `latest`, or two connections to one input) has no readers, and only what holds for every order is
+compared. Other actors have one result for each input of the network, so that no `zip` waits forever.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from meshfold.core.actors import (
 )
 from meshfold_core.actors.actor import Run
 
-#: The number of events that a network gets. A value modulo this is the number of the event that it comes from.
+#: The number of events that a network gets. A value modulo this is the number of the event that
+#: it comes from.
 EVENTS = 24
 
 
@@ -109,7 +110,10 @@ def build(
     runs: Sequence[Run],
     nodes: Sequence[str | None] = (None,),
 ) -> None:
-    """Add and connect the actors `a0`, `a1` and so on. The input of the network is `a0.in0`. `nodes` has the node of each."""
+    """Add and connect the actors `a0`, `a1` and so on.
+
+    The input of the network is `a0.in0`. `nodes` has the node of each.
+    """
     for at, shape in enumerate(shapes):
         run = chance.choice(runs)
         policies: list[Policy] = [Retry(1, backoff=0), Retry(2, backoff=0.0005)]

@@ -1,4 +1,7 @@
-"""Simple reference implementations of the operators on event time. They keep all events and search through them."""
+"""Simple reference implementations of the operators on event time.
+
+They keep all events and search through them.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Fuzz targets of the stores: the files of event logs and keyspaces, and snapshots.
 
-A damaged file is rejected with a typed error, or has lost its unfinished last write. Everything that is read must have been
-written.
+A damaged file is rejected with a typed error, or has lost its unfinished last write.
+Everything that is read must have been written.
 """
 
 from __future__ import annotations

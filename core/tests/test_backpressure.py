@@ -1,5 +1,5 @@
-"""With the overflow rules `block` and `reject`, no accepted event is lost, whatever the operators and however slow the
-readers.
+"""With the overflow rules `block` and `reject`, no accepted event is lost,
+whatever the operators and however slow the readers.
 """
 
 from __future__ import annotations

@@ -35,8 +35,8 @@ def sums_on_a_route(graph: Graph) -> Pipeline[Any]:
 
 
 def charged(build: Callable[[Graph], Pipeline[Any]], *, at_once: bool) -> tuple[list[bool], list[str]]:
-    """Deliver an event and later ones, as a consumer does. Return which failures of the later step are charged, and the messages
-    of a graph without steps.
+    """Deliver an event and later ones, as a consumer does.
+    Return which failures of the later step are charged, and the messages of a graph without steps.
     """
     with Graph() as producer, Graph() as graph, Graph() as plain:
         build(graph).into(OUT)

@@ -1,6 +1,7 @@
 """A new process restores operators from a checkpoint and continues with the same results.
 
-The new graph has another incarnation, and without a name another producer, so the state must not depend on either.
+The new graph has another incarnation, and without a name another producer,
+so the state must not depend on either.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The work of comparing two descriptors is bounded, whatever their sender chooses. It is counted in calls and lines, not in seconds."""
+"""The work of comparing two descriptors is bounded, whatever their sender chooses.
+
+It is counted in calls and lines, not in seconds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Which changes of a schema work by themselves, what the identity ignores, and which producers may follow each other."""
+"""Which changes of a schema work by themselves, what the identity ignores,
+and which producers may follow each other.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Conversions between versions of a schema: accepted versions are converted on entry, all others are rejected by name."""
+"""Conversions between versions of a schema: accepted versions are converted on entry,
+all others are rejected by name.
+"""
 
 from __future__ import annotations
 

@@ -18,7 +18,9 @@ def at(name: str) -> Route[int]:
 
 
 def ladder(rungs: int) -> Graph:
-    """Diamonds one behind the other, top -> left and right -> next top: 2^rungs ways from one end to the other."""
+    """Diamonds one behind the other, top -> left and right -> next top:
+    2^rungs ways from one end to the other.
+    """
     graph = Graph()
     for rung in range(rungs):
         for side in ("left", "right"):

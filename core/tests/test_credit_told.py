@@ -1,4 +1,6 @@
-"""Reports about credit: the windows of edges and operators, and cycles in which every queue waits for the next."""
+"""Reports about credit: the windows of edges and operators,
+and cycles in which every queue waits for the next.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Graphs can be built in any order: cycles are refused, and every operator runs after the ones it reads from."""
+"""Graphs can be built in any order: cycles are refused,
+and every operator runs after the ones it reads from.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +68,8 @@ def test_a_join_sees_the_whole_of_a_change_in_whatever_order_the_graph_was_insta
     def join() -> None:
         graph.pipe(ROUTES[length]).join_latest(ROUTES[0]).observe(seen.append)
 
-    # One branch is long, the other one short; both change with each event, and the join must not see half of it.
+    # One branch is long, the other one short; both change with each event,
+    # and the join must not see half of it.
     steps: list[Callable[[], None]] = [join, *(partial(link, place) for place in range(length))]
     random.shuffle(steps)
     for step in steps:

@@ -15,7 +15,8 @@ from meshfold.core import Event, Graph, LogClock, mean, value
 #: As `DEFERRED_MAX` of the engine.
 WAITING_MAX = 1024
 
-#: What is published: on IN or OTHER, a value, how much later than the one before, and whether somebody looks after it.
+#: What is published: on IN or OTHER, a value, how much later than the one before,
+#: and whether somebody looks after it.
 STEPS = st.lists(
     st.tuples(
         st.sampled_from([True, True, True, False]),

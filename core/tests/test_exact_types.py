@@ -1,4 +1,7 @@
-"""A route encodes a value of exactly its type once. The bytes and the errors are those of the schema's own checks."""
+"""A route encodes a value of exactly its type once.
+
+The bytes and the errors are those of the schema's own checks.
+"""
 
 from __future__ import annotations
 

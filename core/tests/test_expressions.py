@@ -1,4 +1,7 @@
-"""Expressions and aggregates give the same results as Python. What they cannot compute is a counted failure."""
+"""Expressions and aggregates give the same results as Python.
+
+What they cannot compute is a counted failure.
+"""
 
 from __future__ import annotations
 
@@ -188,7 +191,9 @@ ROUTES: dict[type, Any] = {
 
 
 def as_python(made: Any) -> tuple[list[str], int]:
-    """What a function gives, as text, which tells -0.0 from 0.0 and an int from a float; and whether it fails."""
+    """What a function gives, as text, which tells -0.0 from 0.0 and an int from a float;
+    and whether it fails.
+    """
     try:
         found = made()
     except (ArithmeticError, TypeError):

@@ -1,4 +1,7 @@
-"""Guarded writes continue after restarts and crashes. A write that may have been sent before is marked when it is sent again."""
+"""Guarded writes continue after restarts and crashes.
+
+A write that may have been sent before is marked when it is sent again.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Hostile values, bytes, descriptors and names. Random cases have their seed in the test id.
 
-An accepted value can be encoded again. A rejected one raises a single typed error with a short message and changes nothing.
+An accepted value can be encoded again. A rejected one raises a single typed error with a short message and
+changes nothing.
 """
 
 from __future__ import annotations

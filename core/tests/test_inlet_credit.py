@@ -1,4 +1,6 @@
-"""Received events use credit like published ones: they wait in order, are counted, and are rejected by name."""
+"""Received events use credit like published ones:
+they wait in order, are counted, and are rejected by name.
+"""
 
 from __future__ import annotations
 

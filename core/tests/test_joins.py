@@ -1,4 +1,6 @@
-"""Joins: results have both sides as parents, never mix old and new values, and match a reference implementation."""
+"""Joins: results have both sides as parents, never mix old and new values,
+and match a reference implementation.
+"""
 
 from __future__ import annotations
 

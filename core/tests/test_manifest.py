@@ -1,4 +1,7 @@
-"""Manifests: equal graphs give equal documents, which can be loaded, planned and drawn. Hostile documents are rejected."""
+"""Manifests: equal graphs give equal documents, which can be loaded, planned and drawn.
+
+Hostile documents are rejected.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Mailboxes, flow policies, control loops, links and taint bounds in manifests, in the topology and in diagrams."""
+"""Mailboxes, flow policies, control loops, links and taint bounds in manifests,
+in the topology and in diagrams.
+"""
 
 from __future__ import annotations
 

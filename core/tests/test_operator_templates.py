@@ -1,4 +1,6 @@
-"""What the table of the templates cannot show of the stream operators: keys, times, and a state in a store."""
+"""What the table of the templates cannot show of the stream operators:
+keys, times, and a state in a store.
+"""
 
 from __future__ import annotations
 

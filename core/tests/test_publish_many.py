@@ -1,4 +1,6 @@
-"""Publishing many values at once: arrays need no object for each value, and one invalid value rejects all of them."""
+"""Publishing many values at once: arrays need no object for each value,
+and one invalid value rejects all of them.
+"""
 
 from __future__ import annotations
 

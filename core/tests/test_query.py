@@ -1,4 +1,6 @@
-"""The query plane: every command as a call and as a request on a route, with pages, access control and deadlines."""
+"""The query plane: every command as a call and as a request on a route, with pages,
+access control and deadlines.
+"""
 
 from __future__ import annotations
 

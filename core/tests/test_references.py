@@ -1,7 +1,7 @@
 """Operators on event time match simple references while producers and readers restart and clocks are set.
 
-The seed determines a case completely. A failure shows it: `MESHFOLD_SEED=N pytest core/tests/test_references.py` repeats the
-case.
+The seed determines a case completely. A failure shows it:
+`MESHFOLD_SEED=N pytest core/tests/test_references.py` repeats the case.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""A step that is rolled back leaves no trace: the graph then behaves like one that has never had its events."""
+"""A step that is rolled back leaves no trace: the graph then behaves like one that has never had
+its events.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Schema identities and encodings that must never change, because other programs and older versions depend on them."""
+"""Schema identities and encodings that must never change,
+because other programs and older versions depend on them.
+"""
 
 from __future__ import annotations
 

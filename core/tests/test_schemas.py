@@ -1,4 +1,6 @@
-"""All kinds of schemas: values survive encoding, identities agree, and invalid values are rejected without using a number."""
+"""All kinds of schemas: values survive encoding, identities agree,
+and invalid values are rejected without using a number.
+"""
 
 from __future__ import annotations
 
@@ -263,7 +265,8 @@ def test_a_strided_array_travels_in_c_order() -> None:
 def test_importing_the_graph_imports_no_library_and_no_unused_feature() -> None:
     code = (
         "import sys, meshfold.core; meshfold.core.Graph(); "
-        "print(sorted({'numpy','pyarrow','pydantic','google.protobuf','msgspec','meshfold.core.writes'} & sys.modules.keys()))"
+        "print(sorted({'numpy','pyarrow','pydantic','google.protobuf','msgspec','meshfold.core.writes'} &"
+        " sys.modules.keys()))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"

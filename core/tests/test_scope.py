@@ -204,7 +204,10 @@ PLANS = st.recursive(
 
 
 class Tree:
-    """Fills a scope by a plan, in which a list is a child. Tasks and cleanups are numbered in the order of their start."""
+    """Fills a scope by a plan, in which a list is a child.
+
+    Tasks and cleanups are numbered in the order of their start.
+    """
 
     def __init__(self) -> None:
         self.kinds: list[str] = []

@@ -61,7 +61,8 @@ def test_the_place_of_a_key_is_the_same_everywhere_and_for_ever() -> None:
         graph.observe(r, lambda event, number=number: found.__setitem__(event.key, number))  # type: ignore[misc]
     for key in ("", "a", "foobar", "kiln-7"):
         graph.publish(source, "x", key=key)
-    # FNV-1a 64, by its published vectors: "" cbf29ce484222325, "a" af63dc4c8601ec8c, "foobar" 85944171f73967e8.
+    # FNV-1a 64, by its published vectors: "" cbf29ce484222325, "a" af63dc4c8601ec8c,
+    # "foobar" 85944171f73967e8.
     assert found["a"] == 0xAF63DC4C8601EC8C % 7
     assert found["foobar"] == 0x85944171F73967E8 % 7
     assert found.get("", 0xCBF29CE484222325 % 7) == 0xCBF29CE484222325 % 7

@@ -1,4 +1,6 @@
-"""A state that is saved as increments equals one that is saved whole, and its increments are as small as its changes."""
+"""A state that is saved as increments equals one that is saved whole,
+and its increments are as small as its changes.
+"""
 
 from __future__ import annotations
 

@@ -44,7 +44,9 @@ def values(log):
 
 @pytest.fixture(scope="session")
 def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The shared object that lets syncs and creations fail, made by the C compiler that links our own code."""
+    """The shared object that lets syncs and creations fail,
+    made by the C compiler that links our own code.
+    """
     made = tmp_path_factory.mktemp("faults") / "sync_faults.so"
     source = Path(__file__).parent / "sync_faults.c"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", made, source, "-ldl"], check=True)

@@ -1,4 +1,6 @@
-"""Taint bounds are known before the first event, apply to every way into a route, and can only be extended."""
+"""Taint bounds are known before the first event, apply to every way into a route,
+and can only be extended.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The catalog, and the table of the native templates. Each case also runs with a restart before every step."""
+"""The catalog, and the table of the native templates.
+
+Each case also runs with a restart before every step.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Tensors: each value has its own shape, records hold them beside plain fields, and nothing is copied without need."""
+"""Tensors: each value has its own shape, records hold them beside plain fields,
+and nothing is copied without need.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Expressions give Python's results on records, or are refused. They compose with functions in any order, and fail over."""
+"""Expressions give Python's results on records, or are refused.
+
+They compose with functions in any order, and fail over.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Which values can be published: subclasses, NumPy scalars, `Any`, `TypedDict` and secrets. Schemas with equal descriptors
-are equal.
+"""Which values can be published: subclasses, NumPy scalars, `Any`, `TypedDict` and secrets.
+Schemas with equal descriptors are equal.
 """
 
 from __future__ import annotations

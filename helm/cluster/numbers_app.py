@@ -1,4 +1,7 @@
-"""The apps of the cluster test. One publishes 1,000 numbers a second. Another counts them without the help of the mesh."""
+"""The apps of the cluster test.
+
+One publishes 1,000 numbers a second. Another counts them without the help of the mesh.
+"""
 
 from __future__ import annotations
 

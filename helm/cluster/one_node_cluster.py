@@ -1,4 +1,7 @@
-"""A real Kubernetes with one node. It runs in the namespaces that tools/cluster_test.sh creates, and ends with them."""
+"""A real Kubernetes with one node.
+
+It runs in the namespaces that tools/cluster_test.sh creates, and ends with them.
+"""
 
 from __future__ import annotations
 

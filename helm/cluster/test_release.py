@@ -1,4 +1,7 @@
-"""The life of one release on a real cluster, at 1,000 events a second. The tests run in order: tools/cluster_test.sh."""
+"""The life of one release on a real cluster, at 1,000 events a second.
+
+The tests run in order: tools/cluster_test.sh.
+"""
 
 from __future__ import annotations
 
@@ -175,7 +178,8 @@ def test_the_installation_of_the_guide_works_as_written(
 def test_the_first_install_has_three_voters_and_two_kinds_of_workers() -> None:
     install()
     voters()
-    # Producer and reader of this at-most-once route start in any order. The mesh must have counted what the reader missed.
+    # Producer and reader of this at-most-once route start in any order.
+    # The mesh must have counted what the reader missed.
     missing = flowing()["missing"]
     rows = eventually(lambda: meshfold("audit", "flow"))["routes"]
     assert missing <= sum(sum(row["dropped"].values()) for row in rows), rows
@@ -295,7 +299,9 @@ def test_a_worker_with_a_volume_continues_as_the_same_member_until_its_claim_is_
         upgrade("--wait", workers=[*VALUES["workers"], billing])
 
     def handled_in_start(start: int) -> list[str]:
-        """Wait until the present pod has handled the order of that start, and return all that it has handled."""
+        """Wait until the present pod has handled the order of that start,
+        and return all that it has handled.
+        """
 
         def handled() -> list[str]:
             orders = run("kubectl", "exec", pod, "--", "cat", "/tmp/handled").split()

@@ -1,4 +1,7 @@
-"""Two releases with a link between them. A gateway of `ship` reads weights from a NATS server outside, which is also the relay."""
+"""Two releases with a link between them.
+
+A gateway of `ship` reads weights from a NATS server outside, which is also the relay.
+"""
 
 from __future__ import annotations
 
@@ -116,7 +119,9 @@ class TwoSites:
                 await stream.publish("weights", b"%d" % self._weighed)
 
     def weigh_and_await_arrival(self) -> None:
-        """Publish the next numbers, and wait until the harbour has all that were ever published, each once."""
+        """Publish the next numbers, and wait until the harbour has all that were ever
+        published, each once.
+        """
         asyncio.run(self._weigh())
 
         def has_arrived() -> bool:

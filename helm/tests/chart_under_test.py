@@ -44,7 +44,10 @@ class Chart:
         return [*found["errors"], *(m["error"] for m in found["messages"] if m["severity"] > 1)]
 
     def files(self, values: dict[str, Any]) -> dict[str, str]:
-        """Render the chart, and return the text of each template. Raises the errors of Helm; the schema is checked first."""
+        """Render the chart, and return the text of each template.
+
+        Raises the errors of Helm; the schema is checked first.
+        """
         with helm_python.Chart.load(str(CHART)) as chart:
             chart.validate_schema(values)
             return chart.render(values, name=RELEASE, namespace="plant")

@@ -1,4 +1,6 @@
-"""The chart renders valid Kubernetes objects that comply with the restricted Pod Security Standard, for many sets of values."""
+"""The chart renders valid Kubernetes objects that comply with the restricted Pod Security Standard,
+for many sets of values.
+"""
 
 from __future__ import annotations
 

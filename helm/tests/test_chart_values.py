@@ -1,4 +1,6 @@
-"""Invalid values are refused with a clear message, and every documented value changes the rendered objects."""
+"""Invalid values are refused with a clear message,
+and every documented value changes the rendered objects.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Two recordings of the messages of a release.
 
-*Packets* are what one node has sent to the broker, sealed and signed. They can be sent again to nodes of a later release.
-Requests, answers and the messages of voters and links are sealed with keys that last for one connection, so their *bodies* are recorded.
+*Packets* are what one node has sent to the broker, sealed and signed. They can be sent again to nodes of a
+later release. Requests, answers and the messages of voters and links are sealed with keys that last for one
+connection, so their *bodies* are recorded.
 """
 
 from __future__ import annotations
@@ -139,7 +140,10 @@ def calls() -> dict[str, Call[Any, Any]]:
 
 
 def understood(kind: str, body: bytes) -> tuple[object, object]:
-    """Decode a body as this version does. Return what was sent and what was understood, both as plain data."""
+    """Decode a body as this version does.
+
+    Return what was sent and what was understood, both as plain data.
+    """
     codec: Any = msgspec.json
     match kind.split():
         case ["request", name]:
@@ -152,7 +156,8 @@ def understood(kind: str, body: bytes) -> tuple[object, object]:
             codec = msgspec.msgpack
             decoded = getattr(packets if name == "decode_packet" else messages, name)(body)
         case ["raft", _]:
-            # The engine has no decoder of its own for Python. A voter that is not the recipient gets as far as the address.
+            # The engine has no decoder of its own for Python.
+            # A voter that is not the recipient gets as far as the address.
             voter = Raft(
                 id=1,
                 election_ticks=10,

@@ -29,7 +29,10 @@ LATER_S = 3600
 
 
 class SavedStream(msgspec.Struct):
-    """What Meshfold has stored at a broker. How a NATS server lays it out in files is that server's concern."""
+    """What Meshfold has stored at a broker.
+
+    How a NATS server lays it out in files is that server's concern.
+    """
 
     config: StreamConfig
     last_seq: int
@@ -43,7 +46,9 @@ def broker_of(mesh: SimulatedMesh) -> BrokerProgram:
 
 
 def archive_of(*meshes: SimulatedMesh) -> bytes:
-    """Return an archive with a folder for each mesh: the state folders of its nodes, its root key and its streams."""
+    """Return an archive with a folder for each mesh:
+    the state folders of its nodes, its root key and its streams.
+    """
 
     def anonymous(entry: tarfile.TarInfo) -> tarfile.TarInfo:
         return entry.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
@@ -100,9 +105,12 @@ class _SavedRun(Run):
 
 
 def reopen(release: Path, test: Callable[[SavedMesh], Awaitable[T]], *, seed: int = 1) -> T:
-    """As `simulate`, with the disks of a release. The date is always the same, so nothing in them ever expires.
+    """As `simulate`, with the disks of a release.
 
-    :param seed: another one than that of the run that wrote them, or new keys and ids would equal the old ones
+    The date is always the same, so nothing in them ever expires.
+
+    :param seed: another one than that of the run that wrote them,
+        or new keys and ids would equal the old ones
     """
     with _SavedRun(seed) as run:
         with tarfile.open(release / ARCHIVE) as archive:

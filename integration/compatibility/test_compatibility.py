@@ -40,7 +40,8 @@ def test_the_plant_continues_where_it_has_crashed(release: Path) -> None:
         limit = await anext(panel.stream(plant.limits))
         assert (limit.key, limit.value) == ("bolt", 9.5)
 
-        # The outbox has two more. The handler, the work and the pipeline go on from their positions and states.
+        # The outbox has two more. The handler, the work and the pipeline go on from their
+        # positions and states.
         sensor = await mesh.start(plant.sensor_app)
         await sensor.publish(plant.weights, Weight(8))
         await mesh.advance("10s")

@@ -61,7 +61,9 @@ async def write_local_stores(folder: Path, panel: mf.Node) -> None:
 
 
 async def live_and_crash(mesh: SimulatedMesh) -> bytes:
-    """Leave the weights 1 to 3 everywhere, 4 and 5 also in the link's journal, and 6 and 7 only in the sensor's outbox."""
+    """Leave the weights 1 to 3 everywhere, 4 and 5 also in the link's journal,
+    and 6 and 7 only in the sensor's outbox.
+    """
     office = await mesh.add_site("office")
     for site in (mesh, office):
         # It is the broker's, and has a path.

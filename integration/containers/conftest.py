@@ -34,7 +34,10 @@ def engine() -> Iterator[Any]:
 
 @pytest.fixture
 def containers(engine: Any, request: pytest.FixtureRequest) -> Iterator[ContainerMesh]:
-    """A running mesh with a NATS server, a hub and an edge node that exchange numbers. It is removed after the test."""
+    """A running mesh with a NATS server, a hub and an edge node that exchange numbers.
+
+    It is removed after the test.
+    """
     from integration.containers.docker_mesh import ContainerMesh
 
     with network_lock(changes_interfaces=True):

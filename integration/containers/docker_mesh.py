@@ -1,4 +1,6 @@
-"""A mesh in containers: a NATS server, a hub and an edge node in their own network, with the restrictions of compose.yaml."""
+"""A mesh in containers: a NATS server, a hub and an edge node in their own network,
+with the restrictions of compose.yaml.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +76,10 @@ class Box(DockerContainer):
         return document
 
     def ask(self, *arguments: str) -> tuple[int, Any, str]:
-        """Run a `meshfold` command in the container. Returns the exit code, the JSON document or None, and the errors."""
+        """Run a `meshfold` command in the container.
+
+        Returns the exit code, the JSON document or None, and the errors.
+        """
         answer: Any = self.get_wrapped_container().exec_run(["meshfold", *arguments, "--json"], demux=True)
         out, errors = (part.decode() if part else "" for part in answer.output)
         return int(answer.exit_code), json.loads(out) if out.strip() else None, errors
@@ -101,7 +106,10 @@ class Box(DockerContainer):
         return int(container.wait()["StatusCode"])
 
     def ledger(self) -> list[list[str]]:
-        """Return the lines of the ledger that its app has written. This also works if the container is stopped."""
+        """Return the lines of the ledger that its app has written.
+
+        This also works if the container is stopped.
+        """
         try:
             stream, _ = self.get_wrapped_container().get_archive(LEDGER)
         except NotFound:
@@ -129,7 +137,10 @@ class ContainerMesh:
         self._volumes: list[str] = []
 
     def start(self, hub: str = "counting:collect", edge: str = "counting:count", read: str = "") -> None:
-        """Create the mesh, and start its three containers with these apps. The edge node joins with a token."""
+        """Create the mesh, and start its three containers with these apps.
+
+        The edge node joins with a token.
+        """
         self.network.create()
         for name in compose()["volumes"]:
             self._volumes.append(self._volume(name))
@@ -156,7 +167,10 @@ class ContainerMesh:
         return [(self._volume(name), target, "ro" if mode else "rw") for name, target, *mode in parts]
 
     def _found(self) -> None:
-        """Create the mesh with the service `init`. A key file replaces the passphrase that a user would type."""
+        """Create the mesh with the service `init`.
+
+        A key file replaces the passphrase that a user would type.
+        """
         service = compose()["services"]["init"]
         volumes = {path: {"bind": path, "mode": "ro"} for path in self.image.mounts}
         for source, target, mode in self._mounts("init"):

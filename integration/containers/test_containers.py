@@ -1,6 +1,8 @@
-"""Nodes in containers exchange encrypted events, and the accounting is right after kills and network failures.
+"""Nodes in containers exchange encrypted events, and the accounting is right after kills and
+network failures.
 
-The apps of the nodes write ledgers (apps/counting.py) independently of the mesh. The ledgers and the accounting must agree.
+The apps of the nodes write ledgers (apps/counting.py) independently of the mesh.
+The ledgers and the accounting must agree.
 """
 
 from __future__ import annotations
@@ -24,7 +26,9 @@ FLOW = 50
 
 
 def received(mesh: ContainerMesh, edge_life: str | None = None) -> list[int]:
-    """Return the numbers that reached the hub's app, in order, of one incarnation of the edge node or of all."""
+    """Return the numbers that reached the hub's app, in order,
+    of one incarnation of the edge node or of all.
+    """
     lines = mesh.hub.ledger()
     return [int(number) for _, life, number in lines if edge_life in (None, life)]
 
@@ -35,7 +39,10 @@ def published(mesh: ContainerMesh) -> dict[str, int]:
 
 
 def rows(mesh: ContainerMesh) -> dict[str, dict[str, Any]]:
-    """Return the accounting of the route at the hub, by incarnation of the edge node. No route may have unexplained losses."""
+    """Return the accounting of the route at the hub, by incarnation of the edge node.
+
+    No route may have unexplained losses.
+    """
     code, document, errors = mesh.hub.ask("audit", "flow")
     assert code == 0, errors or document
     assert document["unexplained"] == 0
@@ -53,7 +60,8 @@ def flows(mesh: ContainerMesh, more_than: int = 0) -> bool:
 
 def settle(mesh: ContainerMesh, until: Until) -> dict[str, dict[str, Any]]:
     """Stop the edge node, and wait until the hub has counted everything that it reported at its end."""
-    # Buffered events can arrive before the connection works in both directions. Without it, the node cannot report its end.
+    # Buffered events can arrive before the connection works in both directions.
+    # Without it, the node cannot report its end.
     until(lambda: mesh.hub.ask("audit", "flow")[0] == 0, "every node to answer")
     assert mesh.edge.end() == 0, mesh.edge.text()
     last_life, last = next(reversed(published(mesh).items()))
@@ -129,7 +137,8 @@ def test_three_containers_give_the_sealed_routes_that_up_gives_on_one_machine(
         seen = mesh.nats.text()
     finally:
         mesh.stop()
-    # The route without encryption shows what the listener would find on the other routes: the names in their values.
+    # The route without encryption shows what the listener would find on the other routes:
+    # the names in their values.
     assert "rounds" in seen
     assert not [name for name in ("percent", "bytes_sent", "ctx_switches", "processes") if name in seen]
 
@@ -137,15 +146,18 @@ def test_three_containers_give_the_sealed_routes_that_up_gives_on_one_machine(
 def test_a_node_has_no_rights_in_its_container(containers: ContainerMesh) -> None:
     script = (
         "import json, os, pathlib\n"
-        "status = dict(line.split(':', 1) for line in pathlib.Path('/proc/self/status').read_text().splitlines())\n"
+        "status = dict(line.split(':',"
+        " 1) for line in pathlib.Path('/proc/self/status').read_text().splitlines())\n"
         "def writes(folder):\n"
         "    try:\n"
         "        (pathlib.Path(folder) / 'x').touch()\n"
         "    except OSError as error:\n"
         "        return error.errno\n"
         "    return 0\n"
-        "print(json.dumps({'uid': os.getuid(), 'caps': int(status['CapPrm'], 16), 'bounding': int(status['CapBnd'], 16),\n"
-        "    'new': status['NoNewPrivs'].strip(), 'root': writes('/'), 'etc': writes('/etc'), 'state': writes(os.environ['HOME'])}))\n"
+        "print(json.dumps({'uid': os.getuid(), 'caps': int(status['CapPrm'], 16), 'bounding':"
+        " int(status['CapBnd'], 16),\n"
+        "    'new': status['NoNewPrivs'].strip(), 'root': writes('/'), 'etc': writes('/etc'), 'state':"
+        " writes(os.environ['HOME'])}))\n"
     )
     answer: Any = containers.hub.get_wrapped_container().exec_run(["python3", "-c", script])
     assert answer.exit_code == 0, answer.output
@@ -216,7 +228,8 @@ def test_after_docker_kill_events_flow_again_and_every_loss_is_explained(
         # A new incarnation of the reader counts from where it began to read.
         hub_life = containers.hub.ledger()[-1][0]
         row = found[first_life]
-        # Unless a newer value arrives sooner, it first receives the latest earlier one, which counts as replayed.
+        # Unless a newer value arrives sooner, it first receives the latest earlier one,
+        # which counts as replayed.
         got = [int(number) for reader, _, number in containers.hub.ledger() if reader == hub_life]
         got = got[row["replayed"] :]
         assert row["delivered"] == len(got)

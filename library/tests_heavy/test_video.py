@@ -111,7 +111,8 @@ def rtsp_server(folder: Path, port: int) -> Iterator[None]:
     (folder / "mediamtx.yml").write_text(
         f"rtspAddress: 127.0.0.1:{port}\nrtspTransports: [tcp]\nrtmp: no\nhls: no\nwebrtc: no\nsrt: no\n"
         "logLevel: error\npaths: {main: }\nauthInternalUsers:\n"
-        "- {user: any, permissions: [{action: publish}]}\n- {user: me, pass: s3cr@t, permissions: [{action: read}]}\n"
+        "- {user: any, permissions: [{action: publish}]}\n- {user: me, pass: s3cr@t, permissions:"
+        " [{action: read}]}\n"
     )
     over = threading.Event()
 

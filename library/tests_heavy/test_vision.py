@@ -1,4 +1,6 @@
-"""The family `vision`, compared with OpenCV and Pillow called directly, and with values worked out by hand."""
+"""The family `vision`, compared with OpenCV and Pillow called directly,
+and with values worked out by hand.
+"""
 
 from __future__ import annotations
 

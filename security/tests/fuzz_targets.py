@@ -1,7 +1,8 @@
 """The fuzz targets of this package. `tools/fuzz.py` runs them.
 
-A target takes bytes, and returns a text that describes how they were refused. The fuzzer uses this text to find inputs that reach
-later checks. Accepted input must be a valid one, or have the same meaning when it is encoded again. Any other error is a bug.
+A target takes bytes, and returns a text that describes how they were refused. The fuzzer uses this text to
+find inputs that reach later checks. Accepted input must be a valid one, or have the same meaning when it is
+encoded again. Any other error is a bug.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ class Target:
 
 
 def _words(detail: str) -> str:
-    """Return the text of a refusal without numbers and names of the input, so that similar refusals are equal."""
+    """Return the text of a refusal without numbers and names of the input,
+    so that similar refusals are equal.
+    """
     return re.sub(r"[0-9][0-9a-f]*|\[.*|\(.*|'.*", "#", detail)[:32]
 
 

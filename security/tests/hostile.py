@@ -1,4 +1,6 @@
-"""Common checks for hostile input: it is refused with the expected reason and counted, and nothing else has changed."""
+"""Common checks for hostile input: it is refused with the expected reason and counted,
+and nothing else has changed.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Fails a test if a private key appears in its output, its logs or its error messages.
 
-A conftest imports the hook. It remembers every key that is created or read, and searches every test report for them.
+A conftest imports the hook. It remembers every key that is created or read,
+and searches every test report for them.
 """
 
 from __future__ import annotations

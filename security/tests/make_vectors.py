@@ -1,7 +1,8 @@
-"""Generates the test vectors in security/vectors: inputs, the keys to read them, and the expected content or refusal.
+"""Generates the test vectors in security/vectors:
+inputs, the keys to read them, and the expected content or refusal.
 
-Run it after a change of a format: `python -m security.tests.make_vectors`. HPKE uses a new random key for each message, so files
-with such messages differ after each run. The expected results do not change.
+Run it after a change of a format: `python -m security.tests.make_vectors`. HPKE uses a new random key for
+each message, so files with such messages differ after each run. The expected results do not change.
 """
 
 from __future__ import annotations
@@ -97,7 +98,9 @@ class Frames:
 
 
 def frame_cases() -> list[Case]:
-    """Return event frames in both forms and suites, compressed, and in a later epoch, and frames with each kind of error."""
+    """Return event frames in both forms and suites, compressed, and in a later epoch,
+    and frames with each kind of error.
+    """
     f = Frames()
     frame = f.edge.seal()
     raw = frame.whole()
@@ -605,7 +608,10 @@ def enrolment_cases() -> list[Case]:
 
 
 def channel_cases() -> list[Case]:
-    """Return requests, answers and resets of secure channels. `before` are the requests that were accepted earlier."""
+    """Return requests, answers and resets of secure channels.
+
+    `before` are the requests that were accepted earlier.
+    """
     mesh = Mesh()
     kind = FrameKind.WRITE
     body = {"body": b"the body".hex()}

@@ -1,4 +1,7 @@
-"""A mesh without a network for tests: an authority, a voter, and nodes with grants. The test controls the clock."""
+"""A mesh without a network for tests: an authority, a voter, and nodes with grants.
+
+The test controls the clock.
+"""
 
 from __future__ import annotations
 
@@ -159,7 +162,10 @@ class Mesh:
         return found
 
     def rotate(self, path: tuple[str, ...], *, in_ms: int = 0) -> None:
-        """Rotate the key of a node of the tree. The other nodes do not know about it until the test tells them."""
+        """Rotate the key of a node of the tree.
+
+        The other nodes do not know about it until the test tells them.
+        """
         node, vector = self.epochs.next_of(path)
         if not node and not self.tree.store.has_root(vector[0]):
             self.tree.store.draw_roots(vector[0])

@@ -1,7 +1,8 @@
 """A second, independent decoder for the formats in docs/reference/wire.md.
 
-It was written from that document and uses no code of the project, only `cryptography`, `zstandard` and the standard library. It
-reads the test vectors in security/vectors, and returns their content or the reason for a refusal.
+It was written from that document and uses no code of the project, only `cryptography`, `zstandard` and
+the standard library. It reads the test vectors in security/vectors, and returns their content or the
+reason for a refusal.
 """
 
 from __future__ import annotations
@@ -47,7 +48,9 @@ def sha(data: bytes) -> bytes:
 
 
 def small_order(y: int) -> bool:
-    """Return whether the point with this y coordinate has a small order: eight times the point is the neutral element."""
+    """Return whether the point with this y coordinate has a small order:
+    eight times the point is the neutral element.
+    """
     for _ in range(3):
         y2 = y * y % P
         x2 = (y2 - 1) * pow(D * y2 + 1, P - 2, P) % P

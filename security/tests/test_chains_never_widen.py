@@ -1,4 +1,6 @@
-"""A delegated grant never allows more than the first one. The tests compare `covers` with a slow and simple implementation.
+"""A delegated grant never allows more than the first one.
+
+The tests compare `covers` with a slow and simple implementation.
 
 Each run checks ten thousand random chains, and a hundred thousand if MESHFOLD_LONG=1 is set.
 """

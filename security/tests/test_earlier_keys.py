@@ -31,7 +31,9 @@ def since(at_ms: int, actions: Action = Action.REPLAY_READ) -> Capability:
 
 
 class Past:
-    """A mesh with a key rotation of the route or above it in each of six rounds, and a frame of each epoch."""
+    """A mesh with a key rotation of the route or above it in each of six rounds,
+    and a frame of each epoch.
+    """
 
     def __init__(self) -> None:
         self.mesh = Mesh()
@@ -44,7 +46,9 @@ class Past:
             self.live_frames.append(self.mesh.edge.seal())
 
     def rotate(self, path: tuple[str, ...], policy_epoch: int) -> None:
-        """Rotate the key of a node in a policy epoch, and remove the rotation from the record when no live frame can need it."""
+        """Rotate the key of a node in a policy epoch,
+        and remove the rotation from the record when no live frame can need it.
+        """
         mesh = self.mesh
         node, vector = mesh.epochs.next_of(path)
         if not node and not mesh.tree.store.has_root(vector[0]):

@@ -465,7 +465,9 @@ def outside(stream: int, epoch: int, at_ms: int) -> Raise:
 
 
 def test_there_is_always_room_for_what_a_revocation_replaces() -> None:
-    """The root and every route outside the tree get new epochs, again and again within a second, in a full record."""
+    """The root and every route outside the tree get new epochs, again and again within a second,
+    in a full record.
+    """
     now = NOW_MS
     family = ("read", "logical", "edge", "vault")
     filling = (Raise((*family, f"full-{n}"), 1, now, 0, KC, above=(0,) * 5) for n in itertools.count())
@@ -500,7 +502,8 @@ def test_an_epoch_that_is_not_in_force_any_more_can_still_be_shredded(
     assert {one.epoch for one in epochs.raises if one.shredded} == {1, 2}
     line = [vector[-1] for _, vector in epochs.timeline(outside(1, 1, 0).path)]
     assert line == [1, 2, 3]
-    # Shredding goes on for as long as anybody wants: the longest known is named no more, and what is in force stays.
+    # Shredding goes on for as long as anybody wants:
+    # the longest known is named no more, and what is in force stays.
     for epoch in range(10, 200):
         epochs = epochs.with_shredded(outside(3, epoch, NOW_MS))
     assert epochs.raises[0].epoch == 199 and epochs.size_bytes <= 8192

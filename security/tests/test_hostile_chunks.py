@@ -1,4 +1,7 @@
-"""Hostile chunks are refused and counted, and the number of incomplete batches stays limited. At least a hundred variants."""
+"""Hostile chunks are refused and counted, and the number of incomplete batches stays limited.
+
+At least a hundred variants.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""One signature stands for a run of linked frames, and somebody who has only their key cannot add to it or change it."""
+"""One signature stands for a run of linked frames,
+and somebody who has only their key cannot add to it or change it.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,9 @@ def linked(mesh: Mesh, previous: bytes, numbers: range, **changes: Any) -> list[
 
 
 def unsigned(frame: bytes) -> bytes:
-    """Return what a reader of the route could have made: the encryption is right, and the signature is not."""
+    """Return what a reader of the route could have made:
+    the encryption is right, and the signature is not.
+    """
     return frame[:-SIGNATURE_BYTES] + bytes(SIGNATURE_BYTES)
 
 

@@ -1,4 +1,6 @@
-"""The code and the second decoder read the test vectors, and both find the expected content or the expected refusal."""
+"""The code and the second decoder read the test vectors,
+and both find the expected content or the expected refusal.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
 """Dataflow between the machines that you are responsible for.
 
-`import meshfold as mf` gives you the names that most programs need, and `mf.__version__`. Each name is imported when it is first
-used, so a program with only a local graph never loads the network code.
+`import meshfold as mf` gives you the names that most programs need, and `mf.__version__`. Each name is
+imported when it is first used, so a program with only a local graph never loads the network code.
 
-The other public names are in `meshfold.core` (errors in `meshfold.core.errors`), `meshfold.mesh`, `meshfold.consensus` and `meshfold.security`.
+The other public names are in `meshfold.core` (errors in `meshfold.core.errors`), `meshfold.mesh`,
+`meshfold.consensus` and `meshfold.security`.
 """
 
 from __future__ import annotations

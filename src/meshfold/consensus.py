@@ -1,8 +1,8 @@
 """The control log of a mesh, and elections.
 
-The control log is a durable, linearizable key-value log that can be watched. Each voter keeps a `RaftLog`, which
-implements `meshfold.core.ports.ControlLog`. Elections store their leases in the log and give each leader
-a fencing token.
+The control log is a durable, linearizable key-value log that can be watched. Each voter keeps a `RaftLog`,
+which implements `meshfold.core.ports.ControlLog`. Elections store their leases in the log and give each
+leader a fencing token.
 """
 
 from meshfold_consensus import Fence, RaftLog, Token, election_address

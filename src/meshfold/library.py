@@ -1,6 +1,7 @@
 """The standard library of templates, and the records that they exchange.
 
-Get a template by its name, such as `template("signal.filter", kind="lowpass", hz=40)`. Each family is an extra of the package.
+Get a template by its name, such as `template("signal.filter", kind="lowpass", hz=40)`.
+Each family is an extra of the package.
 
 >>> import numpy
 >>> Signal(numpy.zeros((480, 2)), rate=48_000).samples.shape

@@ -1,4 +1,5 @@
-"""A whole mesh in one process, on simulated time: real nodes, voters and commands, and a network that a test can cut.
+"""A whole mesh in one process, on simulated time:
+real nodes, voters and commands, and a network that a test can cut.
 
 With pytest, use the fixture `mesh`. Without it, call `simulate`. See `docs/guide/testing.md`.
 """

@@ -1,4 +1,6 @@
-"""The checks of CI find problems in the document of `meshfold up`, in dependency lists and in test reports."""
+"""The checks of CI find problems in the document of `meshfold up`,
+in dependency lists and in test reports.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +96,8 @@ def test_anything_but_one_document_is_refused(content: str, tmp_path: Path) -> N
 
 def test_summary_adds_up_both_languages(tmp_path: Path) -> None:
     (tmp_path / "a.xml").write_text(
-        '<testsuites><testsuite><testcase classname="a" name="b"/><testcase classname="a" name="c"><failure/></testcase>'
+        '<testsuites><testsuite><testcase classname="a" name="b"/><testcase classname="a" name="c">'
+        "<failure/></testcase>"
         '<testcase classname="a" name="d"><skipped message="why"/></testcase></testsuite></testsuites>'
     )
     (tmp_path / "rust.log").write_text("test result: ok. 3 passed; 0 failed; 1 ignored; 0 measured\n")
@@ -110,7 +113,8 @@ def test_a_test_that_ran_in_several_stages_counts_once(tmp_path: Path) -> None:
 
 def test_summary_names_the_files_that_took_longest(tmp_path: Path) -> None:
     (tmp_path / "a.xml").write_text(
-        '<testsuite><testcase classname="few" name="a" time="3.0"/><testcase classname="many" name="a" time="2.5"/>'
+        '<testsuite><testcase classname="few" name="a" time="3.0"/><testcase classname="many" name="a"'
+        ' time="2.5"/>'
         '<testcase classname="many" name="b" time="2.5"/></testsuite>'
     )
     assert ci_summary.slowest_files(tmp_path) == [("many", 5), ("few", 3)]

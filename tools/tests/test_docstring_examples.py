@@ -1,6 +1,7 @@
 """The examples in docstrings run and print what they show. Most methods of `Graph` and `Pipeline` have one.
 
-Every example begins with the names of `meshfold.core`, its actors and its errors, a new graph named `graph`, and the routes below.
+Every example begins with the names of `meshfold.core`, its actors and its errors, a new graph named `graph`,
+and the routes below.
 """
 
 from __future__ import annotations

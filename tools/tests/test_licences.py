@@ -10,7 +10,8 @@ from packaging.requirements import Requirement
 
 PERMISSIVE = re.compile(
     r"^(apache-2\.0|apache[- ](software )?(license|licence)?,?( version)?[ -]?2(\.0)?|apache software license"
-    r"|mit|mit license|mit-0|bsd|0bsd|3-clause bsd license|bsd[- ][23][- ]clause( license)?|bsd license|isc|isc license.*"
+    r"|mit|mit license|mit-0|bsd|0bsd|3-clause bsd license|bsd[- ][23][- ]clause( license)?|bsd"
+    r" license|isc|isc license.*"
     r"|psf-2\.0|python-2\.0|python software foundation license|unlicense|zlib)$",
     re.IGNORECASE,
 )

@@ -1,4 +1,6 @@
-"""The wheels, the workflows and the manual agree about the versions of Python, and the workflows are valid."""
+"""The wheels, the workflows and the manual agree about the versions of Python,
+and the workflows are valid.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,10 @@ CHECK_WORKFLOWS = ROOT / "tools/check_workflows.sh"
 
 
 def versions_of(file: str) -> list[str]:
-    """Return the versions of Python that the classifiers of a wheel name. The first is the one that it requires."""
+    """Return the versions of Python that the classifiers of a wheel name.
+
+    The first is the one that it requires.
+    """
     project = tomllib.loads((ROOT / file).read_text("utf-8"))["project"]
     versions = re.findall(r":: Python :: (3\.\d+)", " ".join(project["classifiers"]))
     assert project["requires-python"] == f">={versions[0]}"

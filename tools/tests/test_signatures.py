@@ -23,7 +23,8 @@ TIMES = re.compile(
 CHOICES = re.compile(
     r"contract|overflow(_policy)?|backpressure|async_boundary|credit_class|level|secrecy|severity"
 )
-#: Numbers with such a name that are no times, fields of records that are in ns like `Event.time`, and what only Meshfold calls.
+#: Numbers with such a name that are no times, fields of records that are in ns like `Event.time`, and what
+#: only Meshfold calls.
 OTHERS = {
     "Image time",
     "KeyState time",
@@ -43,7 +44,10 @@ OTHERS = {
 
 
 def parameters() -> Iterator[tuple[str, str, str]]:
-    """Yield each call with the name and the annotation of a parameter. Programs do not construct returned types."""
+    """Yield each call with the name and the annotation of a parameter.
+
+    Programs do not construct returned types.
+    """
     calls: dict[str, Any] = {
         name: thing for things in api_pages.packages().values() for name, thing in things.items()
     }

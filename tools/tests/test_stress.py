@@ -1,4 +1,6 @@
-"""A short run of the stress test: many threads, a slow observer, one that raises errors, and an operator that is replaced."""
+"""A short run of the stress test: many threads, a slow observer, one that raises errors,
+and an operator that is replaced.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
-"""Nexmark on dataclasses: in one graph beside Bytewax, and with failover beside one graph. Results must be equal.
+"""Nexmark on dataclasses: in one graph beside Bytewax, and with failover beside one graph.
 
-With failover, the cost is that of the producer, the broker, the voter, the worker and a reader of the results.
+Results must be equal.
+
+With failover, the cost is that of the producer, the broker, the voter,
+the worker and a reader of the results.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""The events of an auction site, after Tucker, Tufte, Papadimos and Maier, "NEXMark" (2002), with the proportions of Apache Beam.
+"""The events of an auction site, after Tucker, Tufte, Papadimos and Maier, "NEXMark" (2002), with the
+proportions of Apache Beam.
 
-Of 50 events one is a person, three are auctions, and the others bids. They have about 200, 500 and 100 bytes, and 10,000 happen in a
-second. Half of the bids are for a hot auction, and three quarters of bids and auctions come from a hot person.
+Of 50 events one is a person, three are auctions, and the others bids. They have about 200, 500 and 100 bytes,
+and 10,000 happen in a second. Half of the bids are for a hot auction, and three quarters of bids and auctions
+come from a hot person.
 """
 
 from __future__ import annotations

@@ -49,7 +49,10 @@ class Query(NamedTuple):
         self.pipeline(graph).into(self.output)
 
     def calls(self, records: Sequence[Record]) -> Iterator[tuple[Route[Any], list[Record], list[int]]]:
-        """Yield the route, the values and the times of each `publish_many`. Our windows have their end, so a time is 1 ns later."""
+        """Yield the route, the values and the times of each `publish_many`.
+
+        Our windows have their end, so a time is 1 ns later.
+        """
         for first in range(0, len(records), _ROUND):
             for kind in self.reads:
                 if some := [record for record in records[first : first + _ROUND] if type(record) is kind]:

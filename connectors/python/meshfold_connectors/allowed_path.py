@@ -18,12 +18,15 @@ FILE_BYTES_MAX: Final = 64 << 20
 
 @dataclass(frozen=True, slots=True)
 class AllowedPath:
-    """A path that is resolved and checked at each use, because its symbolic links may change, as when a certificate is renewed.
+    """A path that is resolved and checked at each use, because its symbolic links may change, as when a
+    certificate is renewed.
 
-    A gateway gives one to each parameter that is annotated with `PathSetting`. Open what it leads to only with a `Folder`.
-    Its methods raise `OSError`, and `EffectDenied` or `WiringError` if the path leads out of what the operator has allowed.
+    A gateway gives one to each parameter that is annotated with `PathSetting`. Open what it leads to only
+    with a `Folder`. Its methods raise `OSError`, and `EffectDenied` or `WiringError` if the path leads out of
+    what the operator has allowed.
 
-    :param check_file: raises unless a path without links may be read. None: a program has named it, so it may lead anywhere
+    :param check_file: raises unless a path without links may be read. None:
+        a program has named it, so it may lead anywhere
     :param check_folder: the same, for all that is in a folder, and also for writing
     """
 
@@ -45,7 +48,9 @@ class AllowedPath:
         return read_at_most(self._resolved(self.check_file), FILE_BYTES_MAX)
 
     def file_name(self) -> str:
-        """Return the name of a regular file without links, for a library that can only open it itself, such as OpenSSL."""
+        """Return the name of a regular file without links, for a library that can only open it itself,
+        such as OpenSSL.
+        """
         with open_to_read(self._resolved(self.check_file)) as file:
             return file.name
 

@@ -24,16 +24,19 @@ __all__ = ("CanBus",)
 
 #: Seconds between two looks of the thread whether it should end.
 LOOK_S: Final = 0.2
-#: A frame's time counts if it is so near this machine's, in seconds. Some adapters count from their own start.
+#: A frame's time counts if it is so near this machine's, in seconds.
+#: Some adapters count from their own start.
 NEAR_S: Final = 60.0
 
 
 class CanBus:
-    """Decodes the frames of a bus with a DBC file, and makes a reading of each signal, with the key `MESSAGE.SIGNAL`.
+    """Decodes the frames of a bus with a DBC file, and makes a reading of each signal,
+    with the key `MESSAGE.SIGNAL`.
 
-    It only listens. A bus has no history, so an error frame and each time without the bus show as bad quality. So does a value
-    outside the range of its signal. A frame that does not fit its message is refused, and one that the file lacks is left out.
-    Needs the extra `can`, whose python-can is under the LGPL.
+    It only listens. A bus has no history, so an error frame and each time without the bus show as
+    bad quality. So does a value outside the range of its signal. A frame that does not fit its
+    message is refused, and one that the file lacks is left out. Needs the extra `can`, whose
+    python-can is under the LGPL.
 
     >>> from meshfold.connectors import CanBus
     >>> CanBus.replays

@@ -1,6 +1,7 @@
 """The connectors by the names that files use for them: the built-in ones, and those that other packages add.
 
-A package adds one with an entry point in the group `meshfold.sources` or `meshfold.sinks`, which names a class.
+A package adds one with an entry point in the group `meshfold.sources` or `meshfold.sinks`,
+which names a class.
 """
 
 from __future__ import annotations

@@ -29,18 +29,22 @@ _IN_TEXTS: Final = str.maketrans({'"': r"\"", "\\": r"\\"})
 
 
 class Influx:
-    """Writes a point for each event, at least once. A repeat replaces its own point, so the result is the same.
+    """Writes a point for each event, at least once.
 
-    A point has the time of the event, its key as the tag `key`, and the field `value` or the fields of a record. Events with the
-    same key and time are one point. One that the server refuses, or with a number that is not finite, becomes a dead letter.
-    A field `time` is written as `time_`, because InfluxDB drops a field of that name. Needs the extra `influx`.
+    A repeat replaces its own point, so the result is the same.
+
+    A point has the time of the event, its key as the tag `key`, and the field `value` or the fields of a
+    record. Events with the same key and time are one point. One that the server refuses, or with a number
+    that is not finite, becomes a dead letter. A field `time` is written as `time_`, because InfluxDB drops a
+    field of that name. Needs the extra `influx`.
 
     >>> from meshfold.connectors import Influx
     >>> Influx("https://db.local:8086/api/v2/write?org=plant&bucket=line", measurement="load").reaches
     [Reach(effect='connect', target='db.local:8086')]
 
-    :param url: where lines are posted: `/write?db=NAME` of InfluxDB 1, `/api/v2/write?org=NAME&bucket=NAME` of later versions,
-        or `/api/live/push/STREAM` of Grafana. With `USER@` before the host it uses `password`
+    :param url: where lines are posted: `/write?db=NAME` of InfluxDB 1,
+        `/api/v2/write?org=NAME&bucket=NAME` of later versions, or `/api/live/push/STREAM` of Grafana.
+        With `USER@` before the host it uses `password`
     :param tags: further tags of each point
     :param token: sent as a bearer token
     :raises ConfigError: if an argument is invalid

@@ -98,7 +98,10 @@ class _Cluster:
             await asyncio.shield(closed)
 
     def partitions(self, client: Any, topic: str) -> list[int]:
-        """Return the partitions of a topic. Raises `ConnectionError` if no broker answers, or there is no such topic."""
+        """Return the partitions of a topic.
+
+        Raises `ConnectionError` if no broker answers, or there is no such topic.
+        """
         try:
             listed = client.list_topics(topic, timeout=TIMEOUT_S).topics[topic]
         except KafkaException as error:
@@ -110,18 +113,22 @@ class _Cluster:
 
 
 class KafkaSource:
-    """Reads all partitions of some topics, exactly once: their offsets are saved with the events. Needs the extra `kafka`.
+    """Reads all partitions of some topics, exactly once: their offsets are saved with the events.
 
-    It takes part in no rebalance. It begins at the first message, and commits its offsets to its group after each save, for
-    failover and for tools that show lag. Messages that were deleted before it read them show as a gap. The key and the time are
-    those of the message. It also connects to the brokers that the first ones name.
+    Needs the extra `kafka`.
+
+    It takes part in no rebalance. It begins at the first message, and commits its offsets to its group
+    after each save, for failover and for tools that show lag. Messages that were deleted before it read
+    them show as a gap. The key and the time are those of the message. It also connects to the brokers that
+    the first ones name.
 
     >>> from meshfold.connectors import KafkaSource
     >>> KafkaSource("kafka://broker.local", topics=["orders"]).reaches
     [Reach(effect='connect', target='broker.local:9092')]
 
     :param url: `kafka://USER@HOST:PORT`, or `kafkas://` for TLS; or a list of them
-    :param fields: where a JSON message has its `value`, `key`, `time` and `id`, and the `time_unit` of a number
+    :param fields: where a JSON message has its `value`, `key`, `time` and `id`,
+        and the `time_unit` of a number
     :param group: a group that nobody else uses. None is made from the names of the node and the source
     :param mechanism: of SASL, for the user and the `password`
     :raises ConfigError: if an argument is invalid
@@ -239,10 +246,12 @@ class KafkaSource:
 
 
 class KafkaSink:
-    """Produces a message for each event, at least once, and waits for all replicas in sync. Needs the extra `kafka`.
+    """Produces a message for each event, at least once, and waits for all replicas in sync.
 
-    A message has the key and the time of its event, and the id in the header `meshfold-id`. Keys go to the same partitions as
-    with Kafka's own clients. A message that is too large becomes a dead letter.
+    Needs the extra `kafka`.
+
+    A message has the key and the time of its event, and the id in the header `meshfold-id`. Keys go to the
+    same partitions as with Kafka's own clients. A message that is too large becomes a dead letter.
 
     >>> from meshfold.connectors import KafkaSink
     >>> KafkaSink("kafkas://broker.local", topic="means").reaches

@@ -24,11 +24,11 @@ _JSON_SCALARS: Final = ("float", "int", "bool")
 class MessageDecoder:
     """Makes a reading of each message. One that does not fit is `refused`.
 
-    Without `fields` the message is the value: as it is for bytes and text, JSON for numbers and records, and else in the encoding
-    of the schema.
+    Without `fields` the message is the value: as it is for bytes and text, JSON for numbers and records, and
+    else in the encoding of the schema.
 
-    :param fields: the message is a JSON object. Names its field for `value`, `key`, `time` or `id`, with dots for nested ones.
-        A time is ISO 8601 with a zone, or a number in `time_unit`: `s`, `ms`, `us` or `ns`
+    :param fields: the message is a JSON object. Names its field for `value`, `key`, `time` or `id`, with dots
+        for nested ones. A time is ISO 8601 with a zone, or a number in `time_unit`: `s`, `ms`, `us` or `ns`
     :raises ConfigError: for another key or unit
     """
 
@@ -106,7 +106,10 @@ def _value_of(schema: Schema[Any], payload: bytes) -> Any:
 
 
 def tag_value(schema: Schema[Any], value: Any) -> Any:
-    """Return the value of a tag for a route. A bit becomes 0 or 1 on a route of numbers, which may have other tags, too."""
+    """Return the value of a tag for a route.
+
+    A bit becomes 0 or 1 on a route of numbers, which may have other tags, too.
+    """
     return int(value) if isinstance(value, bool) and schema.kind in ("float", "int") else value
 
 

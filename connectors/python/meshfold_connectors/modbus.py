@@ -28,8 +28,9 @@ from meshfold_core.ports.connectors import Reading, Readings, Setup
 
 __all__ = ("Modbus",)
 
-#: A unit that has not answered is left out for so many timeouts, so that it does not slow the others down. An answer in RTU
-#: does not say which request it is for, so this also keeps a late one from becoming the value of another tag.
+#: A unit that has not answered is left out for so many timeouts, so that it does not slow the others down. An
+#: answer in RTU does not say which request it is for, so this also keeps a late one from becoming the value
+#: of another tag.
 SKIPPED_TIMEOUTS: Final = 10
 _PORTS: Final = {"tcp": 502, "tls": 802, "rtu+tcp": 502}
 _NO_SUCH_ADDRESS: Final = 2
@@ -47,19 +48,21 @@ _EXCEPTIONS: Final = {
 class Modbus:
     """Polls tags, and writes setpoints to those that are `writable`. Needs the extra `modbus`.
 
-    Modbus has no times and no history. A reading has the time of its answer, and each time without one shows as bad quality. So
-    does a float that is not finite. A unit or an address that fails makes only its own tags bad.
+    Modbus has no times and no history. A reading has the time of its answer, and each time without one
+    shows as bad quality. So does a float that is not finite. A unit or an address that fails makes only
+    its own tags bad.
 
     >>> from meshfold.connectors import Modbus
     >>> load = {"key": "load", "holding": 0, "type": "float32", "order": "CDAB"}
     >>> Modbus("tcp://press.local", tags=[load], every="500ms").reaches
     [Reach(effect='connect', target='press.local:502')]
 
-    :param url: `tcp://HOST:PORT`, `tls://` or `rtu+tcp://`; or `rtu:///dev/ttyUSB0`, with `baud`, `parity` and `stop_bits`
-    :param tags: a list, or a CSV file with these columns. Each has a `key`; one of `holding`, `input`, `coil` and `discrete` with
-        its address from 0; and a `unit`, 1 by default. A register has a `type` from `int16` to `float64`, and one of several words
-        their `order`: `ABCD` has the most significant byte first, and `CDAB` the least significant word. Its value is
-        `raw * scale + offset`
+    :param url: `tcp://HOST:PORT`, `tls://` or `rtu+tcp://`;
+        or `rtu:///dev/ttyUSB0`, with `baud`, `parity` and `stop_bits`
+    :param tags: a list, or a CSV file with these columns. Each has a `key`; one of `holding`, `input`, `coil`
+        and `discrete` with its address from 0; and a `unit`, 1 by default. A register has a `type` from
+        `int16` to `float64`, and one of several words their `order`: `ABCD` has the most significant byte
+        first, and `CDAB` the least significant word. Its value is `raw * scale + offset`
     :param every: the time between two polls
     :param timeout: for each request
     :raises ConfigError: if an argument or a tag is invalid, or the file cannot be read
@@ -112,7 +115,8 @@ class Modbus:
             raise ConnectionError(f"cannot connect to {self.reaches[0].target}")
         connection = client.ctx.transport.get_extra_info("socket") if self._endpoint else None
         if connection is not None:
-            # A close then discards what is unsent. Otherwise the system would go on trying to deliver a setpoint.
+            # A close then discards what is unsent.
+            # Otherwise the system would go on trying to deliver a setpoint.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
     def _new_client(self) -> ModbusBaseClient:
@@ -198,7 +202,9 @@ class Modbus:
             return None
 
     async def write(self, key: str, value: Any) -> Any:
-        """Write a tag once, and return the value that is then read from it. If that read fails, return the confirmed one.
+        """Write a tag once, and return the value that is then read from it.
+
+        If that read fails, return the confirmed one.
 
         :raises Rejected: if the tag is not writable, cannot have the value, or its unit is silent or refuses
         :raises OSError: if it is not known whether the value was written

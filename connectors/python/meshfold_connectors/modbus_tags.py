@@ -1,4 +1,7 @@
-"""The tags of a Modbus device: where each is, how its registers make a number, and which requests read them. No network."""
+"""The tags of a Modbus device: where each is, how its registers make a number, and which requests read them.
+
+No network.
+"""
 
 from __future__ import annotations
 
@@ -137,7 +140,10 @@ class Block(NamedTuple):
 
 
 def blocks_of(tags: Iterable[Tag]) -> list[Block]:
-    """Join neighbours into few requests. None reads a register without a tag, which the device might refuse."""
+    """Join neighbours into few requests.
+
+    None reads a register without a tag, which the device might refuse.
+    """
     blocks: list[Block] = []
     for tag in sorted(tags, key=lambda tag: (tag.unit, tag.table, tag.address)):
         last = blocks[-1] if blocks else None

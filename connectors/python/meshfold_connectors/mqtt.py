@@ -42,11 +42,12 @@ class _Session(msgspec.Struct):
 
 
 class MqttSource:
-    """Subscribes with QoS 1 in a session that the broker keeps, and acknowledges a message when it is on the disk.
+    """Subscribes with QoS 1 in a session that the broker keeps,
+    and acknowledges a message when it is on the disk.
 
-    The key is the topic. Messages can come twice after a failure, unless `fields` names their `id`. If the broker has lost the
-    session, that shows as a gap. It keeps no messages that were published with QoS 0, so with those each time without a connection
-    is a gap, too. Needs the extra `mqtt`.
+    The key is the topic. Messages can come twice after a failure, unless `fields` names their `id`. If the
+    broker has lost the session, that shows as a gap. It keeps no messages that were published with QoS 0, so
+    with those each time without a connection is a gap, too. Needs the extra `mqtt`.
 
     >>> from meshfold.connectors import MqttSource
     >>> MqttSource("mqtts://gateway@broker.local", topics=["plant/+/celsius"]).reaches
@@ -54,10 +55,12 @@ class MqttSource:
 
     :param url: `mqtt://USER@HOST:PORT`, or `mqtts://` for TLS
     :param topics: filters that do not overlap
-    :param fields: where a JSON message has its `value`, `key`, `time` and `id`, and the `time_unit` of a number
-    :param retained: take the retained messages, once, when a filter is new. Their age is not known without a `time`
-    :param dropped_topic: where the broker counts the messages that it has dropped, for any client. A rise shows as a gap.
-        Mosquitto has `$SYS/broker/publish/messages/dropped`
+    :param fields: where a JSON message has its `value`, `key`, `time` and `id`,
+        and the `time_unit` of a number
+    :param retained: take the retained messages, once, when a filter is new.
+        Their age is not known without a `time`
+    :param dropped_topic: where the broker counts the messages that it has dropped, for any client.
+        A rise shows as a gap. Mosquitto has `$SYS/broker/publish/messages/dropped`
     :param client_id: None is made from the names of the node and the source
     :raises ConfigError: if an argument is invalid
     """
@@ -109,7 +112,9 @@ class MqttSource:
         await connection.until(lambda: self._is_answered(connection) or connection.messages)
 
     def _request_filters(self, connection: MqttConnection, known: list[str]) -> None:
-        """Ask also for the `known` filters: a broker that has restarted may have an earlier session, or an empty one."""
+        """Ask also for the `known` filters: a broker that has restarted may have an earlier session,
+        or an empty one.
+        """
         client = connection.client
         #: the topics of the requests without an answer, by their number
         self._requests = {client.unsubscribe(topic)[1]: topic for topic in known if topic not in self._topics}
@@ -123,7 +128,10 @@ class MqttSource:
             self._requests[client.subscribe(self._dropped_topic)[1]] = self._dropped_topic
 
     def _is_answered(self, connection: MqttConnection) -> bool:
-        """Return whether the broker has granted all requests. Raises `PermissionError` if it has refused one."""
+        """Return whether the broker has granted all requests.
+
+        Raises `PermissionError` if it has refused one.
+        """
         while connection.answers:
             number, codes = connection.answers.popitem()
             topic = self._requests.pop(number)

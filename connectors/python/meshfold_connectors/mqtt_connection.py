@@ -1,4 +1,7 @@
-"""`MqttConnection`: a client of paho, driven by the event loop. It reads only when asked, so TCP holds a broker back."""
+"""`MqttConnection`: a client of paho, driven by the event loop.
+
+It reads only when asked, so TCP holds a broker back.
+"""
 
 from __future__ import annotations
 

@@ -91,7 +91,8 @@ class _Server:
 
     async def confirm(self) -> None:
         """Return when the server has all that was sent. Raise if it has refused something."""
-        # The library sends the question of a flush ahead of what it has not written yet. So the first one proves nothing.
+        # The library sends the question of a flush ahead of what it has not written yet.
+        # So the first one proves nothing.
         await self.client.flush(TIMEOUT_S)
         await self.client.flush(TIMEOUT_S)
         if self.error is not None:
@@ -105,9 +106,10 @@ class _Server:
 class NatsSource:
     """Reads a subject of a NATS server. The key is the subject of the message.
 
-    With `stream` it has a durable consumer, acknowledges a message when it is on the disk, and drops repeats by their number.
-    Messages that the stream's limits remove before they are read show as a gap, and so does a stream that was made anew.
-    Without `stream` the server keeps nothing, so each time without a connection shows as bad quality.
+    With `stream` it has a durable consumer, acknowledges a message when it is on the disk, and drops repeats
+    by their number. Messages that the stream's limits remove before they are read show as a gap, and so does
+    a stream that was made anew. Without `stream` the server keeps nothing, so each time without a connection
+    shows as bad quality.
 
     >>> from meshfold.connectors import NatsSource
     >>> NatsSource("nats://events.local", subject="orders.>", stream="ORDERS").replays
@@ -116,7 +118,8 @@ class NatsSource:
     :param url: `nats://USER@HOST:PORT`, or `tls://`
     :param subject: it may have wildcards
     :param stream: the stream of JetStream that has it
-    :param fields: where a JSON message has its `value`, `key`, `time` and `id`, and the `time_unit` of a number
+    :param fields: where a JSON message has its `value`, `key`, `time` and `id`,
+        and the `time_unit` of a number
     :raises ConfigError: if an argument is invalid
     """
 
@@ -234,10 +237,12 @@ class NatsSource:
 
 
 class NatsSink:
-    """Publishes each event on a NATS server. The header `Nats-Msg-Id` has its id, a hyphen, and a hash of the subject.
+    """Publishes each event on a NATS server.
 
-    With `stream` it waits until JetStream has stored a message, and that drops repeats within its duplicate window. Without, the
-    server gets it at least once, and passes it on to those who listen then.
+    The header `Nats-Msg-Id` has its id, a hyphen, and a hash of the subject.
+
+    With `stream` it waits until JetStream has stored a message, and that drops repeats within its duplicate
+    window. Without, the server gets it at least once, and passes it on to those who listen then.
 
     >>> from meshfold.connectors import NatsSink
     >>> NatsSink("nats://events.local", subject="means.{key}").reaches
@@ -295,7 +300,9 @@ class NatsSink:
             raise
 
     def _message_of(self, event: Event[Any]) -> tuple[str, bytes, dict[str, str]]:
-        """A stream drops a repeated id on any subject, so the id differs between the subjects of one event."""
+        """A stream drops a repeated id on any subject,
+        so the id differs between the subjects of one event.
+        """
         subject = name_for(self._subject, event, " *>")
         message_id = f"{event.id}-{hashlib.sha256(subject.encode()).hexdigest()[:16]}"
         return subject, payload_of(event, envelope=self._envelope), {"Nats-Msg-Id": message_id}

@@ -45,25 +45,28 @@ _OVERFLOW: Final = 0x480
 
 
 class OpcUa:
-    """Subscribes to variables, with their source times and their status, and writes setpoints to those that are `writable`.
+    """Subscribes to variables, with their source times and their status,
+    and writes setpoints to those that are `writable`.
 
-    Every good status code is good, and a value with another one never becomes an event. A node that the server lacks is bad, and
-    is tried again. The subscription also has the server's clock, and is made anew if that stops arriving. Each time without it
-    shows as bad quality. Needs the extra `opcua`, whose asyncua is under the LGPL.
+    Every good status code is good, and a value with another one never becomes an event. A node that the
+    server lacks is bad, and is tried again. The subscription also has the server's clock, and is made anew if
+    that stops arriving. Each time without it shows as bad quality. Needs the extra `opcua`, whose asyncua is
+    under the LGPL.
 
     >>> from meshfold.connectors import OpcUa
     >>> OpcUa("opc.tcp://press.local", nodes={"load": "ns=2;s=Load"}).reaches
     [Reach(effect='connect', target='press.local:4840')]
 
     :param url: `opc.tcp://USER@HOST:PORT/PATH`
-    :param nodes: the id of the node for each key, such as `ns=2;i=7` or `nsu=urn:press;s=Load`. Prefer `nsu`: the index of a
-        namespace may change when the server restarts, and that of a URI is looked up at each connection. While the server
-        lacks the URI, the key is bad and its setpoints are rejected
-    :param browse: the id of a folder. All variables below it are read, too, with their path as the key, at each connection
+    :param nodes: the id of the node for each key, such as `ns=2;i=7` or `nsu=urn:press;s=Load`. Prefer `nsu`:
+        the index of a namespace may change when the server restarts, and that of a URI is looked up at each
+        connection. While the server lacks the URI, the key is bad and its setpoints are rejected
+    :param browse: the id of a folder. All variables below it are read, too, with their path as the key,
+        at each connection
     :param writable: as `nodes`, for those that also take setpoints
     :param every: how often the server samples and sends
-    :param tls: signs and encrypts with Basic256Sha256. `ca` is the certificate of the server itself, and `cert` and `key` are
-        this client's. None: no security
+    :param tls: signs and encrypts with Basic256Sha256. `ca` is the certificate of the server itself, and
+        `cert` and `key` are this client's. None: no security
     :raises ConfigError: if an argument is invalid, or a password would be sent without `tls`
     :raises WiringError: if the duration is invalid
     """
@@ -177,7 +180,10 @@ class OpcUa:
         return variables
 
     async def _subscribe(self) -> None:
-        """Subscribe to the nodes of the missing keys. The namespaces are read each time, because a server can add some."""
+        """Subscribe to the nodes of the missing keys.
+
+        The namespaces are read each time, because a server can add some.
+        """
         self._again_s = time.monotonic() + AGAIN_S
         namespaces = await _namespaces(self._client, self._missing.values())
         wanted: dict[Any, list[str]] = {}
@@ -245,7 +251,8 @@ class OpcUa:
     async def write(self, key: str, value: Any) -> Any:
         """Write a variable once, in its own data type, and return the value that is then read from it.
 
-        :raises Rejected: if it is not writable, cannot have the value, or the server lacks its namespace or refuses
+        :raises Rejected: if it is not writable, cannot have the value,
+            or the server lacks its namespace or refuses
         """
         if key not in self._writable:
             raise Rejected(f"there is no writable node {key!r:.80}")

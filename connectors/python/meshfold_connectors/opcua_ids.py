@@ -1,7 +1,7 @@
 """The ids of OPC UA nodes, as users write them.
 
-The library's parser is not used: it ignores what it does not know, and its client ignores a namespace URI and a server index.
-In each case it would reach another node.
+The library's parser is not used: it ignores what it does not know, and its client ignores a namespace URI and
+a server index. In each case it would reach another node.
 """
 
 from __future__ import annotations

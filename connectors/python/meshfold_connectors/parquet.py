@@ -1,8 +1,9 @@
 """Parquet files in a folder, with the writer of `meshfold route export`.
 
-A file is written under a hidden name. Then the position is saved, together with that name, and then the file gets its real name.
-So the position alone decides what was written, and whoever takes finished files away changes nothing.
-Others may write to the folder, so the saved name is used only if this sink could have made it.
+A file is written under a hidden name. Then the position is saved, together with that name, and then the
+file gets its real name. So the position alone decides what was written, and whoever takes finished
+files away changes nothing. Others may write to the folder, so the saved name is used only if this sink
+could have made it.
 """
 
 from __future__ import annotations
@@ -44,11 +45,13 @@ class _Written(msgspec.Struct):
 
 
 class Parquet:
-    """Writes a file for each batch, exactly once. A file has its name `NAME-TIME-RANDOM.parquet` only when it is complete.
+    """Writes a file for each batch, exactly once.
 
-    The columns are those of `meshfold route export`. Finished files may be moved away. Leave the hidden ones, which have the
-    position. Only the node's user and group can read the files. By default a batch has 65,536 events or five minutes.
-    Needs the extra `arrow`.
+    A file has its name `NAME-TIME-RANDOM.parquet` only when it is complete.
+
+    The columns are those of `meshfold route export`. Finished files may be moved away. Leave the hidden ones,
+    which have the position. Only the node's user and group can read the files. By default a batch has 65,536
+    events or five minutes. Needs the extra `arrow`.
 
     >>> from meshfold.connectors import Parquet
     >>> Parquet("/data/means").reaches
@@ -101,7 +104,8 @@ class Parquet:
         if written is None or not re.fullmatch(re.escape(self._name) + _ENDING, written.file):
             raise StoreDamaged(
                 f"{folder.path / name} is not a position that this sink has written",
-                fix="find out what else writes to the folder. If you remove the file, events may be written twice",
+                fix="find out what else writes to the folder. If you remove the file,"
+                " events may be written twice",
                 path=str(folder.path / name),
                 offset=0,
             )

@@ -30,17 +30,18 @@ _TYPES: Final = {
     "string": "text",
     "bytes": "bytea",
 }
-#: The classes of errors that one row causes: its data, a constraint, a limit, or an exception that a trigger raises.
+#: The classes of errors that one row causes: its data, a constraint, a limit,
+#: or an exception that a trigger raises.
 _OF_A_ROW: Final = ("22", "23", "54", "P0001")
 
 
 class Postgres:
     """Inserts a row for each event, exactly once: its position is stored in the same transaction.
 
-    The columns are `time`, `key`, `event_id`, and `value` or the fields of a record. It creates the table, adds columns for new
-    fields, and keeps positions in `meshfold_positions`. A table of your own needs a unique index on `(time, event_id)`. A row
-    that the database refuses becomes a dead letter. It reads no `PG*` variable, `.pgpass` or `~/.postgresql`. Needs the
-    extra `postgres`.
+    The columns are `time`, `key`, `event_id`, and `value` or the fields of a record. It creates the table,
+    adds columns for new fields, and keeps positions in `meshfold_positions`. A table of your own needs a
+    unique index on `(time, event_id)`. A row that the database refuses becomes a dead letter. It reads no
+    `PG*` variable, `.pgpass` or `~/.postgresql`. Needs the extra `postgres`.
 
     >>> from meshfold.connectors import Postgres
     >>> Postgres("postgresql://plant@db.local/plant", table="means").reaches
@@ -49,8 +50,8 @@ class Postgres:
     :param url: `postgresql://USER@HOST:PORT/DATABASE`
     :param table: `TABLE` or `SCHEMA.TABLE`
     :param tls: None connects without TLS
-    :param refill: if the row that it wrote last is gone, as after the restore of this table alone, write all that the route
-        still has and the table lacks. Turn it off if something deletes new rows on purpose
+    :param refill: if the row that it wrote last is gone, as after the restore of this table alone, write all
+        that the route still has and the table lacks. Turn it off if something deletes new rows on purpose
     :raises ConfigError: if an argument is invalid
     """
 
@@ -95,7 +96,8 @@ class Postgres:
             await self._prepare_tables(columns)
         self._insert = self._statement(columns)
         stored = await self._connection.fetchrow(
-            f"SELECT position, last_time, last_id FROM {self._positions} WHERE (into_table, sink, route) = ($1, $2, $3)",
+            f"SELECT position, last_time, last_id FROM {self._positions} WHERE (into_table, sink,"
+            " route) = ($1, $2, $3)",
             *self._owner,
         )
         self._last_row = None if stored is None else (stored["last_time"], stored["last_id"])
@@ -122,18 +124,23 @@ class Postgres:
         )
 
     async def _prepare_tables(self, columns: dict[str, str]) -> None:
-        """Change only what is missing, so that a user without the right to create tables can write into existing ones."""
+        """Change only what is missing, so that a user without the right to create tables can write into
+        existing ones.
+        """
         execute = self._connection.execute
         if not await self._columns_of(self._positions):
             await execute(
-                f"CREATE TABLE IF NOT EXISTS {self._positions} (into_table text, sink text, route text, position bytea NOT NULL,"
-                " last_time timestamptz NOT NULL, last_id text NOT NULL, PRIMARY KEY (into_table, sink, route))"
+                f"CREATE TABLE IF NOT EXISTS {self._positions} (into_table text, sink text, route text,"
+                " position bytea NOT NULL,"
+                " last_time timestamptz NOT NULL, last_id text NOT NULL, PRIMARY KEY (into_table,"
+                " sink, route))"
             )
         existing = await self._columns_of(self._table)
         missing = [f"{_quoted(name)} {kind}" for name, kind in columns.items() if name not in existing]
         if not existing:
             await execute(
-                f"CREATE TABLE IF NOT EXISTS {self._table} ({', '.join(missing)}, PRIMARY KEY ({self._row_key}))"
+                f"CREATE TABLE IF NOT EXISTS {self._table} ({', '.join(missing)},"
+                f" PRIMARY KEY ({self._row_key}))"
             )
         elif missing:
             await execute(
@@ -141,11 +148,17 @@ class Postgres:
             )
 
     async def _columns_of(self, table: str) -> set[str]:
-        query = "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped"
+        query = (
+            "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT"
+            " attisdropped"
+        )
         return {row["attname"] for row in await self._connection.fetch(query, table)}
 
     def _statement(self, columns: dict[str, str]) -> str:
-        """One statement is one transaction. It returns whether the last row was still there, and writes nothing if not."""
+        """One statement is one transaction.
+
+        It returns whether the last row was still there, and writes nothing if not.
+        """
         names = ", ".join(map(_quoted, columns))
         return f"""
             WITH intact AS (
@@ -183,7 +196,8 @@ class Postgres:
             raise
         if not is_written:
             raise ConnectionResetError(
-                f"{self._table} has lost the row that was written last, and is filled again; if rows are removed on purpose, turn refill off"
+                f"{self._table} has lost the row that was written last, and is filled again;"
+                " if rows are removed on purpose, turn refill off"
             )
         self._last_row = last_row
 

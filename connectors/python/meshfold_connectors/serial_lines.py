@@ -28,8 +28,9 @@ QUIET_S: Final = 0.1
 class SerialLines:
     """Makes a reading of each line that a device sends. Needs the extra `serial`.
 
-    A line has no history, so each time without the port shows as bad quality. A line that was under way when the port was opened
-    is refused, because `21.5` may have become `1.5`. So is one of more than 64 KiB. Empty lines are left out.
+    A line has no history, so each time without the port shows as bad quality. A line that was under way when
+    the port was opened is refused, because `21.5` may have become `1.5`. So is one of more than 64 KiB. Empty
+    lines are left out.
 
     >>> from meshfold.connectors import SerialLines
     >>> SerialLines("/dev/ttyUSB0", baud=9600, key="scale").reaches

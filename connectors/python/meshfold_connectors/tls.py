@@ -13,7 +13,9 @@ __all__ = ("Tls",)
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """PEM files, which are read for each connection. The certificate and the name of the peer are always verified.
+    """PEM files, which are read for each connection.
+
+    The certificate and the name of the peer are always verified.
 
     >>> from meshfold.connectors import Tls
     >>> Tls(ca="plant-ca.pem").cert is None
@@ -45,7 +47,10 @@ class Tls:
         return ca, cert, key
 
     def client_context(self) -> ssl.SSLContext:
-        """Return the context for a connection to a server. Raises as `file_names`, and `OSError` if a file cannot be used."""
+        """Return the context for a connection to a server.
+
+        Raises as `file_names`, and `OSError` if a file cannot be used.
+        """
         ca, cert, key = self.file_names()
         context = ssl.create_default_context(cafile=ca)
         if cert is not None:

@@ -80,10 +80,13 @@ class _Server(uvicorn.Server):
 
 
 class WebFeed:
-    """Serves events to browsers: as server-sent events at `/events`, and on a WebSocket at `/ws`. Needs the extra `web`.
+    """Serves events to browsers: as server-sent events at `/events`, and on a WebSocket at `/ws`.
 
-    Each message is a JSON object with `id`, `key`, `time` in ns and `value`. A visitor first gets the newest event of each key
-    that the sink has had since its start, and then all that follow. One that does not keep up is disconnected, and holds up nobody.
+    Needs the extra `web`.
+
+    Each message is a JSON object with `id`, `key`, `time` in ns and `value`. A visitor first gets the newest
+    event of each key that the sink has had since its start, and then all that follow. One that does not keep
+    up is disconnected, and holds up nobody.
 
     >>> from meshfold.connectors import WebFeed
     >>> WebFeed("127.0.0.1:8090").reaches
@@ -91,7 +94,8 @@ class WebFeed:
 
     :param listen: `HOST:PORT`
     :param pages: a folder that is served at `/`, to everybody who can connect
-    :param token: visitors must send it, as `?token=` or as a bearer token. Required unless the host is this machine's loopback
+    :param token: visitors must send it, as `?token=` or as a bearer token.
+        Required unless the host is this machine's loopback
     :param origins: further sites whose pages may connect, such as `https://panel.local`
     :param tls: the server's `cert` and `key`. With `ca`, visitors need a certificate of that authority
     :raises ConfigError: if a token is missing, or `tls` has no certificate

@@ -31,7 +31,10 @@ class Pages(StaticFiles):
         Folder(folder.folder()).close()
 
     def lookup_path(self, path: str) -> tuple[str, os.stat_result | None]:
-        """Return the path without links, and its status. That is None if it is missing or outside the folder."""
+        """Return the path without links, and its status.
+
+        That is None if it is missing or outside the folder.
+        """
         with contextlib.suppress(OSError, ValueError, MeshfoldError):
             root = self._folder.folder()
             real = Path(os.path.realpath(root / path))
@@ -50,6 +53,7 @@ class Pages(StaticFiles):
                     file = held.enter_context(await asyncio.to_thread(open_to_read, Path(response.path)))
                 except OSError:
                     raise HTTPException(404) from None
-                # The response opens its file by name, and would follow a link that has appeared since the lookup.
+                # The response opens its file by name,
+                # and would follow a link that has appeared since the lookup.
                 response.path = f"/dev/fd/{file.fileno()}"
             await response(scope, receive, send)

@@ -1,7 +1,7 @@
 """`AppliedCommands`: the ids of recently applied commands, so that a retried command is not applied twice.
 
-The number of ids is bounded for each writer. So a writer that sends many commands does not displace the ids of others. All voters
-have the same state, because it depends only on the commands and their order.
+The number of ids is bounded for each writer. So a writer that sends many commands does not displace the ids
+of others. All voters have the same state, because it depends only on the commands and their order.
 """
 
 from __future__ import annotations
@@ -28,7 +28,10 @@ class AppliedCommands:
         self._count = 0
 
     def index_of(self, command_id: bytes) -> int | None:
-        """Return the index at which the command was applied. None if it was not applied, or so long ago that it is forgotten."""
+        """Return the index at which the command was applied.
+
+        None if it was not applied, or so long ago that it is forgotten.
+        """
         commands = self._writers.get(command_id[:WRITER_BYTES])
         return None if commands is None else commands.get(command_id)
 

@@ -1,7 +1,7 @@
 """The candidate's side of an election: campaign until the lease is granted, then renew it until it ends.
 
-The connection to the voters (`Electorate`) and the clock are ports. Requests may be lost, late or duplicated. Campaigns are
-idempotent because each has its own claim, and all other requests because they name the token.
+The connection to the voters (`Electorate`) and the clock are ports. Requests may be lost, late or duplicated.
+Campaigns are idempotent because each has its own claim, and all other requests because they name the token.
 """
 
 from __future__ import annotations
@@ -69,7 +69,10 @@ class Electorate(Protocol):
 
 
 class Lease:
-    """The right to lead an election, which is renewed in the background until it ends. `valid` can be read from any thread."""
+    """The right to lead an election, which is renewed in the background until it ends.
+
+    `valid` can be read from any thread.
+    """
 
     def __init__(
         self, token: Token, holding: Holding, timing: LeaseTiming, electorate: Electorate, clock: Clock
@@ -94,7 +97,10 @@ class Lease:
 
     @property
     def valid(self) -> bool:
-        """Whether this node may still act as leader, as far as it knows. Only a fence at the sink is certain (`Fence`)."""
+        """Whether this node may still act as leader, as far as it knows.
+
+        Only a fence at the sink is certain (`Fence`).
+        """
         return self._holding.valid(self._clock.now()[1])
 
     @property
@@ -131,7 +137,9 @@ class Lease:
         return self._failure
 
     def on_loss(self, call: Callable[[], None]) -> None:
-        """Run `call` once, in the event loop, when the lease is lost. It runs at once if the lease was lost before.
+        """Run `call` once, in the event loop, when the lease is lost.
+
+        It runs at once if the lease was lost before.
 
         It does not run after `resign`.
         """
@@ -178,7 +186,10 @@ class Lease:
                 call()
 
     async def resign(self) -> None:
-        """End the lease, so that another node can lead at once. Idempotent. Raises no error if the voters do not answer."""
+        """End the lease, so that another node can lead at once.
+
+        Idempotent. Raises no error if the voters do not answer.
+        """
         held = self.valid
         self._lost = self.lost
         self._holding.give_up()

@@ -2,7 +2,8 @@
 
     op 1 (1 put, 2 delete, 3 compare and set) | id length 1 | key length 2 | version 8 | id | key | value
 
-Retries of a command have the same id. A command that was applied before is not applied again, and returns its first result.
+Retries of a command have the same id. A command that was applied before is not applied again,
+and returns its first result.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ class Op(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One change. `version` is the version that COMPARE_AND_SET expects. `id` is empty if the command is never retried."""
+    """One change.
+
+    `version` is the version that COMPARE_AND_SET expects. `id` is empty if the command is never retried.
+    """
 
     op: Op
     key: str

@@ -1,7 +1,7 @@
 """`Disk`: the interface between the durable log and the file system.
 
-Written data is durable after `sync` of the file. Created and removed files are durable after `sync_folder`. Tests replace the
-disk by one that loses unsynced writes, tears writes, fills up or fails.
+Written data is durable after `sync` of the file. Created and removed files are durable after `sync_folder`.
+Tests replace the disk by one that loses unsynced writes, tears writes, fills up or fails.
 """
 
 from __future__ import annotations
@@ -113,7 +113,8 @@ class OsDisk:
         """Lock the folder. It is created if it does not exist.
 
         :param owner: the name that other processes report if they try to open the folder too
-        :raises ConfigError: if the folder cannot be used, or is open in another process; the message names that process
+        :raises ConfigError: if the folder cannot be used, or is open in another process;
+            the message names that process
         """
         self._folder = folder
         try:

@@ -1,7 +1,7 @@
 """The voters' side of elections: grants, renews and frees leases.
 
-All elections share one control log. Grants and resignations are entries of the log, under the keys `election/<name>`.
-Keep-alives stay in memory, so an election that has a leader writes nothing.
+All elections share one control log. Grants and resignations are entries of the log, under the keys
+`election/<name>`. Keep-alives stay in memory, so an election that has a leader writes nothing.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from meshfold_core.ports.control_log import ControlLog
 __all__ = ("PREFIX", "Elections")
 
 PREFIX: Final = "election/"
-#: How many elections can have a leader at the same time, in the whole mesh and for one owner. Further campaigns are refused
-#: until a lease expires.
+#: How many elections can have a leader at the same time, in the whole mesh and for one owner.
+#: Further campaigns are refused until a lease expires.
 ELECTIONS_MAX: Final = 4096
 ELECTIONS_EACH_MAX: Final = 2048
 
@@ -37,8 +37,8 @@ def _read(key: str, value: bytes) -> Holder:
 class Elections:
     """Grants, renews and frees leases. Works only while this node leads the voters.
 
-    :param may_answer: returns whether a majority of the voters has answered so recently that no other voter can have become
-        leader and granted a lease
+    :param may_answer: returns whether a majority of the voters has answered so recently that no other voter
+        can have become leader and granted a lease
     :param owner_of: returns who is charged for the elections of the node with a name
     """
 
@@ -64,7 +64,10 @@ class Elections:
         return self._clock.now()[1]
 
     def _lead(self) -> LeaseTable:
-        """Return the lease table of the current term. Each term begins with an empty table, filled from the log."""
+        """Return the lease table of the current term.
+
+        Each term begins with an empty table, filled from the log.
+        """
         status = self._log.status()
         if status.leader not in (None, status.node):
             raise NotLeader(
@@ -85,7 +88,9 @@ class Elections:
         return self._table
 
     async def _known(self, name: str) -> tuple[LeaseTable, int]:
-        """Return the lease table, with the log's entry for `name` loaded, and the version of that entry (0 if none)."""
+        """Return the lease table, with the log's entry for `name` loaded,
+        and the version of that entry (0 if none).
+        """
         check_name(name)
         self._lead()
         saved = await self._log.get(PREFIX + name)
@@ -97,8 +102,8 @@ class Elections:
     async def campaign(self, name: str, asker: Holder) -> Token | Busy:
         """Grant the lease of the election `name` to `asker` if it is free.
 
-        Returns the fencing token, or `Busy` if another node holds the lease. The grant is committed when this returns; its log
-        index is the number of the token.
+        Returns the fencing token, or `Busy` if another node holds the lease.
+        The grant is committed when this returns; its log index is the number of the token.
 
         :raises NotLeader: if another node leads the voters
         :raises NoQuorum: if the grant could not be committed
@@ -151,7 +156,9 @@ class Elections:
         await self._log.delete(PREFIX + idle[0])
 
     async def keep_alive(self, name: str, holder_id: str, number: int) -> None:
-        """Renew the lease of the node `holder_id`, whose token has this number. Nothing is written to the log.
+        """Renew the lease of the node `holder_id`, whose token has this number.
+
+        Nothing is written to the log.
 
         :raises Fenced: if the lease has ended
         :raises NotLeader: if another node leads the voters
@@ -187,7 +194,10 @@ class Elections:
         return table.current(name, self._now_ns())
 
     async def all(self) -> list[Leadership]:
-        """Return the leaders of all elections that have one, sorted by name. Raises the same errors as `campaign`."""
+        """Return the leaders of all elections that have one, sorted by name.
+
+        Raises the same errors as `campaign`.
+        """
         names = [key.removeprefix(PREFIX) for key in await self._log.snapshot(PREFIX)]
         leaderships = [await self.current(name) for name in names]
         return [leadership for leadership in leaderships if leadership is not None]

@@ -1,7 +1,7 @@
 """`Fence`: protects a sink, such as a file or a device, from former leaders.
 
-A fence stores the highest token that it has accepted. Lower tokens are refused, also by other processes and after a restart.
-A higher token is on disk before it is accepted.
+A fence stores the highest token that it has accepted. Lower tokens are refused, also by other processes and
+after a restart. A higher token is on disk before it is accepted.
 """
 
 from __future__ import annotations
@@ -52,16 +52,21 @@ def _crc(highest: dict[str, int]) -> int:
 
 
 class Fence:
-    """Refuses the tokens of former leaders. Several processes of one machine can share a fence through its file.
+    """Refuses the tokens of former leaders.
 
-    Call `admit` with the token before an effect. Or run the effect inside `hold`: no other leader can act until the block ends.
+    Several processes of one machine can share a fence through its file.
+
+    Call `admit` with the token before an effect. Or run the effect inside `hold`:
+    no other leader can act until the block ends.
     """
 
     def __init__(self, path: Path, *, election: str | None = None) -> None:
-        """Create a fence that stores its tokens in `path`. The file, and a lock file beside it, are created at the first token.
+        """Create a fence that stores its tokens in `path`.
 
-        :param election: the name of the election whose leaders may act. With None, the first accepted token decides it, until
-            the file is deleted. Set it if other nodes may lead elections of their own
+        The file, and a lock file beside it, are created at the first token.
+
+        :param election: the name of the election whose leaders may act. With None, the first accepted token
+            decides it, until the file is deleted. Set it if other nodes may lead elections of their own
         """
         self._path = path
         self._election = election
@@ -126,7 +131,8 @@ class Fence:
     def hold(self, token: Token) -> Generator[None]:
         """Accept the token, and keep all other users of this fence waiting until the block ends.
 
-        :raises Fenced: if a higher token of this election was accepted before, or the fence is for another election
+        :raises Fenced: if a higher token of this election was accepted before,
+            or the fence is for another election
         :raises QueueFull: if the file already contains the maximum number of elections
         :raises StoreDamaged: if the file is damaged
         :raises NewerFormat: if a newer version has written it
@@ -137,8 +143,10 @@ class Fence:
             election = self._election or next(iter(highest), token.election)
             if token.election != election:
                 raise Fenced(
-                    f"the token {token} is for another election than {election}, which the fence {self._path} protects",
-                    fix=f"use a token of the election {election}, or create a fence with Fence(path, election=...)",
+                    f"the token {token} is for another election than {election},"
+                    f" which the fence {self._path} protects",
+                    fix=f"use a token of the election {election}, or create a fence with Fence(path,"
+                    " election=...)",
                     name=token.election,
                     token=token.number,
                     highest=0,
@@ -155,7 +163,8 @@ class Fence:
             if token.number > known:
                 if known == 0 and len(highest) >= ELECTIONS_MAX:
                     raise QueueFull(
-                        f"the fence {self._path} already contains {ELECTIONS_MAX} elections, which is the maximum",
+                        f"the fence {self._path} already contains {ELECTIONS_MAX} elections,"
+                        " which is the maximum",
                         capacity=ELECTIONS_MAX,
                         route="",
                     )
@@ -168,7 +177,10 @@ class Fence:
             pass
 
     def highest(self, election: str) -> Token | None:
-        """Return the highest accepted token of an election, or None. Raises the same errors as `hold`, except `Fenced`."""
+        """Return the highest accepted token of an election, or None.
+
+        Raises the same errors as `hold`, except `Fenced`.
+        """
         with self._locked() as highest:
             number = highest.get(election)
         return Token(election, number) if number is not None else None

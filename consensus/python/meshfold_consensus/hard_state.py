@@ -4,8 +4,8 @@ Layout of a slot, with sizes in bytes:
 
 version 8 | term 8 | vote 8 | generation 8 | acked bytes 8 | acked index 8 | node 8 | founders 8 | crc32c 4
 
-A power failure damages at most one slot. Promises to other voters (term and vote), and the number of the current files, are in
-both slots before `write` returns. So a single damaged slot never loses a vote.
+A power failure damages at most one slot. Promises to other voters (term and vote), and the number of the
+current files, are in both slots before `write` returns. So a single damaged slot never loses a vote.
 """
 
 from __future__ import annotations

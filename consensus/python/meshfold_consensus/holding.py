@@ -1,7 +1,9 @@
-"""The state machine of a lease on the holder's side. It decides whether the holder may still act. Time is an input.
+"""The state machine of a lease on the holder's side.
 
-The period of a lease begins when the holder *sends* a keep-alive, not when the answer arrives. An answer that arrives after the
-lease has ended does not renew it.
+It decides whether the holder may still act. Time is an input.
+
+The period of a lease begins when the holder *sends* a keep-alive, not when the answer arrives.
+An answer that arrives after the lease has ended does not renew it.
 """
 
 from __future__ import annotations
@@ -13,7 +15,9 @@ class Holding:
     """A lease as its holder knows it."""
 
     def __init__(self, *, sent_ns: int, held_ns: int, now_ns: int) -> None:
-        """Create the state of a lease that was just granted. All times are those of the holder's monotonic clock.
+        """Create the state of a lease that was just granted.
+
+        All times are those of the holder's monotonic clock.
 
         :param sent_ns: when the campaign was sent
         :param held_ns: how long the lease lasts after each request that was answered
@@ -29,7 +33,10 @@ class Holding:
         return not self._over
 
     def answered(self, sent_ns: int, now_ns: int) -> None:
-        """Process the answer to the keep-alive sent at `sent_ns`. Answers may be late, duplicated or out of order."""
+        """Process the answer to the keep-alive sent at `sent_ns`.
+
+        Answers may be late, duplicated or out of order.
+        """
         if self.valid(now_ns):
             self.end_ns = max(self.end_ns, sent_ns + self._held_ns)
 

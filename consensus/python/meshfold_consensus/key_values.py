@@ -1,7 +1,9 @@
-"""`KeyValues`: the control state that results from the committed commands. It is deterministic, and the same at every voter.
+"""`KeyValues`: the control state that results from the committed commands.
 
-Commands are applied in log order. Readers in the same event loop can watch the changes. The data of applications (`Usage`), the
-recent changes and the ids of applied commands are bounded.
+It is deterministic, and the same at every voter.
+
+Commands are applied in log order. Readers in the same event loop can watch the changes.
+The data of applications (`Usage`), the recent changes and the ids of applied commands are bounded.
 """
 
 from __future__ import annotations
@@ -24,7 +26,8 @@ from meshfold_core.ports.control_log import Change, Versioned
 
 __all__ = ("KeyValues",)
 
-#: How many changes, and how many bytes of them, are kept for watches. A watch that is further behind gets current values first.
+#: How many changes, and how many bytes of them, are kept for watches.
+#: A watch that is further behind gets current values first.
 HISTORY_MAX: Final = 8192
 HISTORY_BYTES_MAX: Final = 8 * 1024 * 1024
 
@@ -72,7 +75,8 @@ class KeyValues:
         return command.op != Op.COMPARE_AND_SET or version == command.version
 
     def apply(self, index: int, command: Command | None) -> int | None:
-        """Apply the entry with this index, and return the index of its command, or None if the comparison failed.
+        """Apply the entry with this index, and return the index of its command,
+        or None if the comparison failed.
 
         :param command: the command of the entry; None for an entry that changes nothing
         """
@@ -120,7 +124,8 @@ class KeyValues:
                 count(key, value, times)
 
     def observe(self, prefix: str, count: Callable[[str, bytes, int], None]) -> None:
-        """Call `count(key, value, 1)` for each present and future value below a prefix, and with -1 when it is replaced or deleted.
+        """Call `count(key, value, 1)` for each present and future value below a prefix, and with -1 when it
+        is replaced or deleted.
 
         It is called while a command is applied, so it must not raise.
         """
@@ -133,7 +138,9 @@ class KeyValues:
         return {key: self.values[key] for key in sorted(key for key in self.values if key.startswith(prefix))}
 
     def changes(self, prefix: str, after: int, limit: int) -> tuple[list[Change], int]:
-        """Return up to `limit` changes with an index above `after`, and the index up to which they are complete."""
+        """Return up to `limit` changes with an index above `after`,
+        and the index up to which they are complete.
+        """
         if after < self._forgotten:
             known = sorted((value.version, key, value.value) for key, value in self.values.items())
             changes = [

@@ -2,8 +2,8 @@
 
 With `async with`, the block is cancelled as soon as the lease ends, and `NotLeader` is raised.
 
-With `with`, the block cannot be cancelled. It should check `lease.valid` before each effect. If the lease has ended by the end
-of the block, `NotLeader` is raised there.
+With `with`, the block cannot be cancelled. It should check `lease.valid` before each effect.
+If the lease has ended by the end of the block, `NotLeader` is raised there.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ class Pending(Protocol):
 
 
 class Leading:
-    """A context manager that campaigns on entry and resigns on exit. `Election.lead` creates it; enter it only once."""
+    """A context manager that campaigns on entry and resigns on exit.
+
+    `Election.lead` creates it; enter it only once.
+    """
 
     def __init__(
         self,

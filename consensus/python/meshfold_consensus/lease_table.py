@@ -1,7 +1,10 @@
-"""The state machine of leases on the voters' side: which node leads each election, and until when. Time is an input.
+"""The state machine of leases on the voters' side: which node leads each election, and until when.
+
+Time is an input.
 
 - A lease is granted by a log entry. The index of the entry is the number of the fencing token.
-- A retried campaign with the claim that holds the lease gets the same token, because the first answer may have been lost.
+- A retried campaign with the claim that holds the lease gets the same token,
+  because the first answer may have been lost.
 - After a step-down, the former leader cannot campaign for a while, so that another node can win.
 """
 
@@ -18,14 +21,16 @@ from meshfold_core.errors import Fenced
 
 __all__ = ("Busy", "Holder", "Leadership", "LeaseTable", "Wanted")
 
-#: How long a node that had to step down cannot campaign after the end of its lease, so that others can campaign first.
+#: How long a node that had to step down cannot campaign after the end of its lease,
+#: so that others can campaign first.
 BARRED_NS: Final = 1_200_000_000
 RETRY_MS_MIN: Final = 20
 RETRY_MS_MAX: Final = 250
 
 
 class Holder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A candidate or leader: id and name of the node, the claim of its campaign, and the duration of its lease.
+    """A candidate or leader: id and name of the node, the claim of its campaign,
+    and the duration of its lease.
 
     Each campaign has a new claim.
     """
@@ -87,7 +92,10 @@ class LeaseTable:
         return name in self._leases or name in self._pending
 
     def inherit(self, name: str, holder: Holder, number: int) -> None:
-        """Add a lease from the log. It is extended once, because an earlier leader of the voters may have renewed it."""
+        """Add a lease from the log.
+
+        It is extended once, because an earlier leader of the voters may have renewed it.
+        """
         free_at_ns = self._since_ns + self.timing_of(holder).inherited_ns
         self._leases.setdefault(name, _Lease(holder, number, free_at_ns))
 
@@ -96,12 +104,18 @@ class LeaseTable:
         return self.timing.lasting(holder.lease_ms)
 
     def forget(self, name: str) -> None:
-        """Remove an election whose grant may or may not be in the log. Its lease was free, so no renewal is lost."""
+        """Remove an election whose grant may or may not be in the log.
+
+        Its lease was free, so no renewal is lost.
+        """
         self._leases.pop(name, None)
         self._pending.pop(name, None)
 
     def campaign(self, name: str, asker: Holder, now_ns: int) -> Wanted | Busy | Token:
-        """Ask for the lease. Returns its token if this claim already holds it, `Wanted` if it is free, and `Busy` otherwise."""
+        """Ask for the lease.
+
+        Returns its token if this claim already holds it, `Wanted` if it is free, and `Busy` otherwise.
+        """
         lease = self._leases.get(name)
         if name in self._pending:
             return Busy(self._pending[name].name, RETRY_MS_MIN)
@@ -130,7 +144,8 @@ class LeaseTable:
     def keep_alive(self, name: str, holder_id: str, number: int, now_ns: int) -> None:
         """Renew the lease.
 
-        :raises Fenced: if another node holds the lease or is about to get it, or if the holder was told to step down
+        :raises Fenced: if another node holds the lease or is about to get it,
+            or if the holder was told to step down
         """
         lease = self._leases.get(name)
         highest = lease.number if lease is not None else 0
@@ -150,7 +165,10 @@ class LeaseTable:
         lease.free_at_ns = max(lease.free_at_ns, now_ns + self.timing_of(lease.holder).kept_ns)
 
     def step_down(self, name: str, now_ns: int) -> Leadership | None:
-        """Stop renewing the lease, and exclude its holder from campaigns for a while. Returns the leadership, or None."""
+        """Stop renewing the lease, and exclude its holder from campaigns for a while.
+
+        Returns the leadership, or None.
+        """
         lease = self._leases.get(name)
         if lease is None or now_ns >= lease.free_at_ns:
             return None

@@ -1,15 +1,18 @@
-"""`LogStore`: the entries, hard state and snapshot of one voter, on disk. All calls block; use it from one thread at a time.
+"""`LogStore`: the entries, hard state and snapshot of one voter, on disk.
 
-The files are `state` (the hard state), `log.<generation>` (the entries after the snapshot) and `snapshot.<generation>`.
-An empty file `shared` marks the log of one of several voters. Generation 0 has no snapshot.
-A compaction writes the files of the next generation, and then its number into the hard state. That
+All calls block; use it from one thread at a time.
+
+The files are `state` (the hard state), `log.<generation>` (the entries after the snapshot) and
+`snapshot.<generation>`. An empty file `shared` marks the log of one of several voters. Generation 0 has no
+snapshot. A compaction writes the files of the next generation, and then its number into the hard state. That
 one write replaces both files. After a crash, either the old or the new pair is valid.
 
 - Nothing is acknowledged before it is synced.
-- After a failed sync, the content of the disk is unknown. The store then accepts no writes until it is opened again (`poisoned`).
+- After a failed sync, the content of the disk is unknown.
+  The store then accepts no writes until it is opened again (`poisoned`).
 - If the disk is full before anything was synced, the store stays as it was.
-- An acknowledged index is never used again, because indexes are fencing tokens. This also holds after a recovery that discards
-  entries.
+- An acknowledged index is never used again, because indexes are fencing tokens.
+  This also holds after a recovery that discards entries.
 """
 
 from __future__ import annotations
@@ -34,9 +37,13 @@ __all__ = ("SHARED", "LogStore", "Owner")
 
 log = get_logger("meshfold.consensus")
 
-#: An empty file. It says that other voters rely on this log, so that no recovery may discard its entries or its vote.
+#: An empty file. It says that other voters rely on this log,
+#: so that no recovery may discard its entries or its vote.
 SHARED: Final = "shared"
-_LEAVE_OUT: Final = "restore the file, or leave this voter out: the others have all entries, and continue as long as they are a majority"
+_LEAVE_OUT: Final = (
+    "restore the file, or leave this voter out: the others have all entries,"
+    " and continue as long as they are a majority"
+)
 #: How many indexes a recovery skips if it is unknown which ones were acknowledged.
 UNKNOWN_INDEXES: Final = 1 << 20
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -44,7 +51,9 @@ _FULL: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """The voter to which a log belongs. No other voter may use the log, because votes and acknowledgements are promises.
+    """The voter to which a log belongs.
+
+    No other voter may use the log, because votes and acknowledgements are promises.
 
     :param node: the id of the voter, not 0
     :param founders: the first voters of its group; None if the voters have changed since
@@ -64,7 +73,10 @@ class Owner:
 
 
 class LogStore:
-    """The durable state of a voter. Every method may raise OSError. The store is then unusable if `poisoned` is set."""
+    """The durable state of a voter.
+
+    Every method may raise OSError. The store is then unusable if `poisoned` is set.
+    """
 
     def __init__(
         self, folder: Path, disk: Disk, *, owner: Owner | None = None, recover_to: int | None = None
@@ -75,8 +87,8 @@ class LogStore:
         :param owner: the expected owner, which is stored in a new log; None accepts the log of any voter
         :param recover_to: after reported damage: discard the log from this byte offset on
         :raises StoreDamaged: if acknowledged data is damaged; the message names the file and the offset
-        :raises ConfigError: if the log belongs to another voter or group, a file cannot be opened or read, or `recover_to` is
-            given for a log that other voters rely on
+        :raises ConfigError: if the log belongs to another voter or group, a file cannot be opened or read, or
+            `recover_to` is given for a log that other voters rely on
         """
         self._folder = folder
         self._disk = disk
@@ -130,13 +142,16 @@ class LogStore:
             return
         if hard.node != owner.node:
             raise ConfigError(
-                f"{self._folder} is the control log of {owner.names(hard.node)}, and not of {owner.names(owner.node)}",
-                fix=f"give {owner.names(owner.node)} a folder of its own, and do not copy the folder of another voter",
+                f"{self._folder} is the control log of {owner.names(hard.node)},"
+                f" and not of {owner.names(owner.node)}",
+                fix=f"give {owner.names(owner.node)} a folder of its own,"
+                " and do not copy the folder of another voter",
                 item=str(self._folder),
             )
         if owner.founders is not None and hard.founders != owner.fingerprint:
             raise ConfigError(
-                f"{self._folder} is the control log of {owner.names(owner.node)} in a group with other founders",
+                f"{self._folder} is the control log of {owner.names(owner.node)} in a group with"
+                " other founders",
                 fix="start the voters that the mesh was founded with; `meshfold voter` changes them",
                 item=str(self._folder),
             )
@@ -151,7 +166,8 @@ class LogStore:
         assert self._hard is not None
         if recover_to is not None and self._shared:
             raise ConfigError(
-                f"{self._folder} is the log of one of several voters, so acknowledged entries cannot be discarded",
+                f"{self._folder} is the log of one of several voters, so acknowledged entries cannot"
+                " be discarded",
                 fix=_LEAVE_OUT,
                 item=str(self._folder),
             )
@@ -180,7 +196,8 @@ class LogStore:
         self._ends = list(whole.ends)
         self._log.truncate(whole.end)
         if whole.end > hard.acked:
-            # After a failed sync, the system may have this data in memory only and consider it written. So write it again.
+            # After a failed sync, the system may have this data in memory only and consider it written.
+            # So write it again.
             self._log.write(data[hard.acked : whole.end], hard.acked)
         self._log.sync()
         self._disk.sync_folder()
@@ -209,7 +226,10 @@ class LogStore:
             name,
             end,
             f"is damaged at byte {end}, before the end of the acknowledged entries at byte {acked}",
-            f"restore the file, or discard everything after the damage: meshfold recover {self._folder} --recover-to {end}",
+            (
+                f"restore the file, or discard everything after the damage: meshfold recover {self._folder}"
+                f" --recover-to {end}"
+            ),
         )
 
     def _refuse_damage(self, generation: int, data: bytes, end: int, clean: bool) -> None:
@@ -224,7 +244,10 @@ class LogStore:
                 "state",
                 0,
                 "is lost or damaged, so it is unknown which entries were acknowledged",
-                f"restore the file, or accept the entries in the log: meshfold recover {self._folder} --recover-to {end}",
+                (
+                    f"restore the file, or accept the entries in the log: meshfold recover {self._folder}"
+                    f" --recover-to {end}"
+                ),
             )
 
     def _take_up(self, generation: int, recovered: bool) -> None:
@@ -269,7 +292,10 @@ class LogStore:
             raise
 
     def mark_shared(self) -> None:
-        """Note that other voters rely on this log. Call it before the log names them. It is durable on return."""
+        """Note that other voters rely on this log.
+
+        Call it before the log names them. It is durable on return.
+        """
         if not self._shared:
             with contextlib.closing(self._disk.open(SHARED)) as file:
                 file.sync()
@@ -290,7 +316,9 @@ class LogStore:
             self._hard.write(term=term, vote=vote)
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Append entries. On return all of them are durable and acknowledged; if it raises, none of them is acknowledged.
+        """Append entries.
+
+        On return all of them are durable and acknowledged; if it raises, none of them is acknowledged.
 
         :raises OSError: if writing failed. If only the disk was full, the store is as it was before
         """
@@ -334,7 +362,10 @@ class LogStore:
         self.replace(snapshot, [entry for entry in self.entries if entry.index > snapshot.index])
 
     def replace(self, snapshot: Snapshot, kept: Sequence[Entry]) -> None:
-        """Replace everything by a snapshot and the entries after it, in one step. Raises the same errors as `compact`."""
+        """Replace everything by a snapshot and the entries after it, in one step.
+
+        Raises the same errors as `compact`.
+        """
         assert self._log is not None and self._hard is not None
         generation = self.hard.generation + 1
         records = [encode_entry(entry) for entry in kept]

@@ -1,7 +1,8 @@
 """`Pace`: adapts the election timeout to the delays of this machine.
 
-A leader whose process or disk stalls for a moment has not failed. So each voter measures how late its timer fires and how long
-its disk takes. Its election timeout is a multiple of these delays, within the limits of `RaftTiming`.
+A leader whose process or disk stalls for a moment has not failed. So each voter measures how late its
+timer fires and how long its disk takes. Its election timeout is a multiple of these delays, within the
+limits of `RaftTiming`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ __all__ = ("Pace",)
 
 #: The election timeout is this many ticks, each with the usual worst delay.
 PATIENCE: Final = 4
-#: Delays of the last minute count, except for the two longest ones: a single stall does not predict the next minute.
+#: Delays of the last minute count, except for the two longest ones:
+#: a single stall does not predict the next minute.
 MEMORY_NS: Final = 60_000_000_000
 HICCUPS: Final = 2
 #: How many delays are kept; the oldest are dropped first.

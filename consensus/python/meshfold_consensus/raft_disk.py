@@ -1,6 +1,7 @@
 """Connects the Raft state machine to a `LogStore`.
 
-The snapshots of a Raft voter also contain the members of the group: length of the members 4 | members | control state
+The snapshots of a Raft voter also contain the members of the group:
+length of the members 4 | members | control state
 """
 
 from __future__ import annotations
@@ -55,7 +56,9 @@ def _close_gap(store: LogStore) -> None:
 def open_raft(
     store: LogStore, node: int, founders: Sequence[int] | None, timing: RaftTiming, seed: int
 ) -> Raft:
-    """Create the state machine from what is on disk. If the log of a founder is empty, write the first entry of the group.
+    """Create the state machine from what is on disk.
+
+    If the log of a founder is empty, write the first entry of the group.
 
     :raises OSError: if the first entry cannot be written
     """

@@ -1,14 +1,15 @@
 """`RaftLog`: the control log of a group of voters. An entry is committed once a majority has it on disk.
 
-This module drives the Raft state machine, which is written in Rust. One task writes to disk what the state machine asks for;
-then it sends messages and applies committed entries. Messages that promise nothing new, such as heartbeats, are sent at once and
-never wait for the disk.
+This module drives the Raft state machine, which is written in Rust. One task writes to disk what the state
+machine asks for; then it sends messages and applies committed entries. Messages that promise nothing new,
+such as heartbeats, are sent at once and never wait for the disk.
 
-If the disk of a voter is full, the voter stops sending, retries, and takes part again once it can write. If the disk fails in a
-way that leaves its content unknown, the voter stops for good: `ended` raises, and the voter has to be restarted.
+If the disk of a voter is full, the voter stops sending, retries, and takes part again once it can write. If
+the disk fails in a way that leaves its content unknown, the voter stops for good: `ended` raises, and the
+voter has to be restarted.
 
-A single voter is a group of one. It is its own majority, so it needs no ticks, waits for its disk as long as that takes, and can
-still read while the disk is full.
+A single voter is a group of one. It is its own majority, so it needs no ticks, waits for its disk as long as
+that takes, and can still read while the disk is full.
 """
 
 from __future__ import annotations
@@ -51,8 +52,8 @@ WAITING_MAX: Final = 1024
 WAIT_S: Final = 5.0
 COMPACT_BYTES: Final = 4 * 1024 * 1024
 RETRY_S: Final = 0.02
-#: When the leader is gone, the first voter asks for votes after this time, in which the others notice it, too. Each further one
-#: waits `TURN_S` longer, so that they do not split the vote.
+#: When the leader is gone, the first voter asks for votes after this time, in which the others notice it,
+#: too. Each further one waits `TURN_S` longer, so that they do not split the vote.
 NOTICE_S: Final = 0.015
 TURN_S: Final = 0.08
 #: Time between two attempts to write to a full disk.
@@ -91,7 +92,8 @@ class _Round(NamedTuple):
 class RaftLog:
     """The control log, as one of its voters keeps it. Implements `meshfold.core.ports.ControlLog`.
 
-    Only the leader can read and write. The other voters raise `NotLeader`, which names the leader if it is known.
+    Only the leader can read and write. The other voters raise `NotLeader`,
+    which names the leader if it is known.
     """
 
     def __init__(
@@ -160,10 +162,13 @@ class RaftLog:
 
         :param node: the id of this voter, a positive 64-bit integer
         :param names: returns the name of a voter for its id
-        :param founders: the ids of the first voters, if this node is one of them; None if it joins an existing group
+        :param founders: the ids of the first voters, if this node is one of them;
+            None if it joins an existing group
         :param seed: seed of the random election timeouts; give each voter its own
-        :raises ConfigError: if the folder cannot be used, belongs to another voter or group, or is open in another process
-        :raises StoreDamaged: if entries that this voter acknowledged are damaged; the error says what can be done
+        :raises ConfigError: if the folder cannot be used, belongs to another voter or group,
+            or is open in another process
+        :raises StoreDamaged: if entries that this voter acknowledged are damaged;
+            the error says what can be done
         """
         times = timing or RaftTiming()
         owner = Owner(node, founders, names)
@@ -226,8 +231,8 @@ class RaftLog:
     async def replace_leader(self) -> None:
         """Hold an election without waiting for the timeout, because the leader is known to be gone.
 
-        A false report is safe. Voters that hear the leader ignore the pre-vote, and a new leader waits for the leases of the old
-        one in any case (`LeaseTiming.inherited_ns`).
+        A false report is safe. Voters that hear the leader ignore the pre-vote, and a new leader waits for
+        the leases of the old one in any case (`LeaseTiming.inherited_ns`).
         """
         raft = self._raft
         gone = self.leader
@@ -338,7 +343,8 @@ class RaftLog:
             self._end(
                 StoreUnavailable(
                     f"the control log in {self._directory} cannot be written: {error.strerror or error}",
-                    fix="restart this voter when its disk works again; a majority of others continues without it",
+                    fix="restart this voter when its disk works again;"
+                    " a majority of others continues without it",
                     path=str(self._directory),
                     because="unsure",
                 )
@@ -347,7 +353,9 @@ class RaftLog:
             self._end(error)
 
     async def _persist(self, loop: asyncio.AbstractEventLoop, ready: RaftReady) -> None:
-        """Write the changes to disk before messages that depend on them are sent. Retries while the disk is full.
+        """Write the changes to disk before messages that depend on them are sent.
+
+        Retries while the disk is full.
 
         :raises OSError: if the disk failed and its content is unknown
         """
@@ -514,12 +522,12 @@ class RaftLog:
     async def submit(self, command: Command) -> int | None:
         """Commit a command and return its log index, or None if its comparison failed.
 
-        When this returns, a majority of the voters has the entry on disk. A command with the id of an applied command is not
-        applied again; the index of the first one is returned.
+        When this returns, a majority of the voters has the entry on disk. A command with the id of an applied
+        command is not applied again; the index of the first one is returned.
 
         :raises NotLeader: if another voter leads; the command was not applied
-        :raises NoQuorum: if a majority did not answer in time, or this voter is no longer the leader. The command may still be
-            applied
+        :raises NoQuorum: if a majority did not answer in time, or this voter is no longer the leader.
+            The command may still be applied
         :raises TooLarge: if the command exceeds the limits of an entry or of the state; nothing was written
         :raises WiringError: if the key is not valid
         """
@@ -559,7 +567,8 @@ class RaftLog:
         :raises NoQuorum: if a majority did not answer in time
         """
         if self._is_alone and self._applied_term == self._raft.term:
-            # Nobody else can have committed anything, and this voter applies each entry before it acknowledges it.
+            # Nobody else can have committed anything,
+            # and this voter applies each entry before it acknowledges it.
             return
         async with self._turns:
             self._check()
@@ -602,10 +611,11 @@ class RaftLog:
         return await self.submit(Command(Op.COMPARE_AND_SET, key, value, version))
 
     def watch(self, prefix: str, *, after: int = 0) -> AsyncIterator[Change]:
-        """Yield the committed changes of keys that begin with `prefix`, in order and without gaps, until the log is closed.
+        """Yield the committed changes of keys that begin with `prefix`, in order and without gaps,
+        until the log is closed.
 
-        Changes arrive when this voter learns of them. If `after` is older than the changes that are kept, current values are
-        yielded first in their place.
+        Changes arrive when this voter learns of them.
+        If `after` is older than the changes that are kept, current values are yielded first in their place.
 
         :param after: yield only changes with a higher log index
         """

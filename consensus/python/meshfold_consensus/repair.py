@@ -1,4 +1,6 @@
-"""Repairs the log of a stopped voter: when its end is damaged, or a majority of the voters is lost for good."""
+"""Repairs the log of a stopped voter: when its end is damaged,
+or a majority of the voters is lost for good.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ def _open(directory: Path, node: int) -> contextlib.closing[LogStore]:
 
 
 def read_replica(directory: Path, node: int) -> tuple[KeyValues, int]:
-    """Return the state and the term of a stopped Raft voter. Entries that may not have been committed are included.
+    """Return the state and the term of a stopped Raft voter.
+
+    Entries that may not have been committed are included.
 
     :raises ConfigError: if the folder cannot be used, belongs to another voter, or is open in another process
     :raises StoreDamaged: if acknowledged entries are damaged
@@ -30,7 +34,9 @@ def read_replica(directory: Path, node: int) -> tuple[KeyValues, int]:
 
 
 def write_group(directory: Path, node: int, state: KeyValues, term: int) -> None:
-    """Replace the Raft log in `directory` by that of a group with this state, whose only voter is `node`. Atomic and durable.
+    """Replace the Raft log in `directory` by that of a group with this state, whose only voter is `node`.
+
+    Atomic and durable.
 
     :raises ConfigError, StoreDamaged: as `read_replica`
     :raises OSError: if it cannot be written
@@ -46,7 +52,8 @@ def discard_damage(directory: Path, offset: int, *, disk: Disk | None = None) ->
     The discarded indexes are never used again.
 
     :param disk: the disk to use; None uses the file system
-    :raises ConfigError: if other voters rely on the log, or the folder cannot be used or is open in another process
+    :raises ConfigError: if other voters rely on the log,
+        or the folder cannot be used or is open in another process
     :raises StoreDamaged: if there is damage before the offset
     """
     store = LogStore(directory, disk or OsDisk(directory, "recover"), recover_to=offset)

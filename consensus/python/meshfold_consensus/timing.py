@@ -1,7 +1,8 @@
 """The times of leases and of the voters' group.
 
-A voter frees a lease only after its holder has stopped acting as leader. The holder counts from sending a keep-alive, and the
-voter from receiving it; the voter also waits longer, to allow for clocks that run at different rates.
+A voter frees a lease only after its holder has stopped acting as leader. The holder counts from sending a
+keep-alive, and the voter from receiving it; the voter also waits longer, to allow for clocks that run at
+different rates.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ __all__ = ("LAN", "LEASE_S", "LEASE_S_MAX", "LeaseTiming", "RaftTiming", "check_
 _MS: Final = 1_000_000
 #: The largest relative difference between the rates of two clocks.
 DRIFT: Final = 0.01
-#: How long a lease lasts by default after its last answered keep-alive. On a busy machine, a process may stall for a second.
+#: How long a lease lasts by default after its last answered keep-alive.
+#: On a busy machine, a process may stall for a second.
 LEASE_S: Final = 2.0
 LEASE_S_MIN: Final = 0.2
 LEASE_S_MAX: Final = 60.0
@@ -40,12 +42,15 @@ def check_lease(lease_s: float) -> float:
 
 @dataclass(frozen=True, slots=True)
 class LeaseTiming:
-    """The times of a lease, in milliseconds. The voters define them, and a leader receives them with its lease."""
+    """The times of a lease, in milliseconds.
+
+    The voters define them, and a leader receives them with its lease.
+    """
 
     lease_ms: int = 300
     keep_alive_ms: int = 50
-    #: the smallest election timeout of the voters; an earlier leader may have renewed leases for so long without the new leader
-    #: knowing
+    #: the smallest election timeout of the voters;
+    #: an earlier leader may have renewed leases for so long without the new leader knowing
     election_ms: int = 300
 
     def __post_init__(self) -> None:
@@ -84,7 +89,8 @@ LAN: Final = LeaseTiming()
 class RaftTiming:
     """The times of a group of voters.
 
-    The leader sends heartbeats every tick. A voter that receives none begins an election after one to two election timeouts.
+    The leader sends heartbeats every tick. A voter that receives none begins an election after one to two
+    election timeouts.
 
     :param tick_ms: milliseconds between two heartbeats
     :param election_ticks: the smallest election timeout in ticks, for a machine without delays

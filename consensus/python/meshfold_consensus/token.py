@@ -1,7 +1,7 @@
 """Fencing tokens. A leader sends its token with each effect, so that the sink can refuse former leaders.
 
-The number of a token is the log index of the grant. So numbers rise, also across restarts, and no number is used twice. Tokens
-are comparable only within one election.
+The number of a token is the log index of the grant. So numbers rise, also across restarts, and no number is
+used twice. Tokens are comparable only within one election.
 
 A lease alone does not authorise an effect, because it can end while the effect is on its way.
 """
@@ -25,14 +25,16 @@ _NAME: Final = re.compile(r"[a-z0-9][a-z0-9._/-]*")
 def check_name(name: str) -> str:
     """Check the name of an election and return it.
 
-    A name contains only `a-z`, `0-9`, `.`, `_`, `/` and `-`, begins with a letter or digit, and has at most 128 characters.
+    A name contains only `a-z`, `0-9`, `.`, `_`, `/` and `-`, begins with a letter or digit,
+    and has at most 128 characters.
 
     :raises WiringError: if the name is not valid
     """
     if len(name) > NAME_BYTES_MAX or _NAME.fullmatch(name) is None:
         raise WiringError(
             f"{name[:40]!r} is not a valid name of an election",
-            fix=f"use a-z, 0-9 and . _ / -, at most {NAME_BYTES_MAX} characters, beginning with a letter or digit",
+            fix=f"use a-z, 0-9 and . _ / -, at most {NAME_BYTES_MAX} characters,"
+            " beginning with a letter or digit",
             item="election",
         )
     return name
@@ -47,8 +49,8 @@ def election_address(name: str) -> Address:
     try:
         return Address.of("elections", "by-name", name, plane="state", layer="internal", variant="state")
     except WiringError:
-        # The name is too long for a part of an address, or reserved there. Use its hash, after a zero byte so that it cannot be
-        # confused with another name.
+        # The name is too long for a part of an address, or reserved there.
+        # Use its hash, after a zero byte so that it cannot be confused with another name.
         digest = "\0" + hashlib.sha256(name.encode()).hexdigest()[:40]
         return Address.of("elections", "by-name", digest, plane="state", layer="internal", variant="state")
 

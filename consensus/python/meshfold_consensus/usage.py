@@ -1,9 +1,10 @@
 """`Usage`: limits how much of the control state each owner can use.
 
-Keys of applications are named `app/OWNER/...`. All other keys are records of the mesh itself: members, grants, policy and leases.
+Keys of applications are named `app/OWNER/...`. All other keys are records of the mesh itself:
+members, grants, policy and leases.
 
-Applications cannot use the space of the mesh's records. The limit of an owner shrinks as all owners together store more. So
-there is always some space left for the next owner.
+Applications cannot use the space of the mesh's records. The limit of an owner shrinks as all owners together
+store more. So there is always some space left for the next owner.
 """
 
 from __future__ import annotations
@@ -68,8 +69,8 @@ class Usage:
     def room_for(self, command: Command, known_bytes: int | None) -> Generator[None]:
         """Reserve space for a command until it is applied.
 
-        Commands that do not make the state larger are always accepted. So are records of the mesh, whose number is limited where
-        they are created.
+        Commands that do not make the state larger are always accepted.
+        So are records of the mesh, whose number is limited where they are created.
 
         :param known_bytes: size of the current value of the key; None if the key does not exist
         :raises TooLarge: if the owner of the key would exceed its limit
@@ -94,9 +95,11 @@ class Usage:
         keys_max = _share(OWNER_KEYS_MAX, self._all_keys + keys, APPS_KEYS_MAX)
         if own_bytes + size > bytes_max or own_keys + keys > keys_max:
             raise TooLarge(
-                f"{owner} would use {own_bytes + size} of {bytes_max} bytes and {own_keys + keys} of {keys_max} keys"
+                f"{owner} would use {own_bytes + size} of {bytes_max} bytes and {own_keys + keys} of"
+                f" {keys_max} keys"
                 " in the control log",
-                fix=f"delete keys of {owner} that are no longer needed; deleting keys of other owners also raises the limit"
+                fix=f"delete keys of {owner} that are no longer needed; deleting keys of other owners also"
+                " raises the limit"
                 " (`meshfold control usage` lists the owners)",
                 size_bytes=own_bytes + size,
                 limit_bytes=bytes_max,
@@ -106,8 +109,8 @@ class Usage:
 def _share(most: int, taken: int, room: int) -> int:
     """Return the limit of one owner while all owners together use `taken` of `room`.
 
-    It is `most`, multiplied by the square of the free part. So the limit shrinks, but never to nothing: after 100 owners that
-    used their whole limit, the next one can still use 1/50 of `most`.
+    It is `most`, multiplied by the square of the free part. So the limit shrinks, but never to nothing:
+    after 100 owners that used their whole limit, the next one can still use 1/50 of `most`.
     """
     free = max(0, room - taken)
     return -(-most * free * free // (room * room))

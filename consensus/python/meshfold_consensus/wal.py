@@ -3,11 +3,11 @@
     record:   length 4 | crc32c 4 (of what follows) | index 8 | term 8 | kind 1 | data
     snapshot: magic 4 "MCS1" | crc32c 4 (of what follows) | index 8 | term 8 | state
 
-Each index is one higher than the one before. Only a `SKIP` entry may jump forward. The indexes that it skips, and its own, are
-never used for anything else.
+Each index is one higher than the one before. Only a `SKIP` entry may jump forward.
+The indexes that it skips, and its own, are never used for anything else.
 
-An incomplete record after the last acknowledged entry is a torn write and can be cut off. An invalid record before it is damage:
-cutting there would lose an acknowledged entry.
+An incomplete record after the last acknowledged entry is a torn write and can be cut off.
+An invalid record before it is damage: cutting there would lose an acknowledged entry.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ class Entry:
 class Scan:
     """The result of reading a log file.
 
-    `entries` are the valid entries, and `ends` the offset behind each of them. `end` is the offset behind the last one. `clean`
-    is true if the file ends there.
+    `entries` are the valid entries, and `ends` the offset behind each of them.
+    `end` is the offset behind the last one. `clean` is true if the file ends there.
     """
 
     entries: tuple[Entry, ...]

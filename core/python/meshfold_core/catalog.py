@@ -50,7 +50,9 @@ class PartInfo:
 
 
 def parts() -> list[PartInfo]:
-    """Return all building blocks, sorted by group and name: methods of graphs and pipelines, sensor helpers, stores, schemas."""
+    """Return all building blocks, sorted by group and name:
+    methods of graphs and pipelines, sensor helpers, stores, schemas.
+    """
     return sorted(_all(), key=lambda part: (part.group, part.name))
 
 
@@ -114,5 +116,5 @@ def _part(name: str, group: str, call: Callable[..., Any]) -> PartInfo:
             required.append(parameter.name)
         else:
             knobs[parameter.name] = repr(parameter.default)
-    summary = (inspect.getdoc(call) or "").partition("\n")[0]
+    summary = (inspect.getdoc(call) or "").partition("\n\n")[0].replace("\n", " ")
     return PartInfo(name, group, summary, tuple(needs), tuple(gives), knobs, tuple(required))

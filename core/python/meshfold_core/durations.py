@@ -1,4 +1,6 @@
-"""Durations and instants as users write them: a `timedelta`, or a text such as `"5s"`. Most calls also take a number of seconds.
+"""Durations and instants as users write them: a `timedelta`, or a text such as `"5s"`.
+
+Most calls also take a number of seconds.
 
 Durations of event time take no bare number. Events are dated in ns, so `width=5` could mean either unit.
 """
@@ -94,7 +96,10 @@ def as_text(duration: Duration, name: str) -> str:
 
 
 def fields_to_seconds(options: object, *names: str) -> None:
-    """Turn the durations in a frozen dataclass into seconds, so that equal options compare equal. None stays."""
+    """Turn the durations in a frozen dataclass into seconds, so that equal options compare equal.
+
+    None stays.
+    """
     for name in names:
         if (duration := getattr(options, name)) is not None:
             object.__setattr__(options, name, to_seconds(duration, name))

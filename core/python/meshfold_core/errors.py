@@ -96,7 +96,10 @@ class MeshError(MeshfoldError):
 
 
 class SchemaMismatch(CoreError):
-    """Two schemas do not match, or a schema cannot be made as declared. Fields: `route`, `expected`, `found`."""
+    """Two schemas do not match, or a schema cannot be made as declared.
+
+    Fields: `route`, `expected`, `found`.
+    """
 
     code = "core.schema_mismatch"
 
@@ -111,7 +114,10 @@ class EncodeError(CoreError):
 
 
 class DecodeError(CoreError):
-    """Bytes are not a valid value of the schema, or not a valid batch. Fields: `reason` (one of REJECT_REASONS), `schema`."""
+    """Bytes are not a valid value of the schema, or not a valid batch.
+
+    Fields: `reason` (one of REJECT_REASONS), `schema`.
+    """
 
     code = "core.decode"
 
@@ -131,13 +137,19 @@ class QueueFull(CoreError):
 
 
 class Rejected(CoreError):
-    """A function raises this for an event that no further attempt can fix. The event becomes a dead letter at once."""
+    """A function raises this for an event that no further attempt can fix.
+
+    The event becomes a dead letter at once.
+    """
 
     code = "core.rejected"
 
 
 class Deadlock(CoreError):
-    """Waiting for room would never end, because the code that would make room waits, too. Fields: `route`, `queues`."""
+    """Waiting for room would never end, because the code that would make room waits, too.
+
+    Fields: `route`, `queues`.
+    """
 
     code = "core.deadlock"
 
@@ -155,7 +167,10 @@ class TaintExceeded(CoreError):
 
 
 class EffectDenied(CoreError):
-    """An actor asked for a path, host or program that the `Effects` of its network do not list. Fields: `effect`, `target`."""
+    """An actor asked for a path, host or program that the `Effects` of its network do not list.
+
+    Fields: `effect`, `target`.
+    """
 
     code = "core.effect_denied"
 
@@ -179,19 +194,28 @@ class StreamClosed(CoreError):
 
 
 class StreamFailed(CoreError):
-    """A byte stream is incomplete. Fields: `route`, `because` (`writer`, `gap`, `timeout`, `overflow`, `stopped`)."""
+    """A byte stream is incomplete.
+
+    Fields: `route`, `because` (`writer`, `gap`, `timeout`, `overflow`, `stopped`).
+    """
 
     code = "core.stream_failed"
 
 
 class StoreDamaged(CoreError):
-    """A file of a durable store is damaged in a part that was already acknowledged. Fields: `path`, `offset`."""
+    """A file of a durable store is damaged in a part that was already acknowledged.
+
+    Fields: `path`, `offset`.
+    """
 
     code = "core.store_damaged"
 
 
 class NewerFormat(CoreError):
-    """A newer version of Meshfold has written a file or folder. It was not changed. Fields: `path`, `version`, `supported`."""
+    """A newer version of Meshfold has written a file or folder.
+
+    It was not changed. Fields: `path`, `version`, `supported`.
+    """
 
     code = "core.newer_format"
 
@@ -207,7 +231,9 @@ class StoreUnavailable(CoreError):
 
 
 class LeaseExpired(CoreError):
-    """A delivery was acknowledged after its lease had expired. Its entry was leased to another consumer, or waits again.
+    """A delivery was acknowledged after its lease had expired.
+
+    Its entry was leased to another consumer, or waits again.
 
     Fields: `event`, `ticket`, `current` (the ticket of the present lease, or None).
     """
@@ -216,7 +242,10 @@ class LeaseExpired(CoreError):
 
 
 class VersionConflict(CoreError):
-    """Another writer changed the key first. Nothing of the transaction was stored. Fields: `key`, `expected`, `found`."""
+    """Another writer changed the key first.
+
+    Nothing of the transaction was stored. Fields: `key`, `expected`, `found`.
+    """
 
     code = "core.version_conflict"
     retryable = True
@@ -229,7 +258,10 @@ class GrantDenied(SecurityError):
 
 
 class GrantExpired(GrantDenied):
-    """The grant that allowed the action has expired. Fields: `principal`, `action`, `route`, `not_after_ms`."""
+    """The grant that allowed the action has expired.
+
+    Fields: `principal`, `action`, `route`, `not_after_ms`.
+    """
 
     code = "security.grant_expired"
 
@@ -244,7 +276,10 @@ class GrantRevoked(GrantDenied):
 
 
 class KeyMissing(SecurityError):
-    """This node does not have the key that is needed to seal or open a frame. Fields: `route`, `key_class`, `because`."""
+    """This node does not have the key that is needed to seal or open a frame.
+
+    Fields: `route`, `key_class`, `because`.
+    """
 
     code = "security.key_missing"
     retryable = True
@@ -265,14 +300,18 @@ class FrameRejected(SecurityError):
 class PackRefused(SecurityError):
     """A pack cannot be loaded or used.
 
-    Fields: `reason` (`missing`, `format`, `size`, `path`, `abi`, `digest`, `signature`, `key`, `version`, `code`).
+    Fields: `reason` (`missing`, `format`, `size`, `path`, `abi`, `digest`, `signature`, `key`,
+    `version`, `code`).
     """
 
     code = "security.pack_refused"
 
 
 class ClockSkew(SecurityError):
-    """The clock of a peer differs too much from the clock of this node. Fields: `skew_ms`, `limit_ms`, `peer`."""
+    """The clock of a peer differs too much from the clock of this node.
+
+    Fields: `skew_ms`, `limit_ms`, `peer`.
+    """
 
     code = "security.clock_skew"
     retryable = True
@@ -313,7 +352,10 @@ class TransportTimeout(MeshError):
 
 
 class CallFailed(MeshError):
-    """The function that serves a call has raised an error whose class the caller does not have. Fields: `kind`, `node`."""
+    """The function that serves a call has raised an error whose class the caller does not have.
+
+    Fields: `kind`, `node`.
+    """
 
     code = "mesh.call_failed"
 

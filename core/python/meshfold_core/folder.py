@@ -1,7 +1,8 @@
 """`Folder`: the handle through which templates and connectors reach files.
 
-A path is checked once, after its symbolic links are resolved. From then on no link is followed, and only plain names are accepted.
-So neither a link that appears after the check nor a name that was read from a file can lead out of an allowed folder.
+A path is checked once, after its symbolic links are resolved. From then on no link is followed, and only
+plain names are accepted. So neither a link that appears after the check nor a name that was read from a file
+can lead out of an allowed folder.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ _PASS: Final = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLL
 class Folder:
     """An open folder. A context manager. Templates get one from `Effects.open_folder`.
 
-    All methods raise `OSError`, also for a name that is empty, `.` or `..`, or contains `/`. Others may write to the same folder, so
-    treat what is read from it as untrusted input.
+    All methods raise `OSError`, also for a name that is empty, `.` or `..`, or contains `/`.
+    Others may write to the same folder, so treat what is read from it as untrusted input.
 
     :param path: absolute, and without symbolic links or `..`
     :param make: create the folder and its parents if they are missing. They are on disk on return

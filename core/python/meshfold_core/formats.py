@@ -1,9 +1,11 @@
 """The formats that Meshfold writes to disk, and their versions.
 
-Whoever opens a file or folder checks its version first. A newer one raises `NewerFormat` before anything is changed or repaired.
+Whoever opens a file or folder checks its version first.
+A newer one raises `NewerFormat` before anything is changed or repaired.
 
-The version of a folder is in its file `format-version`, and counts for everything in it that has no version of its own. A folder
-without that file has version 1. Raise a version whenever the present code would misread what the next one writes.
+The version of a folder is in its file `format-version`, and counts for everything in it that has no version
+of its own. A folder without that file has version 1. Raise a version whenever the present code would misread
+what the next one writes.
 """
 
 from __future__ import annotations
@@ -31,7 +33,8 @@ class _Versioned(msgspec.Struct):
 class Format(Enum):
     """A format on disk: what it is called, and the version that this Meshfold writes."""
 
-    #: context, keys, identity, grants, logins, policy, replay windows, schemas and audit logs, also below `nodes/`
+    #: context, keys, identity, grants, logins, policy, replay windows, schemas and audit logs,
+    #: also below `nodes/`
     STATE_FOLDER = ("state folder", 1)
     #: the sealed root, the issuer, and join tokens
     AUTHORITY_FOLDER = ("authority folder", 1)
@@ -81,7 +84,10 @@ class Format(Enum):
             )
 
     def check_record(self, data: bytes, path: Path | str) -> None:
-        """As `check`, for a MessagePack array that begins with its version, or a map with `version`. Other data passes."""
+        """As `check`, for a MessagePack array that begins with its version, or a map with `version`.
+
+        Other data passes.
+        """
         try:
             head = msgspec.msgpack.decode(data, type=list[msgspec.Raw] | _Versioned)
             version = msgspec.msgpack.decode(head[0], type=int) if isinstance(head, list) else head.version
@@ -90,7 +96,9 @@ class Format(Enum):
         self.check(version, path)
 
     def check_folder(self, folder: Path) -> None:
-        """As `check`, for a folder. One that is missing or closed passes, because the caller will say so in its own words.
+        """As `check`, for a folder.
+
+        One that is missing or closed passes, because the caller will say so in its own words.
 
         :raises StoreDamaged: if its version is not a number
         """

@@ -1,8 +1,8 @@
 """`Graph`: publish and read events, derive routes from other routes, and inspect all of it.
 
-`Kernel` delivers the events. `Graph` adds operators, connections and mailboxes, and one attribute for each further feature:
-`flow`, `shapes`, `writes`, `payloads`, `access`, `links`. Modules of these features take a `Kernel` and do not import
-`Graph`. They are imported on first use.
+`Kernel` delivers the events. `Graph` adds operators, connections and mailboxes, and one attribute for each
+further feature: `flow`, `shapes`, `writes`, `payloads`, `access`, `links`. Modules of these features take a
+`Kernel` and do not import `Graph`. They are imported on first use.
 """
 
 from __future__ import annotations
@@ -67,18 +67,20 @@ class Graph(Kernel):
     ...     graph.latest(celsius).value
     21.5
 
-    :param name: the name in listings. It also identifies the producer: a graph with the same name counts as the same producer
-        after a restart, and its events replace those of the earlier run. None: a random producer id, or one derived from
-        `seed`
-    :param clock: the source of time. None or `SystemClock()`: the clocks of this machine. With any other clock, call
-        `advance()` after you move it, so that operators that wait for time can act. Events are dated by the wall clock.
-        Durations are measured by the monotonic clock, so setting the time of day does not change them
-    :param seed: makes the incarnation reproducible, and with it event ids and traces. With `seed` and `clock`, a run is
-        deterministic
-    :param producer: 8 bytes that identify this graph in event ids. None: derived from `name` or `seed`, else random
-    :param incarnation: 8 bytes that identify this run of the graph. None: random, or derived from `seed`. A forked child gets
-        a new incarnation, and its event numbers begin at 1 again. Fork while no other thread uses the graph: the child has
-        none of the parent's threads
+    :param name: the name in listings. It also identifies the producer: a graph with the same name counts as
+        the same producer after a restart, and its events replace those of the earlier run. None: a random
+        producer id, or one derived from `seed`
+    :param clock: the source of time. None or `SystemClock()`: the clocks of this machine. With any other
+        clock, call `advance()` after you move it, so that operators that wait for time can act. Events are
+        dated by the wall clock. Durations are measured by the monotonic clock, so setting the time of day
+        does not change them
+    :param seed: makes the incarnation reproducible, and with it event ids and traces.
+        With `seed` and `clock`, a run is deterministic
+    :param producer: 8 bytes that identify this graph in event ids. None:
+        derived from `name` or `seed`, else random
+    :param incarnation: 8 bytes that identify this run of the graph. None: random, or derived from `seed`. A
+        forked child gets a new incarnation, and its event numbers begin at 1 again. Fork while no other
+        thread uses the graph: the child has none of the parent's threads
     :raises ValueError: if `producer` or `incarnation` does not have 8 bytes
     """
 
@@ -99,8 +101,8 @@ class Graph(Kernel):
         self = super().__new__(
             cls, name=name, clock=clock, seed=seed, producer=producer, incarnation=incarnation
         )
-        # The graph holds the state of its features. The feature objects are made on access: they refer to the graph, and
-        # storing them would make a reference cycle.
+        # The graph holds the state of its features. The feature objects are made on access:
+        # they refer to the graph, and storing them would make a reference cycle.
         self._settings = FlowSettings()
         self._links = {}
         self._states = {}
@@ -171,7 +173,9 @@ class Graph(Kernel):
     def connect(
         self, source: Route[T] | Mailbox[T], sink: Route[T] | Mailbox[T], *, flow: FlowPolicy | None = None
     ) -> Edge:
-        """Forward every event of `source` to `sink`. Each forwarded event is a new event with the source event as its parent.
+        """Forward every event of `source` to `sink`.
+
+        Each forwarded event is a new event with the source event as its parent.
 
         >>> edge = graph.connect(celsius, mirror)
         >>> event = graph.publish(celsius, 21.5)
@@ -179,11 +183,12 @@ class Graph(Kernel):
         True
 
 
-        :param flow: what happens when the reader is slow. Fields that are None come from the policies of the sink, the
-            source, the mailboxes and the graph (`graph.flow.configure`), in this order, and then from the built-in policy
+        :param flow: what happens when the reader is slow. Fields that are None come from the policies of the
+            sink, the source, the mailboxes and the graph (`graph.flow.configure`), in this order, and then
+            from the built-in policy
         :raises SchemaMismatch: if the schemas differ
-        :raises WiringError: if the connection would close a cycle without a mailbox or epoch step, or a mailbox takes no
-            further consumer
+        :raises WiringError: if the connection would close a cycle without a mailbox or epoch step, or a
+            mailbox takes no further consumer
         """
         from meshfold_core.flow.connections import connect
 
@@ -192,9 +197,10 @@ class Graph(Kernel):
     def finish(self) -> None:
         """Say that the input has ended, as after the last event of a history or of a test.
 
-        Open windows fire, timers on event time fire, and values that wait for time are emitted. Their results pass through all
-        later operators before those finish. Interval joins forget their values. States of `scan` and `process` stay. Event time
-        starts again with the next event, which may open a window that has fired.
+        Open windows fire, timers on event time fire, and values that wait for time are emitted. Their
+        results pass through all later operators before those finish. Interval joins forget their values.
+        States of `scan` and `process` stay. Event time starts again with the next event, which may open a
+        window that has fired.
 
         >>> operator = graph.pipe(celsius).window(width="1d", aggregate=mean()).into(mirror)
         >>> numbers = graph.publish_many(celsius, [20.0, 22.0])
@@ -223,9 +229,9 @@ class Graph(Kernel):
     ) -> Operator:
         """Hold up to `capacity` events of `source`. Each event of `demand` releases the oldest one to `sink`.
 
-        Demand that arrives while nothing is held is remembered, up to `capacity`. A released event keeps its epoch and trace
-        and has the held event as its parent. After a loss, the next released event is tainted DELIVERY_DROPPED or
-        DELIVERY_COALESCED.
+        Demand that arrives while nothing is held is remembered, up to `capacity`. A released event keeps its
+        epoch and trace and has the held event as its parent. After a loss, the next released event is tainted
+        DELIVERY_DROPPED or DELIVERY_COALESCED.
 
         >>> operator = graph.capacitor(celsius, mirror, demand=ask)
         >>> events = graph.publish(celsius, 21.0), graph.publish(celsius, 21.5), graph.publish(ask, True)
@@ -234,15 +240,15 @@ class Graph(Kernel):
 
 
         :param immediate: release every event at once, without `demand`
-        :param overflow: what happens to a new event when the capacitor is full. `latest` replaces the newest held event with
-            it, `drop_oldest` the oldest. `drop_newest` and `reject` lose the new event. `block` is not allowed, because a
-            capacitor never makes publishers wait
+        :param overflow: what happens to a new event when the capacitor is full. `latest` replaces the newest
+            held event with it, `drop_oldest` the oldest. `drop_newest` and `reject` lose the new event.
+            `block` is not allowed, because a capacitor never makes publishers wait
         :param upstream: a route that receives the number of events there is room for, whenever it changes
         :param rejected: a route that receives the events refused by `reject`, so that the producer can react
         :param replay_latest: whether the latest event of `source` is an input when the operator is installed
         :raises SchemaMismatch: if the schemas of `source` and `sink` differ
-        :raises WiringError: with both or neither of `demand` and `immediate`; for an unknown overflow rule; for a capacity
-            outside 1 to 1048576; if it would close a cycle
+        :raises WiringError: with both or neither of `demand` and `immediate`; for an unknown overflow rule;
+            for a capacity outside 1 to 1048576; if it would close a cycle
         """
         from meshfold_core.operators import elements
 
@@ -268,9 +274,9 @@ class Graph(Kernel):
 
         With `release`, forward only when an event of `release` arrives.
 
-        The operator holds the newest admitted value. Values that it replaces are counted as `sampled`, and the next result is
-        tainted. An event of `release` has no effect while nothing is held. If the gate function raises, the value is
-        discarded and the failure counted.
+        The operator holds the newest admitted value. Values that it replaces are counted as `sampled`, and
+        the next result is tainted. An event of `release` has no effect while nothing is held. If the gate
+        function raises, the value is discarded and the failure counted.
 
         >>> operator = graph.resistor(celsius, mirror, gate=lambda value: value < 100.0)
         >>> events = graph.publish(celsius, 21.0), graph.publish(celsius, 900.0)
@@ -278,9 +284,10 @@ class Graph(Kernel):
         21.0
 
 
-        :param gate: a function of the value that returns a bool, or a route whose latest bool opens or closes the gate
-        :param repeat: what a further event of `release` does when there is no newer value. `once`: nothing. `hold`: it
-            publishes the same value again, tainted DELIVERY_DUPLICATED
+        :param gate: a function of the value that returns a bool,
+            or a route whose latest bool opens or closes the gate
+        :param repeat: what a further event of `release` does when there is no newer value. `once`: nothing.
+            `hold`: it publishes the same value again, tainted DELIVERY_DUPLICATED
         :param replay_latest: whether the latest event of `source` is an input when the operator is installed
         :raises SchemaMismatch: if the schemas of `source` and `sink` differ
         :raises WiringError: for an unknown `repeat`, or if it would close a cycle
@@ -302,10 +309,11 @@ class Graph(Kernel):
         pulse: T | None = None,
         name: str | None = None,
     ) -> Operator:
-        """Publish `pulse` on `output` once, when `clock` has advanced by `after` since the last event of `reset_by`.
+        """Publish `pulse` on `output` once, when `clock` has advanced by `after` since the last event
+        of `reset_by`.
 
-        The wait begins at the first event of `clock`. Each event of `reset_by` starts it again. Without `clock`, `after` is
-        a duration on the graph's clock, and the wait begins now.
+        The wait begins at the first event of `clock`. Each event of `reset_by` starts it again.
+        Without `clock`, `after` is a duration on the graph's clock, and the wait begins now.
 
         >>> operator = graph.watchdog(celsius, alarm, after=3, clock=ticks, progress="value")
         >>> events = [graph.publish(ticks, tick) for tick in range(4)]
@@ -314,8 +322,9 @@ class Graph(Kernel):
 
 
         :param after: in units of the clock's progress, or a duration for device time and without `clock`
-        :param progress: which field of a clock event measures progress: its control epoch, its number, its device time (ns)
-            or its integer value. `auto` is the epoch if the first event has one, else the number
+        :param progress: which field of a clock event measures progress: its control epoch, its number,
+            its device time (ns) or its integer value. `auto` is the epoch if the first event has one,
+            else the number
         :param pulse: a bool, number, text or bytes that fits the schema of `output`. None: `timeout`
         :raises WiringError: for an unknown `progress`, or if `after` is not above 0
         :raises EncodeError: if the pulse does not fit the schema of `output`
@@ -333,7 +342,8 @@ class Graph(Kernel):
         schema: Schema[T],
         poison: Route[T] | None = None,
     ) -> Mailbox[T]:
-        """Install a mailbox: a bounded queue whose consumers acknowledge each entry after they have processed it.
+        """Install a mailbox: a bounded queue whose consumers acknowledge each entry after they
+        have processed it.
 
         >>> jobs = graph.mailbox("jobs", schema=Schema.str())
         >>> event = jobs.publish("bake")
@@ -342,9 +352,10 @@ class Graph(Kernel):
         'bake'
 
 
-        :param descriptor: capacity, retries, overflow and other settings. None: 128 entries, one consumer, and producers wait
-            when it is full
-        :param poison: the route for entries that no consumer could process. None: a route made for this mailbox
+        :param descriptor: capacity, retries, overflow and other settings. None:
+            128 entries, one consumer, and producers wait when it is full
+        :param poison: the route for entries that no consumer could process. None:
+            a route made for this mailbox
         :raises WiringError: if a mailbox of that name is installed, or the settings contradict each other
         :raises StoreUnavailable: if its directory cannot be used
         """
@@ -353,7 +364,9 @@ class Graph(Kernel):
         return install_mailbox(self, name, descriptor, schema, poison)
 
     def part(self, name: str) -> Part:
-        """Begin a named part. Everything that is installed inside its `with` block can be listed and closed together.
+        """Begin a named part.
+
+        Everything that is installed inside its `with` block can be listed and closed together.
 
         >>> with graph.part("alarms") as part:
         ...     operator = graph.pipe(celsius).filter(lambda value: value > 90.0).into(mirror)
@@ -449,7 +462,8 @@ class Graph(Kernel):
         >>> graph.query("latest", route="kiln-7/thermal/celsius").rows[0].event["value"]
         21.5
 
-        :param command: the name of the query, with its fields as keyword arguments, or what `command_of` returns
+        :param command: the name of the query, with its fields as keyword arguments,
+            or what `command_of` returns
         :param limit: the largest number of rows in the page
         :param after: `next` of the previous page
         :param sight: the rights that filter the answer. None: those of the owner
@@ -473,7 +487,9 @@ class Graph(Kernel):
         return QueryService(self._features(), owner, sight)
 
     def route_audit(self, r: Route[Any]) -> RouteAudit:
-        """Return who writes and reads a route, its write bindings, taints and repairs, and its entries in the audit log."""
+        """Return who writes and reads a route, its write bindings, taints and repairs,
+        and its entries in the audit log.
+        """
         from meshfold_core.query.route_audit import audit_of
 
         return audit_of(self._features(), r)
@@ -529,8 +545,10 @@ class Graph(Kernel):
 
 
         :param functions: Python functions by the names that the manifest gives them
-        :param prune: also remove what the manifest does not contain. Routes stay, because they may hold events
-        :raises WiringError: if the document is not a manifest, or needs a function that is missing; nothing was changed
+        :param prune: also remove what the manifest does not contain.
+            Routes stay, because they may hold events
+        :raises WiringError: if the document is not a manifest, or needs a function that is missing;
+            nothing was changed
         :raises SchemaMismatch: if the graph has a route with another schema
         """
         from meshfold_core.manifest.document import read_manifest
@@ -550,8 +568,8 @@ class Graph(Kernel):
 
         :param functions: Python functions by the names that the manifest gives them
         :param options: keyword arguments of `Graph`
-        :raises WiringError: if the document is not a manifest, or its wiring is not valid; or if it has actors. Start their
-            network in a new graph, and use `plan` for the rest
+        :raises WiringError: if the document is not a manifest, or its wiring is not valid;
+            or if it has actors. Start their network in a new graph, and use `plan` for the rest
         """
         from meshfold_core.manifest.document import read_manifest
 

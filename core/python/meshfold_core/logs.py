@@ -1,7 +1,8 @@
 """Log lines that are safe to show, whichever handler writes them.
 
-Messages and exceptions can contain text of other nodes. Such text must neither command a terminal nor pass for a line of the log.
-So a message is one line without control characters, and every line of a traceback is indented.
+Messages and exceptions can contain text of other nodes. Such text must neither command a terminal nor
+pass for a line of the log. So a message is one line without control characters, and every line of a
+traceback is indented.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ def printable_traceback(error: BaseException) -> str:
 
 
 def escape_record(record: logging.LogRecord) -> bool:
-    """Escape the message and the traceback of a record. It is a filter for loggers and handlers that lets everything pass."""
+    """Escape the message and the traceback of a record.
+
+    It is a filter for loggers and handlers that lets everything pass.
+    """
     try:
         message = record.getMessage()
     except Exception:  # noqa: BLE001 - the handler meets the same error, and reports it without raising it

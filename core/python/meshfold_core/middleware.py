@@ -1,8 +1,8 @@
 """Middleware: code that runs around every publish and delivery of a `Layer`.
 
-A layer has the methods `publish` and `observe` of its graph. Calls on the graph itself do not pass through the layer. The
-first hook is the outermost. If a hook raises, the call stops and the caller gets the error. For a delivery, the error counts
-as a failure of the observer.
+A layer has the methods `publish` and `observe` of its graph. Calls on the graph itself do not pass through
+the layer. The first hook is the outermost. If a hook raises, the call stops and the caller gets the error.
+For a delivery, the error counts as a failure of the observer.
 """
 
 from __future__ import annotations
@@ -46,7 +46,9 @@ class Middleware:
 
 
 class Layer:
-    """A graph behind middleware. Events published and observed through it pass every hook; the first hook is the outermost.
+    """A graph behind middleware.
+
+    Events published and observed through it pass every hook; the first hook is the outermost.
 
     :raises WiringError: for no hook, more than 32, or an object that is not a `Middleware`
     """

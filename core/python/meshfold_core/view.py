@@ -35,9 +35,9 @@ T = TypeVar("T")
 class GraphView:
     """A graph limited to the rights of one principal. Made by `Graph.view`.
 
-    It has the methods of a graph. Each call is checked, and again each delivered event. A principal with META_READ but
-    without PAYLOAD_OPEN receives events without payload. When a grant expires or is revoked, its subscriptions deliver
-    nothing more and close.
+    It has the methods of a graph. Each call is checked, and again each delivered event. A principal with
+    META_READ but without PAYLOAD_OPEN receives events without payload. When a grant expires or is revoked,
+    its subscriptions deliver nothing more and close.
     """
 
     def __init__(self, features: Features, principal: Principal) -> None:
@@ -108,7 +108,9 @@ class GraphView:
         return made
 
     def latest(self, r: Route[T]) -> Event[T] | None:
-        """Return the newest event like `Graph.latest`. Needs META_READ; without PAYLOAD_OPEN, the event has no payload.
+        """Return the newest event like `Graph.latest`.
+
+        Needs META_READ; without PAYLOAD_OPEN, the event has no payload.
 
         :raises GrantDenied: without META_READ
         """
@@ -175,7 +177,9 @@ class GraphView:
         return Replayed([self._shown(event) for event in replayed.events], replayed.missing)
 
     def open(self, event: Event[Any]) -> bytes:
-        """Return the payload of an event from the memory of the graph, not from the event object. Needs PAYLOAD_OPEN.
+        """Return the payload of an event from the memory of the graph, not from the event object.
+
+        Needs PAYLOAD_OPEN.
 
         :raises GrantDenied: without PAYLOAD_OPEN
         :raises PayloadGone: if the graph no longer retains the payload

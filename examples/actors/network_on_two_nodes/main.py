@@ -1,4 +1,6 @@
-"""Run one network on two nodes. The second starts later, and misses nothing. Needs: a running `meshfold up`."""
+"""Run one network on two nodes. The second starts later, and misses nothing. Needs:
+a running `meshfold up`.
+"""
 
 import subprocess
 from functools import partial

@@ -1,4 +1,6 @@
-"""A work queue on disk: two workers, retries, and a dead letter that is repeated after a restart. Needs: nothing."""
+"""A work queue on disk: two workers, retries, and a dead letter that is repeated after a restart.
+Needs: nothing.
+"""
 
 import tempfile
 from pathlib import Path

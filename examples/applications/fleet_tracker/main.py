@@ -1,4 +1,6 @@
-"""A tracker saves the positions of all vehicles, also of new ones, and reports those that fall silent. Needs: a running `meshfold up`."""
+"""A tracker saves the positions of all vehicles, also of new ones, and reports those that fall silent.
+Needs: a running `meshfold up`.
+"""
 
 import asyncio
 from dataclasses import dataclass

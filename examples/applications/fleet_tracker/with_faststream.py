@@ -1,4 +1,6 @@
-"""The same with FastStream, for comparison. It has no rights, and the timers are the program's own. Run `nats-server -js` first."""
+"""The same with FastStream, for comparison. It has no rights, and the timers are the program's own.
+Run `nats-server -js` first.
+"""
 
 import asyncio
 import os

@@ -1,5 +1,7 @@
-"""A whole plant: a Modbus press, a gateway, an alarm that fails over, a database, a dashboard, a second site and traces. Needs:
-the extras `server`, `modbus`, `postgres`, `web` and `otel`. It uses PostgreSQL and Jaeger if it finds them."""
+"""A whole plant: a Modbus press, a gateway, an alarm that fails over, a database, a dashboard, a second site
+and traces. Needs: the extras `server`, `modbus`, `postgres`, `web` and `otel`. It uses PostgreSQL and Jaeger
+if it finds them.
+"""
 
 import contextlib
 import os
@@ -25,7 +27,9 @@ def start_site(programs: Programs, site: str, port: int) -> None:
 
 
 def start_plant(programs: Programs) -> None:
-    """Start the nodes. Here they use the folder of their mesh. On machines of their own, each would join with a token."""
+    """Start the nodes. Here they use the folder of their mesh.
+    On machines of their own, each would join with a token.
+    """
     programs.start("press", sys.executable, "-m", "meshfold.ops.demo.modbus_press", 5020, port=5020)
     for name in ("gateway", "recorder"):
         command = ("meshfold", "network", "run", f"{name}.toml", "--node", name, "--config", "allowed.toml")

@@ -1,4 +1,6 @@
-"""At the other site: print each alarm of each plant. Those of a plant that was offline arrive when it is back."""
+"""At the other site: print each alarm of each plant.
+Those of a plant that was offline arrive when it is back.
+"""
 
 from datetime import UTC, datetime
 

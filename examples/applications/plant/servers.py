@@ -17,7 +17,8 @@ def start_jaeger(programs: Programs) -> None:
         print("traces: http://127.0.0.1:16686")
     else:
         print(
-            "traces: none. Put `jaeger` from https://www.jaegertracing.io/download/ on the PATH, and start again"
+            "traces: none. Put `jaeger` from https://www.jaegertracing.io/download/ on the PATH,"
+            " and start again"
         )
 
 

@@ -1,4 +1,6 @@
-"""Set the brightness of a lamp from another node, and get the value that the lamp has applied. Needs: a running `meshfold up`."""
+"""Set the brightness of a lamp from another node, and get the value that the lamp has applied. Needs:
+a running `meshfold up`.
+"""
 
 import subprocess
 

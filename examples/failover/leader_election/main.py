@@ -1,4 +1,6 @@
-"""Elect a leader among two nodes, and reject the previous leader by its fencing token. Needs: a running `meshfold up`."""
+"""Elect a leader among two nodes, and reject the previous leader by its fencing token. Needs:
+a running `meshfold up`.
+"""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,6 @@
-"""Three workers share a queue. A job that fails is tried again, and each result arrives once. Needs: nothing."""
+"""Three workers share a queue. A job that fails is tried again, and each result arrives once.
+Needs: nothing.
+"""
 
 import asyncio
 import subprocess

@@ -1,4 +1,6 @@
-"""Join two routes with different partition keys, and inspect the join plan and its key skew. Needs: nothing."""
+"""Join two routes with different partition keys, and inspect the join plan and its key skew.
+Needs: nothing.
+"""
 
 import meshfold as mf
 from meshfold.core import JoinInput

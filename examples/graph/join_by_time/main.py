@@ -1,4 +1,6 @@
-"""Join accelerometer and gyroscope samples by event time, although they arrive out of order. Needs: nothing."""
+"""Join accelerometer and gyroscope samples by event time, although they arrive out of order.
+Needs: nothing.
+"""
 
 import meshfold as mf
 

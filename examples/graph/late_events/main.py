@@ -1,4 +1,6 @@
-"""Event-time windows: late events update a window, and those after the grace period go to a route. Needs: nothing."""
+"""Event-time windows: late events update a window, and those after the grace period go to a route.
+Needs: nothing.
+"""
 
 import meshfold as mf
 

@@ -1,4 +1,6 @@
-"""Publish random numbers together with their seed, on a route that retains nothing and expires. Needs: nothing."""
+"""Publish random numbers together with their seed, on a route that retains nothing and expires.
+Needs: nothing.
+"""
 
 import random
 

@@ -1,5 +1,7 @@
-"""An IMU is fused into poses, and each point of a lidar is placed by the pose at its time. Needs: the extra `geometry`. The
-argument may be a CSV file with a header, and seconds, gyroscope in deg/s and accelerometer in its first seven columns."""
+"""An IMU is fused into poses, and each point of a lidar is placed by the pose at its time. Needs: the extra
+`geometry`. The argument may be a CSV file with a header, and seconds, gyroscope in deg/s and accelerometer in
+its first seven columns.
+"""
 
 import sys
 

@@ -1,5 +1,6 @@
-"""An alarm on the power in a band of a sound continues on another gateway after its process is killed. Needs: the extra `signal`,
-and a WAV file as the argument, or Debian's `pocketsphinx-testdata`."""
+"""An alarm on the power in a band of a sound continues on another gateway after its process is killed.
+Needs: the extra `signal`, and a WAV file as the argument, or Debian's `pocketsphinx-testdata`.
+"""
 
 import multiprocessing
 import subprocess
@@ -47,7 +48,8 @@ def main(path: Path, folder: Path) -> None:
             ]
             alarms = [next(results[loud]).value for _ in expected[loud].blocking(timeout=0)]
             print(
-                f"{name} reports {sum(same)} of {len(same)} powers as without a failure, the alarms {alarms}, and is killed"
+                f"{name} reports {sum(same)} of {len(same)} powers as without a failure,"
+                f" the alarms {alarms}, and is killed"
             )
             gateway.kill()
 

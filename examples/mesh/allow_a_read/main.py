@@ -1,4 +1,6 @@
-"""Read a route without the right to, see the error, allow it for an hour and read again. Needs: a running `meshfold up`."""
+"""Read a route without the right to, see the error, allow it for an hour and read again. Needs:
+a running `meshfold up`.
+"""
 
 import asyncio
 

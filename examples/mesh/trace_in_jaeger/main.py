@@ -1,4 +1,6 @@
-"""Trace one event across two nodes, and find the trace in Jaeger by event id. Needs: a running `meshfold up`, and Jaeger."""
+"""Trace one event across two nodes, and find the trace in Jaeger by event id. Needs:
+a running `meshfold up`, and Jaeger.
+"""
 
 import asyncio
 import json

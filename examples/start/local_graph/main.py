@@ -1,4 +1,6 @@
-"""Publish and observe events, derive a route from another, and look up what caused an event. Needs: nothing."""
+"""Publish and observe events, derive a route from another, and look up what caused an event.
+Needs: nothing.
+"""
 
 import meshfold as mf
 

@@ -1,4 +1,6 @@
-"""Test two nodes with pytest: cut the network, kill a process and move the clock, in a simulated mesh. Needs: pytest."""
+"""Test two nodes with pytest: cut the network, kill a process and move the clock, in a simulated mesh.
+Needs: pytest.
+"""
 
 import asyncio
 import subprocess

@@ -1,4 +1,6 @@
-"""Analyse stored events with polars, and see what a changed pipeline would have made of them. Needs: a running `meshfold up`, polars."""
+"""Analyse stored events with polars, and see what a changed pipeline would have made of them. Needs:
+a running `meshfold up`, polars.
+"""
 
 import asyncio
 from dataclasses import dataclass

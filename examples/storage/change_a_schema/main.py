@@ -24,7 +24,8 @@ class Renamed:
     note: str = ""
 
 
-# Three releases of one route. A field with a default is compatible in both directions. A new name needs a new version.
+# Three releases of one route. A field with a default is compatible in both directions.
+# A new name needs a new version.
 first = mf.route("shop/sales/orders", First, keep="7d")
 with_note = mf.route("shop/sales/orders", WithNote, keep="7d")
 schema = mf.Schema.of(Renamed, version=2).accepts(WithNote, lambda old: Renamed(old.cents, old.note))

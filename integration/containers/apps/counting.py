@@ -20,7 +20,8 @@ PACE_S = 0.02
 
 #: The numbers begin at 1 in each incarnation of the edge node.
 NUMBERS = route("edge", "test", "number", schema=Schema.int())
-#: An encrypted route, and a route without encryption. The second one shows that the test can find plaintext on the network.
+#: An encrypted route, and a route without encryption.
+#: The second one shows that the test can find plaintext on the network.
 SECRET = route("edge", "test", "secret", schema=Schema.str())
 OPEN = route("edge", "test", "open", schema=Schema.str(), secrecy="none")
 

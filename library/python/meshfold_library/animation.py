@@ -24,12 +24,13 @@ _LATE_S: Final = 1.0
 class Keyframes(Actor):
     """Emits values along `keys`: pairs of a time in seconds, and a number or a list of numbers.
 
-    The `easing` between two keys is `step`, `linear`, `ease` (at rest in each key), `smooth` (without overshoot) or `spline`.
-    Outside of the keys the first or last value holds, or with `loop` they repeat.
+    The `easing` between two keys is `step`, `linear`, `ease` (at rest in each key), `smooth` (without
+    overshoot) or `spline`. Outside of the keys the first or last value holds, or with `loop` they repeat.
 
-    A time on `time` gives the value at that time. An event on `play` begins at 0, and emits a value `every` so often, as a profile
-    for a setpoint. It ends exactly on the last key, and then emits on `done`. An event on `halt` ends it early. After a restart it
-    goes on where it was, so the setpoint does not jump. The first value then has the taint TIME_REPAIRED.
+    A time on `time` gives the value at that time. An event on `play` begins at 0, and emits a value `every`
+    so often, as a profile for a setpoint. It ends exactly on the last key, and then emits on `done`. An event
+    on `halt` ends it early. After a restart it goes on where it was, so the setpoint does not jump. The first
+    value then has the taint TIME_REPAIRED.
     """
 
     optional_inputs = ("time", "play", "halt")
@@ -57,7 +58,9 @@ class Keyframes(Actor):
 
     @dataclass
     class State:
-        """How far it has played in ns, or None if it does not play, and the time of the graph at that point."""
+        """How far it has played in ns, or None if it does not play,
+        and the time of the graph at that point.
+        """
 
         position: int | None = None
         at: int = 0

@@ -70,13 +70,14 @@ def _read(client: socket.socket, size: int) -> bytes:
 
 
 class Page(Actor):
-    """Loads the page at each `url` in Chromium, and emits its visible text, or with `returns="picture"` a PNG file of it.
+    """Loads the page at each `url` in Chromium, and emits its visible text,
+    or with `returns="picture"` a PNG file of it.
 
-    It waits until the page is loaded, and for the CSS `selector` if there is one. Then it takes only that element. A status from 400
-    is a failure. Each page begins without cookies.
+    It waits until the page is loaded, and for the CSS `selector` if there is one.
+    Then it takes only that element. A status from 400 is a failure. Each page begins without cookies.
 
-    The page reaches only the servers in `Effects.http`, also by redirects, frames, scripts and WebSockets. The `program` must be in
-    `Effects.programs`. Chromium has no sandbox if it runs as root.
+    The page reaches only the servers in `Effects.http`, also by redirects, frames, scripts and WebSockets.
+    The `program` must be in `Effects.programs`. Chromium has no sandbox if it runs as root.
     """
 
     url = In(str)

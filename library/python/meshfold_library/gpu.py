@@ -28,13 +28,16 @@ _DOUBLE: Final = """@group(0) @binding(0) var<storage, read> a: array<f32>;
 
 
 class Shader(Actor):
-    """Runs the function `main` of a compute shader in WGSL, the text `code`, on tensors of a `dtype` and `rank`.
+    """Runs the function `main` of a compute shader in WGSL, the text `code`,
+    on tensors of a `dtype` and `rank`.
 
-    The `inputs` are taken in pairs, and are the read-only storage buffers 0, 1, … of the group 0. The next buffer is the result. It
-    begins as zeros, and has the `shape`, or that of the first input. There is one invocation along x for each of its numbers, rounded
-    up to whole groups, so `group_size` must be the shader's `workgroup_size`. Or give the number of `groups` along x, y and z.
+    The `inputs` are taken in pairs, and are the read-only storage buffers 0, 1, … of the group 0. The next
+    buffer is the result. It begins as zeros, and has the `shape`, or that of the first input. There is one
+    invocation along x for each of its numbers, rounded up to whole groups, so `group_size` must be the
+    shader's `workgroup_size`. Or give the number of `groups` along x, y and z.
 
-    Nothing ends a shader that loops for ever. Give the actor `run="process"` and a `deadline` if you do not trust it.
+    Nothing ends a shader that loops for ever. Give the actor `run="process"` and a `deadline` if you
+    do not trust it.
     """
 
     wait = "zip"

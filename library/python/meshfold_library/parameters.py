@@ -1,4 +1,6 @@
-"""Types of parameters, and checks that several families need. A parameter of the type `Seconds` also takes a text such as "5s"."""
+"""Types of parameters, and checks that several families need.
+A parameter of the type `Seconds` also takes a text such as "5s".
+"""
 
 from __future__ import annotations
 

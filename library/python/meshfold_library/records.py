@@ -1,4 +1,6 @@
-"""The records that the templates exchange. Times are nanoseconds since 1970, or since the start of a recording."""
+"""The records that the templates exchange. Times are nanoseconds since 1970,
+or since the start of a recording.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +67,8 @@ class Signal(msgspec.Struct, frozen=True):
 class Spectrum(msgspec.Struct, frozen=True):
     """The Fourier transforms of consecutive windows of a signal.
 
-    :param bins: complex128, of the shape (windows, channels, size // 2 + 1). The bin k is at `k * rate / size` Hz
+    :param bins: complex128, of the shape (windows, channels, size // 2 + 1).
+        The bin k is at `k * rate / size` Hz
     :param rate: that of the signal
     :param size: the samples of a window
     :param hop: the samples from the start of one window to that of the next
@@ -95,8 +98,8 @@ class Image(msgspec.Struct, frozen=True):
     :param pixels: uint8, of the shape (height, width, channels)
     :param format: what the channels are: `rgb`, `bgr`, `rgba` or `gray`
     :param time: when it was taken. None: the time of its event
-    :param origin: where it lies in the picture that it was cut or scaled from, as (left, top, scale of x, scale of y).
-        Its pixel (x, y) is at (left + x * scale of x, top + y * scale of y) there
+    :param origin: where it lies in the picture that it was cut or scaled from, as (left, top, scale of x,
+        scale of y). Its pixel (x, y) is at (left + x * scale of x, top + y * scale of y) there
     :raises ValueError: if it has no pixels, or the channels do not fit the format
     """
 
@@ -161,7 +164,8 @@ class Motion(msgspec.Struct, frozen=True):
 
 
 class Poses(msgspec.Struct, frozen=True):
-    """Where a frame of reference lies in its parent, at some times. A point p of `frame` is at `rotation(p) + position` there.
+    """Where a frame of reference lies in its parent, at some times.
+    A point p of `frame` is at `rotation(p) + position` there.
 
     >>> import numpy
     >>> from meshfold.library import Poses

@@ -1,8 +1,9 @@
 """The base of templates that remember the past of a stream, such as a filter or a tracker.
 
-Each key is a stream of its own. Its memory is part of the actor's state, so it survives a restart and a failover. It is emptied if
-the stream has a gap, or changes its form, or the parameters have changed. Results then have the taint DELIVERY_DROPPED, as long as
-the missing past would have counted. For the same time, results keep the taints and labels of the events in the memory.
+Each key is a stream of its own. Its memory is part of the actor's state, so it survives a restart and a
+failover. It is emptied if the stream has a gap, or changes its form, or the parameters have changed. Results
+then have the taint DELIVERY_DROPPED, as long as the missing past would have counted. For the same time,
+results keep the taints and labels of the events in the memory.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ _GAP: Final = "DELIVERY_DROPPED"
 
 
 class Past(msgspec.Struct):
-    """What is kept of one stream. Replace its fields, and never change their contents: the saved state shares them.
+    """What is kept of one stream. Replace its fields, and never change their contents:
+    the saved state shares them.
 
     :param form: what must stay the same for the memory to be valid
     :param end: the position at which the next event should begin
@@ -75,7 +77,8 @@ class Stateful(Actor):
         reach: int,
         pause_max: int = 0,
     ) -> Past:
-        """Return the past of an event's stream, moved on to the end of that event. What the tick sets there is kept.
+        """Return the past of an event's stream, moved on to the end of that event.
+        What the tick sets there is kept.
 
         :param span: the positions at which the event begins and ends, in samples or ns
         :param reach: for how long after its end an event has an effect on results

@@ -1,4 +1,6 @@
-"""Inputs that take a tensor of any schema that fits, so that a wrong one is refused when the network is checked."""
+"""Inputs that take a tensor of any schema that fits,
+so that a wrong one is refused when the network is checked.
+"""
 
 from __future__ import annotations
 

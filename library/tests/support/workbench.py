@@ -16,7 +16,10 @@ PATIENCE = 60
 
 
 class Workbench:
-    """A network with the actor `it`. `options` are those of `Network.add`, and `network` those of `Network`."""
+    """A network with the actor `it`.
+
+    `options` are those of `Network.add`, and `network` those of `Network`.
+    """
 
     def __init__(
         self,

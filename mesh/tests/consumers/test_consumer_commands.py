@@ -1,4 +1,6 @@
-"""`meshfold consumer` does the same for every kind of consumer, with checkpoints on the disk and at the broker."""
+"""`meshfold consumer` does the same for every kind of consumer,
+with checkpoints on the disk and at the broker.
+"""
 
 from __future__ import annotations
 

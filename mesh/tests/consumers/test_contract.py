@@ -1,13 +1,18 @@
-"""What holds for every kind of consumer, with checkpoints on the disk and at the broker. `consumer_kinds.py` has the kinds.
+"""What holds for every kind of consumer, with checkpoints on the disk and at the broker.
 
-1. Each event is pending, done, a dead letter, or counted as missed. `consumer ls`, `status` and `audit flow` agree.
+`consumer_kinds.py` has the kinds.
+
+1. Each event is pending, done, a dead letter, or counted as missed.
+   `consumer ls`, `status` and `audit flow` agree.
 2. Offset, state, dead letters and outputs change in one checkpoint, and outputs leave only after it.
-3. `Retry` and `Rejected` mean the same everywhere. A failed attempt leaves no trace, so a retry or a redrive counts once.
+3. `Retry` and `Rejected` mean the same everywhere.
+   A failed attempt leaves no trace, so a retry or a redrive counts once.
 4. One consumer's failure, redrive, rewind or addition changes no other.
 5. A checkpoint costs what has changed, and checkpoints are rare while nothing waits for one.
 6. Without failover, a consumer of its own node's events needs neither broker nor voter.
 7. Adding or removing failover keeps offset, state and dead letters.
-8. A node that replaces another continues where that has stopped. On a temporary folder, a consumer needs failover.
+8. A node that replaces another continues where that has stopped.
+   On a temporary folder, a consumer needs failover.
 """
 
 from __future__ import annotations
@@ -30,7 +35,8 @@ from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_mesh.telemetry.metrics import render
 
 TOTALS = mf.route("plant/line/totals", int, keep="7d")
-#: The event stays in a window whose function fails, and only the result is a dead letter. That cannot be redriven.
+#: The event stays in a window whose function fails, and only the result is a dead letter.
+#: That cannot be redriven.
 WINDOWS = ("window", "window+failover")
 #: Each kind runs in CI, in one of the places. `make soak` runs the other combinations.
 IN_CI = (
@@ -257,7 +263,10 @@ async def test_rule_6_own_events_are_processed_once_without_a_broker_across_rest
     in_ci=("handler+partitions", "thread+failover"),
 )
 async def test_rule_7_adding_and_removing_failover_keeps_offset_state_and_dead_letters(job: Job) -> None:
-    """A node without the checkpoint gets the new version first. `test_migration.py` has faults, and the partitions of pipelines."""
+    """A node without the checkpoint gets the new version first.
+
+    `test_migration.py` has faults, and the partitions of pipelines.
+    """
     mesh = job.mesh
     at_broker = job.place
     job.place = ""

@@ -1,4 +1,6 @@
-"""One failure policy for the functions, windows, timers and actors of a pipeline, with checkpoints on the disk and at the broker."""
+"""One failure policy for the functions, windows, timers and actors of a pipeline, with checkpoints on the
+disk and at the broker.
+"""
 
 from __future__ import annotations
 

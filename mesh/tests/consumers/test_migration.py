@@ -1,4 +1,7 @@
-"""Adding and removing `failover` with several nodes, with faults, and with partitions. `test_contract.py` has the plain case for each kind."""
+"""Adding and removing `failover` with several nodes, with faults, and with partitions.
+
+`test_contract.py` has the plain case for each kind.
+"""
 
 from __future__ import annotations
 

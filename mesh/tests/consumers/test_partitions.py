@@ -1,4 +1,6 @@
-"""Partitions of pipelines and handlers: each has its own offset in the inputs, and those on one node share a reader."""
+"""Partitions of pipelines and handlers: each has its own offset in the inputs,
+and those on one node share a reader.
+"""
 
 from __future__ import annotations
 

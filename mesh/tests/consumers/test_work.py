@@ -1,4 +1,7 @@
-"""Singletons, partitions and joins over a real server. `tools/kill_workers.py` does the same with processes that are killed."""
+"""Singletons, partitions and joins over a real server.
+
+`tools/kill_workers.py` does the same with processes that are killed.
+"""
 
 from __future__ import annotations
 

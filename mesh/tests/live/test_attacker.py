@@ -1,7 +1,8 @@
 """An attacker holds a valid login of the mesh and the server lets it do everything: ten thousand attempts.
 
-It records what passes and then reads, forges, replays, re-routes, rolls policy back and poisons message ids, in a random
-order that a seed replays. Nothing is read, nothing accepted, everything counted, and honest traffic arrives whole.
+It records what passes and then reads, forges, replays, re-routes, rolls policy back and poisons message ids,
+in a random order that a seed replays. Nothing is read, nothing accepted, everything counted, and honest
+traffic arrives whole.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ from meshfold_security import Keyring, NodeKeys, Opener, PolicyRecord, Sealer, v
 
 WAIT_S = 60.0
 ATTEMPTS = 10_000
-#: Sent before the attacker waits until they have arrived: the server drops what piles up, and that would prove nothing.
+#: Sent before the attacker waits until they have arrived:
+#: the server drops what piles up, and that would prove nothing.
 STEP = 250
 CANARY = "canary-0d1e9b7731"
 SECRET = route("edge", "vault", "secret", schema=Schema.str())

@@ -1,4 +1,6 @@
-"""Credit over a fake wire that loses frames and words: never more than a window on the way, and never stuck."""
+"""Credit over a fake wire that loses frames and words:
+never more than a window on the way, and never stuck.
+"""
 
 from __future__ import annotations
 
@@ -101,7 +103,9 @@ async def test_over_a_wire_that_loses_both_ways_no_more_than_a_window_is_on_its_
 
 
 async def wire(chance: random.Random) -> None:
-    """One producer and one reader, the reader slow; every frame and word may be lost, heartbeats bring what is proven."""
+    """One producer and one reader, the reader slow;
+    every frame and word may be lost, heartbeats bring what is proven.
+    """
     source = Graph(name="edge")
     sink = Graph(name="hub")
     window = chance.randrange(1, 40)

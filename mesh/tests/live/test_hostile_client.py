@@ -1,4 +1,6 @@
-"""A hostile client with the server's permissions opened wide: it reads ciphertext, and what it sends is refused."""
+"""A hostile client with the server's permissions opened wide:
+it reads ciphertext, and what it sends is refused.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +100,9 @@ async def plain_client(mesh: LocalMesh, name: str, errors: list[Exception]) -> A
 async def test_a_plain_client_with_the_outsiders_credentials_cannot_subscribe_to_a_granted_subject(
     mesh: LocalMesh, name: str, heard: bool
 ) -> None:
-    """The same client with a reader's credentials can, and reads ciphertext: so it is the server that refuses."""
+    """The same client with a reader's credentials can, and reads ciphertext:
+    so it is the server that refuses.
+    """
     errors: list[Exception] = []
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await start(hub, edge)
@@ -120,7 +124,8 @@ async def test_a_plain_client_with_the_outsiders_credentials_cannot_subscribe_to
             await until(lambda: len(errors) >= (2 if heard else 3))
             assert all("permissions violation" in str(error).lower() for error in errors), errors
             assert any(subject in str(error).lower() for error in errors) is not heard
-            # The server keeps nothing for a client that connects anew, so what may be heard is published again.
+            # The server keeps nothing for a client that connects anew,
+            # so what may be heard is published again.
             async with asyncio.timeout(WAIT_S):
                 while heard and not came.is_set():
                     edge.graph.publish(SECRET, CANARY)

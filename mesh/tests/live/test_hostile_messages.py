@@ -1,4 +1,7 @@
-"""Messages that are none, at a node's real subscriptions: rows HW1 to HW8. Every one is counted, and frames go on."""
+"""Messages that are none, at a node's real subscriptions: rows HW1 to HW8.
+
+Every one is counted, and frames go on.
+"""
 
 from __future__ import annotations
 

@@ -52,7 +52,10 @@ def file(tmp_path: Path) -> Path:
 
 
 def mark_chunks(file: Path) -> None:
-    """Put a byte into each chunk after `DATA`. A download skips a chunk of zeros if it has already written a later one."""
+    """Put a byte into each chunk after `DATA`.
+
+    A download skips a chunk of zeros if it has already written a later one.
+    """
     with file.open("r+b") as opened:
         for offset in range(len(DATA), file.stat().st_size, CHUNK_BYTES):
             os.pwrite(opened.fileno(), b"\1", offset)

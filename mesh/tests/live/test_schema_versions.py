@@ -1,4 +1,6 @@
-"""Versions of a schema over two nodes: an accepted older producer is upcast on the reader, the rest refused."""
+"""Versions of a schema over two nodes: an accepted older producer is upcast on the reader,
+the rest refused.
+"""
 
 from __future__ import annotations
 

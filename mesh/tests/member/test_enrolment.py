@@ -1,4 +1,6 @@
-"""Joining by token: what both sides do, and what a broker that sees, delays, repeats and forges everything achieves."""
+"""Joining by token: what both sides do, and what a broker that sees, delays,
+repeats and forges everything achieves.
+"""
 
 from __future__ import annotations
 

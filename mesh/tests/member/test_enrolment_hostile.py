@@ -1,8 +1,9 @@
-"""A broker that owns the wire, against joining: it sees every message, keeps it back, repeats it, puts it in another order,
-alters and forges it, and answers first. It was let into the mesh before, so it knows what any member knows.
+"""A broker that owns the wire, against joining: it sees every message, keeps it back, repeats it, puts it
+in another order, alters and forges it, and answers first. It was let into the mesh before, so it knows what
+any member knows.
 
-It may keep a node out: it can always cut the wire. It must never get an identity for keys of its own, nor pass for the
-mesh, nor bind the token to anything but the node that holds it.
+It may keep a node out: it can always cut the wire. It must never get an identity for keys of its own, nor
+pass for the mesh, nor bind the token to anything but the node that holds it.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ TRICKS_MAX = 6
 
 
 class OwnedWire:
-    """The transport of a joining node, whose other end is the adversary. Everything it does follows from its seed."""
+    """The transport of a joining node, whose other end is the adversary.
+
+    Everything it does follows from its seed.
+    """
 
     def __init__(self, mesh: Mesh, token: JoinToken, own: JoinToken, folder: Path, seed: int) -> None:
         self._mesh = mesh
@@ -102,7 +106,9 @@ class OwnedWire:
         return data[:cut] + self._chance.choice(self.requests)[cut:]
 
     def _guessed(self, data: bytes) -> bytes:
-        """Keys of its own under the victim's token, with a guess for the secret: all but that is known to it."""
+        """Keys of its own under the victim's token, with a guess for the secret:
+        all but that is known to it.
+        """
         guess = msgspec.structs.replace(self._victim, secret=self._chance.randbytes(32))
         return data[:16] + self._sealed(new_body(self._keys, guess), guess)
 
@@ -138,7 +144,9 @@ class OwnedWire:
         return bytes(flipped)
 
     def _as_issuer(self) -> bytes:
-        """Another authority's answer, sealed to the key of the node: its public keys are no secret to a member."""
+        """Another authority's answer, sealed to the key of the node:
+        its public keys are no secret to a member.
+        """
         node = NodeKeys.load(self._folder_of_victim)
         body = new_body(node, self._victim)
         request = JoinRequest(node.node_pub, node.wrap_pub, node.login_pub, body)

@@ -1,4 +1,6 @@
-"""The outer fence, row by row: what the server itself refuses to a login minted from grants (rows HG19 to HG25)."""
+"""The outer fence, row by row: what the server itself refuses to a login minted from grants (rows
+HG19 to HG25).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""`publish`, `stream` and `pipe` follow the declaration of a route, and declarations work before a node is entered."""
+"""`publish`, `stream` and `pipe` follow the declaration of a route,
+and declarations work before a node is entered.
+"""
 
 from __future__ import annotations
 

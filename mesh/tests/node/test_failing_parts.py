@@ -1,4 +1,6 @@
-"""An error in any task of a node is logged and shown, a node that has failed ends, and its end leaves nothing behind."""
+"""An error in any task of a node is logged and shown, a node that has failed ends,
+and its end leaves nothing behind.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,8 @@ OWNER = ContextVar("OWNER", default="")
 #: A failure ends the other tasks of its bridge or work. With several of each, the node is started less often.
 COPIES = 4
 MIB = 2**20
-#: The caller gets the errors of the first two. nats-py logs that of its reading task, and reconnects when its pings time out.
+#: The caller gets the errors of the first two. nats-py logs that of its reading task,
+#: and reconnects when its pings time out.
 EXEMPT = ("answering a request", ": closing", "Client._read_loop")
 
 LEVEL = route("edge", "tank", "level", schema=Schema.float())
@@ -137,7 +140,8 @@ async def break_each_task(
             node = open_node()
             with owned_by(node.name):
                 with monkeypatch.context() as entering:
-                    # The node is kept alive, so that one start serves for many tasks. It keeps the method that it finds now.
+                    # The node is kept alive, so that one start serves for many tasks.
+                    # It keeps the method that it finds now.
                     entering.setattr(CancelScope, "cancel", lambda scope, error: None)
                     await stack.enter_async_context(node)
                 parts = await app(node)

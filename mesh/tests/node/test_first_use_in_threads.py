@@ -1,4 +1,7 @@
-"""Some parts of a node are made at their first use. That may be in the caller's thread and in the node's own at once."""
+"""Some parts of a node are made at their first use.
+
+That may be in the caller's thread and in the node's own at once.
+"""
 
 from __future__ import annotations
 

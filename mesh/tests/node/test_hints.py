@@ -39,7 +39,10 @@ async def test_each_silent_mistake_is_named_once(
         record.getMessage().partition(";")[0] for record in caplog.records if record.module == "hints"
     ]
     assert sorted(warnings) == [
-        "office: another node shares shop/tank/flow, and something here waits for it, but this node does not read it",
+        (
+            "office: another node shares shop/tank/flow, and something here waits for it,"
+            " but this node does not read it"
+        ),
         "office: no node shares shop/sales/ordres",
         "office: no node shares shop/tank/levl",
         "panel: shop/tank/flow is only read here, so what this node publishes on it reaches no other",

@@ -37,7 +37,8 @@ WAIT_S = 60.0
 POLL_S = 0.01
 #: PLACED_SEEDS=10000 makes the slow test a long run.
 SEEDS = int(os.environ.get("PLACED_SEEDS", "40"))
-#: Opening bridges costs more than running a network. So a series of seeds has one placement of its actors, and keeps its bridges.
+#: Opening bridges costs more than running a network.
+#: So a series of seeds has one placement of its actors, and keeps its bridges.
 SERIES = min(SEEDS // 8, 100)
 SERIES_IN_A_MESH = 8
 Nodes = tuple[Node, Node]
@@ -127,7 +128,10 @@ class Placed:
 
 
 class Saved:
-    """The same subgraph in a consumer on each node. `results` has the values of each output that the consumers have seen."""
+    """The same subgraph in a consumer on each node.
+
+    `results` has the values of each output that the consumers have seen.
+    """
 
     def __init__(self, nodes: Nodes, name: str, inner: Network, capacity: int | None = None) -> None:
         self.name = name

@@ -1,4 +1,6 @@
-"""What happens around a node's process: forks, moved folders, users without a home, a server that comes later."""
+"""What happens around a node's process: forks, moved folders, users without a home,
+a server that comes later.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,9 @@ NUMBER = route("worker", "test", "n", schema=Schema.int())
 
 
 def in_child(work: Callable[[], None]) -> int:
-    """Fork, do it in the child, and return the child's exit code: 3 for a `WiringError` that names the fork."""
+    """Fork, do it in the child, and return the child's exit code:
+    3 for a `WiringError` that names the fork.
+    """
     child = os.fork()
     if not child:
         code = 1

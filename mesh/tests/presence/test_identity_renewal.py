@@ -111,7 +111,9 @@ async def test_a_joined_nodes_identity_is_renewed_while_it_runs(mesh: LocalMesh,
 
 
 async def let_grants_end(mesh: LocalMesh, hub: Node, folder: MemberFolder) -> str:
-    """Let what a node got by joining have ended an hour ago, at the voter and in its folder; returns the grant's id."""
+    """Let what a node got by joining have ended an hour ago, at the voter and in its folder;
+    returns the grant's id.
+    """
     log = control_of(hub).log
     (given,) = folder.enrolment().grants
     old = authority_of(mesh).issuer.issue_grant(
@@ -183,7 +185,8 @@ async def test_write_requests_and_their_answers_carry_the_renewed_identity(
             fresh = parts_of(guest).me.identity
             assert fresh.raw != old.raw
             await guest.share(pump).ready(WAIT_S)
-            # Whoever sees all traffic: who writes and who answers shows the record that does not end within the hour.
+            # Whoever sees all traffic: who writes and who answers shows the record that does not end
+            # within the hour.
             watcher = wide_open(mesh)
             await watcher.connect()
             try:

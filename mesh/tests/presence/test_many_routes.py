@@ -1,4 +1,6 @@
-"""No message between nodes grows with the number of routes, and routes on which nothing happens cost nothing."""
+"""No message between nodes grows with the number of routes,
+and routes on which nothing happens cost nothing.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,10 @@ MESSAGE_BYTES_MAX = 16_000
 
 @pytest.fixture
 def sizes(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    """Makes pages small. Has the bytes of the largest heartbeat, and of the largest request or answer of each call."""
+    """Makes pages small.
+
+    Has the bytes of the largest heartbeat, and of the largest request or answer of each call.
+    """
     for module in ("protocol.paging", "presence.introductions", "live.retained_client"):
         monkeypatch.setattr(f"meshfold.mesh.{module}.PAGE_ROUTES_MAX", 8)
     largest = Counter[str]()

@@ -1,4 +1,6 @@
-"""Requests on secure channels between real nodes: rotation, restarts, and a broker that shows a request twice."""
+"""Requests on secure channels between real nodes:
+rotation, restarts, and a broker that shows a request twice.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A wall clock that is wrong for a moment: what works meanwhile, who is told, and that nothing of it stays."""
+"""A wall clock that is wrong for a moment: what works meanwhile, who is told,
+and that nothing of it stays.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The control log from any node: linearizable, granted by owner, watched over restarts of the voter, never applied twice."""
+"""The control log from any node: linearizable, granted by owner, watched over restarts of the voter,
+never applied twice.
+"""
 
 from __future__ import annotations
 
@@ -112,7 +114,9 @@ async def test_a_watch_is_gap_free_over_a_restart_of_the_voter(mesh: LocalMesh) 
 
 
 async def test_a_watch_that_is_held_ends_with_its_log(mesh: LocalMesh) -> None:
-    """Waiting for the growth of a log that ended returns at once: a loop around it would hold the event loop for ever."""
+    """Waiting for the growth of a log that ended returns at once:
+    a loop around it would hold the event loop for ever.
+    """
     async with mesh.node("hub") as hub:
         control = parts_of(hub).voter.control
         assert control is not None

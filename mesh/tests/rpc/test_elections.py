@@ -1,4 +1,6 @@
-"""Elections between real nodes: leadership as a block, tokens that rise, fences that hold, holders that are killed."""
+"""Elections between real nodes: leadership as a block, tokens that rise, fences that hold,
+holders that are killed.
+"""
 
 from __future__ import annotations
 
@@ -167,7 +169,9 @@ async def test_a_holder_that_is_killed_is_followed_by_a_higher_token_and_fenced(
 
 
 async def stopped_outside(pid: int, fence: Path) -> None:
-    """Stop a process at any moment but not inside the fence, where its successor would have to wait for it."""
+    """Stop a process at any moment but not inside the fence,
+    where its successor would have to wait for it.
+    """
     lock = next(
         path for path in fence.parent.iterdir() if path.name.startswith(fence.name) and "lock" in path.name
     )

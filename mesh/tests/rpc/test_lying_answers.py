@@ -1,4 +1,6 @@
-"""A member answers what it likes: it ends no program, hides nobody, and speaks neither for others nor of their routes."""
+"""A member answers what it likes: it ends no program, hides nobody,
+and speaks neither for others nor of their routes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What a member says of itself decides nothing: neither its name, nor that it leads, nor that a command was carried out."""
+"""What a member says of itself decides nothing: neither its name, nor that it leads,
+nor that a command was carried out.
+"""
 
 from __future__ import annotations
 

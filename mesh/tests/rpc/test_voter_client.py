@@ -23,7 +23,10 @@ Answer = Callable[[], Awaitable[Committed]]
 
 
 def three(*answers: Answer, step_down: Any = None) -> tuple[VoterClient, list[int]]:
-    """A client of voters that answer so, and whom it has asked. `step_down(voter)` answers that call instead."""
+    """A client of voters that answer so, and whom it has asked.
+
+    `step_down(voter)` answers that call instead.
+    """
     names = [SimpleNamespace(tag=bytes([at]), name=f"hub-{at}") for at in range(len(answers))]
     asked: list[int] = []
 

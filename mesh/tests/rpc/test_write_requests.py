@@ -111,7 +111,8 @@ async def test_without_a_grant_neither_side_lets_it_through(mesh: LocalMesh) -> 
         with pytest.raises(GrantDenied, match="WRITE_REQUEST"):
             await outsider.request(LAMP.request, 1.0)
     async with writing(mesh) as (edge, panel, _):
-        # One that skips its own check: the login lets it through for nothing but the lamp, the owner for nothing at all.
+        # One that skips its own check: the login lets it through for nothing but the lamp,
+        # the owner for nothing at all.
         await edge.share(OPEN).ready(WAIT_S)
         parts_of(edge).trust.book.set_policy(parts_of(edge).trust.book.policy)
         real = parts_of(edge).trust.book.require

@@ -1,4 +1,6 @@
-"""What crosses a link beside the events, in the simulation: calls, write requests, payloads, revocations and spans."""
+"""What crosses a link beside the events, in the simulation:
+calls, write requests, payloads, revocations and spans.
+"""
 
 from __future__ import annotations
 
@@ -128,7 +130,9 @@ async def test_a_lazy_payload_crosses_only_when_it_is_opened_and_the_rules_allow
 async def test_after_a_revocation_has_crossed_no_end_can_add_events_of_that_producer(
     simulated_mesh: SimulatedMesh,
 ) -> None:
-    """The end holds one event back, and stores it later: the same as one that the former producer signs afterwards."""
+    """The end holds one event back, and stores it later:
+    the same as one that the former producer signs afterwards.
+    """
     centre = simulated_mesh
     edge = await edge_of(centre)
     press = await edge.start("press")

@@ -1,4 +1,6 @@
-"""Many sites at one centre, in the simulation: who is admitted, how their routes are read, and what `status` says."""
+"""Many sites at one centre, in the simulation: who is admitted, how their routes are read,
+and what `status` says.
+"""
 
 from __future__ import annotations
 
@@ -150,7 +152,8 @@ async def test_handlers_pipelines_work_history_and_commands_read_one_site_or_all
 async def test_the_rules_say_who_reads_which_site(simulated_mesh: SimulatedMesh) -> None:
     centre = simulated_mesh
     await centre.apply(
-        '[roles.one]\nreads = [">@north"]\n[roles.all]\nreads = ["engine/fuel/>@*"]\n[roles.local]\nreads = [">"]\n'
+        '[roles.one]\nreads = [">@north"]\n[roles.all]\nreads = ["engine/fuel/>@*"]\n[roles.local]\n'
+        'reads = [">"]\n'
         '[nodes]\none = ["one"]\nall = ["all"]\nlocal = ["local"]'
     )
     one, of_all, local = await centre.start("one", "all", "local")

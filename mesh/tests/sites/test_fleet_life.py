@@ -1,7 +1,7 @@
 """Months in the life of a fleet, in the simulation. Its edges are switched off or cut off most of the time.
 
-`MESHFOLD_FLEET_EDGES` and `MESHFOLD_FLEET_DAYS` set its size, by default 50 and 90. Only the edges that have their turn run, which keeps
-it cheap. Keys are rotated each week by the voters, and now and then by a command.
+`MESHFOLD_FLEET_EDGES` and `MESHFOLD_FLEET_DAYS` set its size, by default 50 and 90. Only the edges that have
+their turn run, which keeps it cheap. Keys are rotated each week by the voters, and now and then by a command.
 """
 
 from __future__ import annotations
@@ -140,14 +140,18 @@ class Fleet:
         await mesh.start("link-1")
 
     async def take_turn(self, number: int, edges: list[SimulatedMesh]) -> None:
-        """The edges wake up, and run for days without a line. Some get it back before they are switched off."""
+        """The edges wake up, and run for days without a line.
+
+        Some get it back before they are switched off.
+        """
         centre = self.centre
         dice = centre.random
         await self.set_limit()
         with contextlib.ExitStack() as no_line:
             stepping = dice.choice(edges)
             with contextlib.ExitStack() as wrong_clocks:
-                # A machine without a battery boots in the past, and a time server steps its clock while events wait.
+                # A machine without a battery boots in the past,
+                # and a time server steps its clock while events wait.
                 for machine in MACHINES if number else ():
                     wrong_clocks.enter_context(stepping.set_clock(machine, "-2d"))
                 await self.switch_on(edges)

@@ -1,4 +1,6 @@
-"""Both ends of a link count what does not cross, and `verify` compares what was published with what can be read."""
+"""Both ends of a link count what does not cross, and `verify` compares what was published with
+what can be read.
+"""
 
 from __future__ import annotations
 

@@ -316,7 +316,9 @@ async def test_entries_that_are_lost_before_a_voter_has_counted_them_are_stored_
 async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attempts(
     tmp_path: Path, relay: str
 ) -> None:
-    """The attacker sees every message and file of the three servers, and writes to every subject and into both streams."""
+    """The attacker sees every message and file of the three servers,
+    and writes to every subject and into both streams.
+    """
     rng = random.Random(0)
     forged = set[bytes]()
     async with pair(tmp_path, relay) as meshes, contextlib.AsyncExitStack() as stack:

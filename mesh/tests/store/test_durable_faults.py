@@ -587,7 +587,8 @@ async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> 
         declared = await log.declare(BLOBS, "at_least_once", Retention(size_bytes=MIB))
         subject = parts.connection.subjects.route("s", BLOBS.addr)
         transport: Any = edge.transport
-        # The server replaces the last two bytes with the true size, which so becomes part of an unfinished line.
+        # The server replaces the last two bytes with the true size,
+        # which so becomes part of an unfinished line.
         ends = ("Pad: ", "Pad", f"Nats-Expected-Stream: {declared.stream}\r\n Nats-Expected-Stream: ")
         for number, end in enumerate(ends, 1):
             label = Label(parts.me.identity.tag, 1, number, 1, bytes(32)).encode(declared.ticket, subject, 1)

@@ -53,7 +53,9 @@ def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @contextlib.asynccontextmanager
 async def any_login(mesh: LocalMesh) -> AsyncGenerator[NatsTransport]:
-    """A connection that may publish anywhere, as a member can through reply subjects, or with a login that is still accepted."""
+    """A connection that may publish anywhere, as a member can through reply subjects,
+    or with a login that is still accepted.
+    """
     transport = wide_open(mesh)
     await transport.connect()
     try:

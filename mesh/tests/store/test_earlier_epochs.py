@@ -1,4 +1,7 @@
-"""A node reads what was stored since it got its right, over any number of key rotations. Earlier events need REPLAY_READ."""
+"""A node reads what was stored since it got its right, over any number of key rotations.
+
+Earlier events need REPLAY_READ.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""The broker's store as a weapon, on a server that lets everyone do everything: rows HW22, HW37 to HW40 and HG23.
+"""The broker's store as a weapon, on a server that lets everyone do everything:
+rows HW22, HW37 to HW40 and HG23.
 
-Nothing here is ours to prevent: whoever owns the server may keep frames, send them again, and wipe what it keeps. What has
-to hold is that readers take each frame once, lose none of the honest ones, and go on.
+Nothing here is ours to prevent: whoever owns the server may keep frames, send them again, and wipe what it
+keeps. What has to hold is that readers take each frame once, lose none of the honest ones, and go on.
 """
 
 from __future__ import annotations
@@ -71,7 +72,10 @@ class Store:
         return int((await self.api("STREAM.INFO.KEEP"))["state"]["messages"])
 
     async def stored_at_least(self, count: int) -> int:
-        """Wait for so many messages, and return how many there are. A reader may get one before the store has it."""
+        """Wait for so many messages, and return how many there are.
+
+        A reader may get one before the store has it.
+        """
         async with asyncio.timeout(WAIT_S):
             while (stored := await self.stored()) < count:  # noqa: ASYNC110 - it depends on the server
                 await asyncio.sleep(POLL_S)
@@ -158,7 +162,9 @@ async def test_what_no_store_sent_into_an_inbox_ends_no_reader(mesh: LocalMesh, 
 async def test_acknowledgement_subjects_of_both_forms_are_reply_subjects(
     mesh: LocalMesh, tmp_path: Path
 ) -> None:
-    """Nine tokens, or eleven and more with domain and account: whatever stands there, the message is judged as a frame."""
+    """Nine tokens, or eleven and more with domain and account:
+    whatever stands there, the message is judged as a frame.
+    """
     async with storing(mesh, tmp_path, "feature_flags { js_ack_fc_v2: true }\n") as store:
         await store.keep()
         await store.say(2)
@@ -173,7 +179,8 @@ async def test_acknowledgement_subjects_of_both_forms_are_reply_subjects(
             await store.thief.publish(f"$JS.API.CONSUMER.MSG.NEXT.KEEP.{name}", asked, reply=store.subject)
         await until(lambda: sum(one.reply.startswith("$JS.ACK.") for one in seen) >= 4)
         assert max(len(one.reply.split(".")) for one in seen) >= 11, "the server's new form"
-        # A client of the server may not name such a subject itself: what others could is given to the reader by hand.
+        # A client of the server may not name such a subject itself:
+        # what others could is given to the reader by hand.
         transport: Any = parts_of(store.hub).connection.transport
         client = transport._connection.client
         read = parts_of(store.hub).connection.subjects.route_any_site("d", SECRET.addr)

@@ -1,4 +1,6 @@
-"""Events that nobody waits for share frames and writes: for a moment on a busy route, and for the `delay` of a route."""
+"""Events that nobody waits for share frames and writes:
+for a moment on a busy route, and for the `delay` of a route.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Every event that a reader misses is counted, and its position stays small, however often the producer restarts."""
+"""Every event that a reader misses is counted, and its position stays small,
+however often the producer restarts.
+"""
 
 from __future__ import annotations
 

@@ -103,7 +103,10 @@ async def test_a_restart_stores_nothing_twice(simulated_mesh: SimulatedMesh) -> 
 async def test_work_on_another_host_stores_its_state_and_results_again(
     simulated_mesh: SimulatedMesh, count: int, partitions: int
 ) -> None:
-    """It keeps its lease, and the voter has forgotten the lost messages too. Later another worker takes over."""
+    """It keeps its lease, and the voter has forgotten the lost messages too.
+
+    Later another worker takes over.
+    """
 
     def build(graph: mf.Graph) -> None:
         graph.pipe(NUMBERS).scan(mf.sum_()).into(RESULTS)

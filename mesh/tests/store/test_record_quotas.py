@@ -1,4 +1,6 @@
-"""What a member declares is charged to it and its replicas, and costs the voters a bounded amount of memory and work."""
+"""What a member declares is charged to it and its replicas,
+and costs the voters a bounded amount of memory and work.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A node that has joined once records without a broker, a voter or a right clock, and sends when the mesh is back."""
+"""A node that has joined once records without a broker, a voter or a right clock,
+and sends when the mesh is back.
+"""
 
 from __future__ import annotations
 

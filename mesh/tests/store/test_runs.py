@@ -1,4 +1,6 @@
-"""A reader that catches up on single events verifies few signatures, and gets what it would have got one by one."""
+"""A reader that catches up on single events verifies few signatures,
+and gets what it would have got one by one.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A backlog uses most of a slow connection to the broker, in both directions, and the node keeps its voter and its server."""
+"""A backlog uses most of a slow connection to the broker, in both directions,
+and the node keeps its voter and its server.
+"""
 
 from __future__ import annotations
 
@@ -266,7 +268,10 @@ async def test_a_queue_that_stores_its_inputs_again_gets_through_a_backlog(
 
 
 async def small_events(office: Office, events: int, kind: str) -> set[int]:
-    """Store a backlog, and return the values that work has got of it. An output is ten times as large as its input."""
+    """Store a backlog, and return the values that work has got of it.
+
+    An output is ten times as large as its input.
+    """
     bridge = office.plant.share(COUNTS)
     for first in range(0, events, 500):
         office.plant.graph.publish_many(COUNTS, list(range(first, first + 500)))

@@ -52,7 +52,8 @@ async def test_status_names_all_copies_and_one_decision_refuses_the_others_on_st
     assert values(counts) == [0, 1, 10, 20]
     assert edge.share(COUNTS).counters["unconfirmed"] == 0
 
-    # The voter forgets what it has heard, and the copy stays refused. What was stored before the decision stays readable.
+    # The voter forgets what it has heard, and the copy stays refused.
+    # What was stored before the decision stays readable.
     mesh.kill("second")
     for _ in range(2):
         await mesh.restart("third")

@@ -1,6 +1,7 @@
 """A whole mesh for a test: real files, and nodes in this process.
 
-Its server is real, and so is its time. A test with the marker `simulated` gets the simulated broker and simulated time instead.
+Its server is real, and so is its time. A test with the marker `simulated` gets the simulated broker and
+simulated time instead.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""The Nexmark benchmark: an auction site, ten queries as pipelines, and the same in SQL, which decides what is right."""
+"""The Nexmark benchmark: an auction site, ten queries as pipelines, and the same in SQL,
+which decides what is right.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +81,10 @@ INPUTS: Final[dict[type, Route[Any]]] = {Person: PERSONS, Auction: AUCTIONS, Bid
 
 
 def generate(size: int, seed: int) -> list[Record]:
-    """Return so many records in the order of their times. A few auctions and people get most bids, and prices repeat."""
+    """Return so many records in the order of their times.
+
+    A few auctions and people get most bids, and prices repeat.
+    """
     dice = random.Random(seed)
     records: list[Record] = []
     made: Counter[type] = Counter()
@@ -105,7 +110,10 @@ def generate(size: int, seed: int) -> list[Record]:
 
 
 def next_day(records: Sequence[Record]) -> list[Record]:
-    """Return one record for each input that is so late that all windows close. Only queries 0 and 1 report one."""
+    """Return one record for each input that is so late that all windows close.
+
+    Only queries 0 and 1 report one.
+    """
     ms = records[-1].ms + 86_400_000
     return [Person(-1, "", "", ms), Auction(-2, -2, 0, ms, ms), Bid(-3, -3, 0, ms)]
 
@@ -185,7 +193,9 @@ def _last_leaders(events: Sequence[Event[Any]]) -> Iterable[Row]:
 
 @dataclass(frozen=True)
 class Query:
-    """A pipeline, the type of its results, the key of each input in partitioned work, and its results as rows."""
+    """A pipeline, the type of its results, the key of each input in partitioned work,
+    and its results as rows.
+    """
 
     number: int
     pipeline: Callable[[Graph], Pipeline[Any]]
@@ -244,7 +254,10 @@ QUERIES: Final = (
         lambda graph: _sales(graph).key_by(field("category")).scan(mean(of=field("price"))),
         float,
         {AUCTIONS: field("category")},
-        f"select category, avg(price) over (partition by category order by expires, id::varchar) from {_SALES}",
+        (
+            "select category, avg(price) over (partition by category order by expires,"
+            f" id::varchar) from {_SALES}"
+        ),
         _by_key,
     ),
     Query(

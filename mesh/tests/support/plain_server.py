@@ -48,7 +48,9 @@ class PlainServer:
 def write_pair(
     folder: Path, name: str, issuer: Any = None, *, address: str = "127.0.0.1", ended_days: int = -1
 ) -> Any:
-    """Make a key and a certificate for the address, signed by `issuer` or itself; it ended so many days ago."""
+    """Make a key and a certificate for the address, signed by `issuer` or itself;
+    it ended so many days ago.
+    """
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
     now = datetime.datetime.now(datetime.UTC)

@@ -1,4 +1,7 @@
-"""A mesh whose nodes each have a folder of their own, as on separate machines. They run in the process of a test."""
+"""A mesh whose nodes each have a folder of their own, as on separate machines.
+
+They run in the process of a test.
+"""
 
 from __future__ import annotations
 

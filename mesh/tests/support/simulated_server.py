@@ -42,7 +42,10 @@ class _SimulatedLocalMesh(LocalMesh):
 
 
 def simulated_local_mesh(outer: SimulatedMesh, folder: Path, voters: Sequence[str]) -> Iterator[LocalMesh]:
-    """Yield a mesh that runs in the simulation of `outer`, in place of that one. As with a real server, the test judges failures."""
+    """Yield a mesh that runs in the simulation of `outer`, in place of that one.
+
+    As with a real server, the test judges failures.
+    """
     mesh = _SimulatedLocalMesh(outer._simulation, folder, voters)
 
     async def start() -> None:

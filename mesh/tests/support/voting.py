@@ -71,7 +71,10 @@ class RunningNodes(ABC):
                     await log.transfer(raft_id(parts_of(self.nodes[name]).me.identity.tag))
 
     async def while_leading(self, name: str, call: Callable[..., Awaitable[T]], *args: object) -> T:
-        """Make a call that needs a voter to lead. Repeat it after an election, which a stalled machine can cause at any time."""
+        """Make a call that needs a voter to lead.
+
+        Repeat it after an election, which a stalled machine can cause at any time.
+        """
         async with asyncio.timeout(WAIT_S):
             while True:
                 await self.lead(name)

@@ -31,7 +31,9 @@ class _Wrong(SystemClock):
 
 
 def start_with(monkeypatch: pytest.MonkeyPatch, ahead_s: Iterable[int]) -> None:
-    """Nodes that are entered from now on have clocks that are so far ahead, in this order; later ones are right."""
+    """Nodes that are entered from now on have clocks that are so far ahead, in this order;
+    later ones are right.
+    """
     offsets = iter(ahead_s)
     monkeypatch.setattr("meshfold_mesh.member.this_node.SystemClock", lambda: _Wrong(next(offsets, 0)))
 

@@ -90,7 +90,8 @@ def test_a_query_of_what_does_not_exist_is_found() -> None:
             check(wrong)
 
 
-#: Situations in which an alert must fire after 20 minutes, and must not after 2: (alert, series, a value for each minute).
+#: Situations in which an alert must fire after 20 minutes, and must not after 2:
+#: (alert, series, a value for each minute).
 FIRES = [
     ("NoProgress", "meshfold_broker_connected", "1x15 0x9"),
     ("NoProgress", "meshfold_progress_age_seconds", "1x15 60+60x9"),

@@ -564,7 +564,8 @@ async def test_a_server_that_falls_silent_is_left_for_the_other_also_with_unsent
         back = asyncio.Event()
         client.on_event(lambda event: back.set() if event.kind == "connected" else None)
         (one if one.passed else two).fall_silent()
-        # Large messages fill the socket and the client's buffer: whoever publishes waits then, but the pings go on.
+        # Large messages fill the socket and the client's buffer:
+        # whoever publishes waits then, but the pings go on.
         publishing = asyncio.ensure_future(publish_for_ever(client, bytes(size)))
         await asyncio.wait_for(back.wait(), WAIT_S)
         await arrived(queue)

@@ -1,4 +1,6 @@
-"""What a member with a narrow grant, or none, can reach: not the administration, not the work of others, not their traces."""
+"""What a member with a narrow grant, or none, can reach:
+not the administration, not the work of others, not their traces.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The disk of a voter fails for good: its program ends with an error code, so that whoever supervises it starts it anew."""
+"""The disk of a voter fails for good: its program ends with an error code,
+so that whoever supervises it starts it anew.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""When a grant expires and no other covers its rights, its keys are rotated, and its logins and consumers end."""
+"""When a grant expires and no other covers its rights, its keys are rotated,
+and its logins and consumers end.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Renewals do not pile up: not over many generations, not near the end of the issuer, and not for queries that overlap."""
+"""Renewals do not pile up: not over many generations, not near the end of the issuer,
+and not for queries that overlap.
+"""
 
 from __future__ import annotations
 

@@ -68,7 +68,10 @@ class Papers:
         self.known.take(VoterState(confirmations=(confirmation.raw,)))
 
     def accepts(self, signer: str) -> bool:
-        """Whether the member accepts a new grant and a new identity of an issuer. Both or none have to count."""
+        """Whether the member accepts a new grant and a new identity of an issuer.
+
+        Both or none have to count.
+        """
         keys = NodeKeys.generate()
         book = GrantBook(self.root.cluster, frozenset({self.root.grant_pub}), clock=SystemClock())
         book.set_terms(self.directory.terms)

@@ -1,4 +1,6 @@
-"""The outer fence moves with the inner one: who loses a grant is cut off at the server, and what is no safe login is refused."""
+"""The outer fence moves with the inner one: who loses a grant is cut off at the server,
+and what is no safe login is refused.
+"""
 
 from __future__ import annotations
 
@@ -132,7 +134,10 @@ async def test_who_lost_its_last_grant_goes_on_to_ask_over_the_connection_it_has
 
 
 def again(mesh: LocalMesh, folder: MemberFolder) -> Grant:
-    """A further grant of the issuer for the guest. With the same rights, it would count as a copy of the first."""
+    """A further grant of the issuer for the guest.
+
+    With the same rights, it would count as a copy of the first.
+    """
     from meshfold.security import Capability
 
     now_ms = time.time_ns() // 1_000_000

@@ -1,4 +1,6 @@
-"""What stands between the voters and everyone else: the server's permissions, and frames that are none of a voter's."""
+"""What stands between the voters and everyone else:
+the server's permissions, and frames that are none of a voter's.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ from meshfold_security.channel import REQUEST
 
 
 class Attack:
-    """A voter that is attacked, one that is copied, a member that is not a voter, and a client that may write everywhere."""
+    """A voter that is attacked, one that is copied, a member that is not a voter,
+    and a client that may write everywhere.
+    """
 
     def __init__(
         self, voters: Voters, victim: str, voter: Node, member: Node, hostile: NatsTransport

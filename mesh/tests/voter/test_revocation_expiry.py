@@ -1,4 +1,6 @@
-"""Revocations of what has ended by itself are left out of the policy: the list stays short, and nothing comes back."""
+"""Revocations of what has ended by itself are left out of the policy:
+the list stays short, and nothing comes back.
+"""
 
 from __future__ import annotations
 

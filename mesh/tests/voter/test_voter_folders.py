@@ -1,4 +1,6 @@
-"""Voters of several machines: `meshfold init` makes a folder for each, and each admits, renews and revokes."""
+"""Voters of several machines: `meshfold init` makes a folder for each, and each admits,
+renews and revokes.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +78,8 @@ async def test_revoked_logins_reach_a_restarted_server_from_another_voter(
         machines.server.stop()
         machines.server = EmbeddedServer.start(tmp_path / "server", accounts)
         await machines.start("hub", "hub-3")
-        # A guest that is disconnected while it waits for keys gets no answer. It must start alone, as outside tests.
+        # A guest that is disconnected while it waits for keys gets no answer.
+        # It must start alone, as outside tests.
         monkeypatch.setattr("meshfold_mesh.node.arrival.ALONE_S", ALONE_S)
         async with asyncio.timeout(WAIT_S):
             while True:

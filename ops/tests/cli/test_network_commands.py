@@ -87,7 +87,10 @@ def test_check_lists_every_error_once(meshfold: Command) -> None:
 
 @pytest.mark.covers("R32")
 def test_a_file_has_only_the_effects_of_the_command(meshfold: Command) -> None:
-    text = 'actors.w = { use = "write_file", config.path = "out/x", types.in = "str" }\ninitial = [{ port = "w.in", value = "a" }]'
+    text = (
+        'actors.w = { use = "write_file", config.path = "out/x", types.in = "str" }\n'
+        'initial = [{ port = "w.in", value = "a" }]'
+    )
     Path("desk.toml").write_text(HEAD + text)
     assert "needs --allow-files" in meshfold("network check desk.toml")
     assert "--allow-files" in meshfold("network run desk.toml --once", 2)
@@ -98,7 +101,8 @@ def test_a_file_has_only_the_effects_of_the_command(meshfold: Command) -> None:
 @pytest.mark.covers("R35")
 def test_watch_shows_queues_and_failures_of_own_actors(meshfold: Command) -> None:
     Path("desk_actors.py").write_text(
-        "from meshfold.core.actors import actor\n@actor\ndef ratio(a: int, b: int) -> float:\n    return a / b\n"
+        "from meshfold.core.actors import actor\n@actor\ndef ratio(a: int, b: int) -> float:\n"
+        "    return a / b\n"
     )
     initial = "".join(f'[[initial]]\nport = "r.{port}"\nvalue = 0\n' for port in "aaab")
     Path("desk.toml").write_text(f'{HEAD}actors.r.use = "ratio"\n{initial}')

@@ -1,4 +1,6 @@
-"""The commands show readers that are too slow: how far one is behind in the store, and what one drops inside its node."""
+"""The commands show readers that are too slow: how far one is behind in the store,
+and what one drops inside its node.
+"""
 
 from __future__ import annotations
 

@@ -67,7 +67,10 @@ def test_a_view_fits_and_keeps_what_matters(view: Screen, width: int, height: in
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (200, 50)])
 def test_the_status_of_thirty_nodes_fits_with_its_problems(width: int, height: int) -> None:
     names = [f"gateway-{number:02}" for number in range(30)]
-    problem = "press-1 is silent: check its process and its network; if it is gone for good: `meshfold node retire press-1`"
+    problem = (
+        "press-1 is silent: check its process and its network; if it is gone for good:"
+        " `meshfold node retire press-1`"
+    )
     state = Status(
         mesh="plant",
         nodes=[NodeLine(name, "7d6749f97f635f79", "", 4242, {}, "") for name in names],

@@ -1,4 +1,7 @@
-"""What the containers of the chart do to a real mesh. A dictionary stands in for the Secrets of the release."""
+"""What the containers of the chart do to a real mesh.
+
+A dictionary stands in for the Secrets of the release.
+"""
 
 from __future__ import annotations
 

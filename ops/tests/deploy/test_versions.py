@@ -30,7 +30,10 @@ async def test_status_shows_the_versions_of_an_app_until_they_agree(
     assert {node.version for node in status.nodes} == {meshfold.__version__}
     assert not status.problems
     assert status.warnings == [
-        "nodes run different versions of the app plant.sensor:app: 1.4 at gw-1; 1.5_beta at gw-2; finish the upgrade"
+        (
+            "nodes run different versions of the app plant.sensor:app: 1.4 at gw-1; 1.5_beta at gw-2;"
+            " finish the upgrade"
+        )
     ]
     assert "plant.sensor:app 1.4" in (await mesh.command("status")).out
     await mesh.restart("gw-1")

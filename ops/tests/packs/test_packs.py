@@ -243,7 +243,10 @@ def test_a_disk_that_fails_at_any_step_leaves_no_half_pack(
 def test_a_network_pack_declares_its_effects_and_gets_none_by_itself(
     tmp_path: Path, key: PackKey, packs: Packs
 ) -> None:
-    text = f'format = "meshfold-network/1"\nname = "n"\nactors.read = {{ use = "read_file", config.path = "{tmp_path}/x" }}'
+    text = (
+        'format = "meshfold-network/1"\nname = "n"\n'
+        f'actors.read = {{ use = "read_file", config.path = "{tmp_path}/x" }}'
+    )
     pack = packs.load(built(source(tmp_path, "network", text.encode()), key))
     assert pack.manifest.templates["scale"].effects == ("files",)
     with pytest.raises(EffectDenied), Network(Graph(), "desk") as net:

@@ -1,6 +1,7 @@
 """Fuzz targets for network files, reflow exports and packs. They may raise only typed errors.
 
-Random bytes seldom pass a parser or a checksum. So an input that is refused also seeds a change of the structure of a valid one.
+Random bytes seldom pass a parser or a checksum. So an input that is refused also seeds a change of the
+structure of a valid one.
 """
 
 from __future__ import annotations

@@ -1,13 +1,15 @@
 """The audit log: a hash chain of entries with signed heads.
 
-Each line is a JSON document with its keys in alphabetical order. `prev` is the SHA-256 of the line before, or zeros in the first
-line.
+Each line is a JSON document with its keys in alphabetical order.
+`prev` is the SHA-256 of the line before, or zeros in the first line.
 
-- An entry has `seq` (from 1), `at_ms`, and what happened: `who`, `action`, `route`, `allowed`, `because`, `grant` and `count`.
-- A head has `head` (the last `seq` that it covers), `at_ms`, and `sig`, a signature over "MF1 audit" NUL the line without `sig`.
+- An entry has `seq` (from 1), `at_ms`, and what happened:
+  `who`, `action`, `route`, `allowed`, `because`, `grant` and `count`.
+- A head has `head` (the last `seq` that it covers), `at_ms`, and `sig`,
+  a signature over "MF1 audit" NUL the line without `sig`.
 
-So changed, removed and inserted entries are detected. Entries that are cut off at the end are detected by everyone who has seen a
-later head.
+So changed, removed and inserted entries are detected.
+Entries that are cut off at the end are detected by everyone who has seen a later head.
 """
 
 from __future__ import annotations
@@ -38,7 +40,10 @@ def _hash(line: bytes) -> str:
 
 
 class AuditChain:
-    """Creates the lines of an audit log. To continue a log, pass the `seq` and `prev` that `read_audit` returned for it."""
+    """Creates the lines of an audit log.
+
+    To continue a log, pass the `seq` and `prev` that `read_audit` returned for it.
+    """
 
     def __init__(self, seq: int = 0, prev: str = START) -> None:
         self.seq = seq

@@ -17,7 +17,9 @@ __all__ = ("Authority", "Signer")
 
 
 class Signer(IdentitySigner):
-    """Issues identities and grants: the authority, or an issuer whose grants follow its delegation, `parent`."""
+    """Issues identities and grants: the authority,
+    or an issuer whose grants follow its delegation, `parent`.
+    """
 
     def __init__(
         self,

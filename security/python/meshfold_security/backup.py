@@ -1,7 +1,8 @@
 """Backups that any voter can write, and that only the holder of the root key can open.
 
-The backup key is an X25519 key that is derived from the root. Voters have its public half, which the root has signed. A voter encrypts
-for it with HPKE, and signs the result with its issuer. The root has certified that issuer, so one secret both opens and checks a backup.
+The backup key is an X25519 key that is derived from the root. Voters have its public half, which the root has
+signed. A voter encrypts for it with HPKE, and signs the result with its issuer. The root has certified that
+issuer, so one secret both opens and checks a backup.
 """
 
 from __future__ import annotations
@@ -52,7 +53,8 @@ class SealedBackup(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
     def seal(cls, content: bytes, key_record: bytes, issuer: Issuer, sealed_root: bytes) -> SealedBackup:
         """Encrypt and sign a backup.
 
-        :raises FrameRejected: with reason `sig` if the root has not signed the key, so that nobody could open the backup
+        :raises FrameRejected: with reason `sig` if the root has not signed the key,
+            so that nobody could open the backup
         """
         verify(issuer.certificate.root_pub, KEY_DOMAIN, key_record[:32], key_record[32:])
         # The certificate is bound to the box, so that no other issuer can pass the box off as its own.
@@ -76,9 +78,12 @@ class SealedBackup(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
         return msgspec.msgpack.encode(self)
 
     def open(self, root: Authority) -> bytes:
-        """Check that an issuer of this root has signed the backup, and return its content. The issuer may have been removed since.
+        """Check that an issuer of this root has signed the backup, and return its content.
 
-        :raises FrameRejected: if the certificate or the signature is not valid, or the backup is for another key
+        The issuer may have been removed since.
+
+        :raises FrameRejected: if the certificate or the signature is not valid,
+            or the backup is for another key
         """
         certificate = IssuerCertificate.parse(self.certificate)
         certificate.verify(cluster=root.cluster, root_pub=root.identity_pub)

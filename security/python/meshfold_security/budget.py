@@ -1,7 +1,7 @@
 """`Budgets`: enforces the rate limits of grants (`meshfold_security.caveat`), at the receiver.
 
-Each grant has a token bucket for each kind of limit. A bucket contains at most the amount of one second. A frame that exceeds a
-limit is refused as a whole, and takes nothing from the buckets.
+Each grant has a token bucket for each kind of limit. A bucket contains at most the amount of one second.
+A frame that exceeds a limit is refused as a whole, and takes nothing from the buckets.
 """
 
 from __future__ import annotations

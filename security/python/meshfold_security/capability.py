@@ -1,7 +1,8 @@
 """Capabilities: which actions are allowed on which addresses.
 
-A pattern is an exact address, a prefix of whole tokens followed by `>`, or `>` alone, which matches every address. A token
-`*` matches any one token. There are no other wildcards and no regular expressions, so two patterns can always be compared, and cheaply.
+A pattern is an exact address, a prefix of whole tokens followed by `>`, or `>` alone, which matches every
+address. A token `*` matches any one token. There are no other wildcards and no regular expressions, so two
+patterns can always be compared, and cheaply.
 """
 
 from __future__ import annotations
@@ -60,7 +61,10 @@ def check_pattern(pattern: str) -> None:
 
 
 def matches(pattern: str, address: Address) -> bool:
-    """Return whether the pattern matches the address. If that has placeholders, it must match every name in their places."""
+    """Return whether the pattern matches the address.
+
+    If that has placeholders, it must match every name in their places.
+    """
     return pattern_covers(pattern, address.pattern)
 
 

@@ -1,13 +1,17 @@
-"""Secure channels (MC1): requests and answers between two incarnations, without a signature or key exchange for each.
+"""Secure channels (MC1): requests and answers between two incarnations,
+without a signature or key exchange for each.
 
-The first request and its answer are signed boxes. Each carries a new X25519 key. Both sides derive a key for each direction from
-these, bound to the mesh, both identities and both incarnations. Layouts, with sizes in bytes:
+The first request and its answer are signed boxes. Each carries a new X25519 key. Both sides derive a key
+for each direction from these, bound to the mesh, both identities and both incarnations. Layouts, with
+sizes in bytes:
 
-request: magic 'MC' | version 1 | kind 1 | age 4 (ms) | recipient 8 | sender 8 | channel 16 | counter 8 | ciphertext
+request: magic 'MC' | version 1 | kind 1 | age 4 (ms) | recipient 8 | sender 8 | channel 16 | counter
+8 | ciphertext
 answer:  magic 'MA' | version 1 | counter 8 | ciphertext
 
-A request is bound to its header and subject, an answer to the header of its request. `age` is the age of the channel by the
-sender's monotonic clock. So a request that the broker held back is refused, even if the wall clocks differ.
+A request is bound to its header and subject, an answer to the header of its request. `age` is the age of the
+channel by the sender's monotonic clock. So a request that the broker held back is refused, even if the wall
+clocks differ.
 """
 
 from __future__ import annotations
@@ -56,7 +60,9 @@ class KeyShare:
         self.public = self._private.public_key().public_bytes_raw()
 
     def agree(self, cluster: bytes, suite: int, asker: Party, answerer: Party) -> Channel:
-        """Derive the channel, once. One party has this share. The other's must come from a message that it signed.
+        """Derive the channel, once.
+
+        One party has this share. The other's must come from a message that it signed.
 
         :raises FrameRejected: with reason `key` if the other share is unusable
         """
@@ -74,7 +80,10 @@ class KeyShare:
 
 
 class Channel(Guarded):
-    """One side of a channel. Times are ms of the monotonic clock. In a forked child every method raises `KeyMissing`."""
+    """One side of a channel.
+
+    Times are ms of the monotonic clock. In a forked child every method raises `KeyMissing`.
+    """
 
     def __init__(
         self, name: bytes, keys: tuple[SectionKey, ...], ours: Party, theirs: Party, begun_ms: int

@@ -1,11 +1,14 @@
-"""The secure channels of one node: which one to use, when it is replaced, and what is said about one that is unknown.
+"""The secure channels of one node: which one to use, when it is replaced,
+and what is said about one that is unknown.
 
 A node answers a request on an unknown channel with a reset. Layout, with sizes in bytes:
 
-magic 'MU' | version 1 | unused 8 (ms) | signature 64 over "MC1 reset" NUL the fields before, and the header of the request
+magic 'MU' | version 1 | unused 8 (ms) | signature 64 over "MC1 reset" NUL the fields before,
+and the header of the request
 
-For the time `unused`, the node has accepted no request on any channel that it does not know now. If the request is younger, it
-was not executed, and can be sent again. So a broker cannot make a request run twice by showing it to two incarnations.
+For the time `unused`, the node has accepted no request on any channel that it does not know now. If the
+request is younger, it was not executed, and can be sent again. So a broker cannot make a request run twice by
+showing it to two incarnations.
 """
 
 from __future__ import annotations
@@ -20,8 +23,8 @@ __all__ = ("RESET", "ChannelTable", "open_reset")
 
 RESET: Final = b"MU\x01"
 RESET_DOMAIN: Final = b"MC1 reset"
-#: A channel is replaced after this time. Its requests are accepted a little longer. After a shredding, no key of a channel
-#: that carried shredded values stays in memory for longer than the replaced wrapping key.
+#: A channel is replaced after this time. Its requests are accepted a little longer. After a shredding, no key
+#: of a channel that carried shredded values stays in memory for longer than the replaced wrapping key.
 ROTATE_MS: Final = 60_000
 ACCEPT_MS: Final = ROTATE_MS + CLOCK_MS_MAX
 #: Channels in each direction, and from one node. Commands run as the same node, many at once.
@@ -65,7 +68,10 @@ class ChannelTable:
         return self._incoming.get(request[24:40])
 
     def add_incoming(self, channel: Channel) -> None:
-        """Accept requests on a channel. With too many, the one of its peer that was unused longest is dropped."""
+        """Accept requests on a channel.
+
+        With too many, the one of its peer that was unused longest is dropped.
+        """
         if len(known := self._from.get(channel.peer, ())) >= CHANNELS_EACH_MAX:
             self._drop_incoming(min(known, key=lambda other: max(other.used_ms, other.begun_ms)))
         elif len(self._incoming) >= CHANNELS_MAX:

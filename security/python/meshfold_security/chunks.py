@@ -1,11 +1,13 @@
 """Splits batches that are too large for one frame into chunks, and reassembles them.
 
-A batch is split as `length of the metadata u32 | metadata | payload`. The payload section of each chunk contains a part of 512
-KiB; the last part may be shorter, and its frame has the flag LAST. The metadata section contains the position of the part: index
-u32 | number of chunks u32 | name of the batch 32.
+A batch is split as `length of the metadata u32 | metadata | payload`. The payload section of each chunk
+contains a part of 512 KiB; the last part may be shorter, and its frame has the flag LAST. The metadata
+section contains the position of the part: index u32 | number of chunks u32 | name of the batch 32.
 
-- The sender gives no two batches the same name. Each chunk is authenticated with its position, so the whole needs no hash.
-- The number and size of incomplete batches are limited, per sender and in total. The oldest are dropped first.
+- The sender gives no two batches the same name. Each chunk is authenticated with its position,
+  so the whole needs no hash.
+- The number and size of incomplete batches are limited, per sender and in total.
+  The oldest are dropped first.
 - A refused chunk changes nothing.
 """
 
@@ -90,8 +92,8 @@ class Reassembly:
     def add(self, key: Key, chunk: Chunk) -> tuple[bytes, bytes] | None:
         """Add a chunk. Returns (metadata, payload) if the batch is complete, and None otherwise.
 
-        :raises FrameRejected: with reason `chunk`. Nothing has changed then, except that a complete batch with a wrong length of its metadata is
-            dropped
+        :raises FrameRejected: with reason `chunk`. Nothing has changed then, except that a complete batch
+            with a wrong length of its metadata is dropped
         """
         if len(chunk.place) != _PLACE.size:
             raise FrameRejected("chunk", "the metadata of a chunk has a wrong length")

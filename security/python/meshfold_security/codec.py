@@ -13,7 +13,8 @@ __all__ = ("Reader",)
 class Reader:
     """Reads fields from a byte string, one after the other.
 
-    Raises `FrameRejected` with reason `short` if bytes are missing, and with reason `format` if bytes are left over.
+    Raises `FrameRejected` with reason `short` if bytes are missing,
+    and with reason `format` if bytes are left over.
     """
 
     def __init__(self, data: bytes) -> None:

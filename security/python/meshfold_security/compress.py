@@ -1,7 +1,7 @@
 """Compresses sections with zstd before encryption, and decompresses them with a limit.
 
-`zstandard` allocates the size that the compressed data states, and then ignores `max_output_size`. So `unpack` checks the stated
-size first; the output cannot be larger.
+`zstandard` allocates the size that the compressed data states, and then ignores `max_output_size`.
+So `unpack` checks the stated size first; the output cannot be larger.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ _LARGE_BYTES: Final = 128 * 1024
 
 
 class _Contexts(threading.local):
-    """One compressor and one decompressor for each thread. Creating them for each call would cost 10 % more time."""
+    """One compressor and one decompressor for each thread.
+
+    Creating them for each call would cost 10 % more time.
+    """
 
     def __init__(self) -> None:
         self.packer = zstandard.ZstdCompressor(level=_LEVEL, write_content_size=True)
@@ -35,9 +38,11 @@ _CONTEXTS: Final = _Contexts()
 
 @cache
 def _keep_free_memory() -> None:
-    """Stop glibc from returning the buffers of each large frame to the system, which costs a page fault for every 4 KiB.
+    """Stop glibc from returning the buffers of each large frame to the system,
+    which costs a page fault for every 4 KiB.
 
-    It keeps twice the size of the largest block that was freed: see the dynamic `M_MMAP_THRESHOLD` in mallopt(3).
+    It keeps twice the size of the largest block that was freed:
+    see the dynamic `M_MMAP_THRESHOLD` in mallopt(3).
     """
     bytes(SECTION_BYTES_MAX)
 
@@ -52,7 +57,8 @@ def pack(data: bytes) -> bytes:
 def unpack(data: bytes) -> bytes:
     """Decompress data that `pack` returned.
 
-    :raises FrameRejected: with reason `inflate` if the data is invalid or too large. Never more than the limit is allocated
+    :raises FrameRejected: with reason `inflate` if the data is invalid or too large.
+        Never more than the limit is allocated
     """
     try:
         params = zstandard.get_frame_parameters(data)

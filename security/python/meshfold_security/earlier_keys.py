@@ -7,7 +7,8 @@ Nouns
 Rules
 - A node that has a right now gets every key whose term ended after it got that right.
 - REPLAY_READ adds the keys from before that: all, or with a time those whose term ended after it.
-- A right to read that is itself limited to events since a time gets no key from REPLAY_READ that began before that time.
+- A right to read that is itself limited to events since a time gets no key from REPLAY_READ that began
+  before that time.
 """
 
 from __future__ import annotations
@@ -75,7 +76,9 @@ def held_rights(
 
 
 def term_of(raises: Iterable[Raise], address: Address, vector: Vector) -> KeyTerm | None:
-    """Return the term of a route's key. None if it has not ended, or is that of a shreddable route and no longer listed.
+    """Return the term of a route's key.
+
+    None if it has not ended, or is that of a shreddable route and no longer listed.
 
     :param raises: the key rotations since the mesh was created
     """

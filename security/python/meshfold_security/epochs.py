@@ -1,12 +1,14 @@
 """Key epochs: they decide which key encrypts a route, and when the key changes.
 
-The keys form a tree. Each node of the tree is an address prefix, and has a public epoch number. A key rotation raises the epoch
-of a node and sets the epochs below it to 0. The new key cannot be derived from the old keys of that node, or of the nodes below.
+The keys form a tree. Each node of the tree is an address prefix, and has a public epoch number. A key
+rotation raises the epoch of a node and sets the epochs below it to 0. The new key cannot be derived from the
+old keys of that node, or of the nodes below.
 
-A frame names its key by a vector: the epochs of the root and of the six prefixes of its address. A shreddable route has keys
-outside the tree. Its vector contains OUTSIDE six times, and then the epoch of the route.
+A frame names its key by a vector: the epochs of the root and of the six prefixes of its address. A shreddable
+route has keys outside the tree. Its vector contains OUTSIDE six times, and then the epoch of the route.
 
-The epoch of a node only rises, and a vector always names the same key. The number of recorded rotations is limited.
+The epoch of a node only rises, and a vector always names the same key.
+The number of recorded rotations is limited.
 """
 
 from __future__ import annotations
@@ -39,9 +41,11 @@ ZERO: Final[Vector] = (0,) * (DEPTH + 1)
 OUTSIDE: Final = 65_535
 #: The highest epoch of a node. After that, its parent is raised instead.
 EPOCH_MAX: Final = OUTSIDE - 1
-#: How long frames of an epoch are accepted after the next one has begun, because a sender may have been disconnected.
+#: How long frames of an epoch are accepted after the next one has begun,
+#: because a sender may have been disconnected.
 OVERLAP_MS: Final = 60_000
-#: Maximum size of the rotations in a policy record, so that the record fits into one message together with the revocations.
+#: Maximum size of the rotations in a policy record,
+#: so that the record fits into one message together with the revocations.
 RAISES_BYTES_MAX: Final = 320 * 1024
 #: New epochs are announced a few seconds before they begin, and at most so long before.
 ANNOUNCED_MS_MAX: Final = 10_000
@@ -124,7 +128,10 @@ class Raise:
 
 @dataclass(frozen=True)
 class Epochs:
-    """All key rotations, in their order. The object is immutable: methods that add a rotation return a new one."""
+    """All key rotations, in their order.
+
+    The object is immutable: methods that add a rotation return a new one.
+    """
 
     raises: tuple[Raise, ...] = ()
     _lines: dict[tuple[str, ...], tuple[tuple[int, Vector], ...]] = field(
@@ -132,7 +139,10 @@ class Epochs:
     )
 
     def timeline(self, tokens: tuple[str, ...]) -> tuple[tuple[int, Vector], ...]:
-        """Return the epochs of the node at `tokens` as (begin in ms, vector), in order. Cached, because every frame needs it."""
+        """Return the epochs of the node at `tokens` as (begin in ms, vector), in order.
+
+        Cached, because every frame needs it.
+        """
         line = self._lines.get(tokens)
         if line is None:
             line = self._lines[tokens] = self._timeline(tokens)
@@ -155,7 +165,8 @@ class Epochs:
     def begun_by(self, now_ms: int) -> Epochs:
         """Return a copy in which epochs that would begin too late begin now.
 
-        An epoch that begins more than `ANNOUNCED_MS_MAX` from now was announced by a voter whose clock is ahead.
+        An epoch that begins more than `ANNOUNCED_MS_MAX` from now was announced by a voter whose
+        clock is ahead.
         """
         late_ms = now_ms + ANNOUNCED_MS_MAX
         if all(raised.activate_ms <= late_ms for raised in self.raises):
@@ -172,7 +183,9 @@ class Epochs:
         return self.span(tokens, at_ms)[0]
 
     def span(self, tokens: tuple[str, ...], at_ms: int) -> tuple[Vector, int, int]:
-        """Return the vector that a sender uses at a time, and from when until when it is used, in ms since 1970."""
+        """Return the vector that a sender uses at a time, and from when until when it is used,
+        in ms since 1970.
+        """
         line = self.timeline(tokens)
         current = line[0][1]
         since_ms = 0
@@ -195,8 +208,8 @@ class Epochs:
     ) -> Literal["known", "next", "no"]:
         """Return what to do with a frame that names `vector`.
 
-        `known`: open it. `next`: keep it for a moment, because it uses the next epoch, which has not been announced here yet.
-        `no`: refuse it.
+        `known`: open it. `next`: keep it for a moment, because it uses the next epoch, which has not been
+        announced here yet. `no`: refuse it.
         """
         line = self.timeline(tokens)
         for place, (_, known) in enumerate(line):
@@ -232,10 +245,12 @@ class Epochs:
     def with_raises(self, fresh: Sequence[Raise], now_ms: int) -> Epochs:
         """Return a copy with further rotations, and without those that no frame can use any more.
 
-        If there is too little space, all replaced epochs are removed, even if frames that use them are still in flight. A
-        rotation of the root, or one that replaces another, is always possible, because revocations need them.
+        If there is too little space, all replaced epochs are removed, even if frames that use them are still
+        in flight. A rotation of the root, or one that replaces another, is always possible, because
+        revocations need them.
 
-        :raises FrameRejected: with reason `limit` if too many nodes have been rotated; rotate a node above them then
+        :raises FrameRejected: with reason `limit` if too many nodes have been rotated;
+            rotate a node above them then
         """
         raised = Epochs((*self.raises, *fresh))
         kept = raised._without_ended(now_ms - 2 * OVERLAP_MS)
@@ -244,7 +259,10 @@ class Epochs:
         if kept.size_bytes > max(RAISES_BYTES_MAX, self.size_bytes) and all(raised.path for raised in fresh):
             raise FrameRejected(
                 "limit",
-                f"the key rotations would need more than {RAISES_BYTES_MAX} bytes; rotate the keys of a shorter prefix",
+                (
+                    f"the key rotations would need more than {RAISES_BYTES_MAX} bytes;"
+                    " rotate the keys of a shorter prefix"
+                ),
             )
         return kept
 
@@ -282,7 +300,9 @@ class Epochs:
 
 
 def _follows(last: Vector, vector: Vector) -> bool:
-    """Return whether `vector` follows `last`: one epoch is one higher, those above it are equal and those below it are 0."""
+    """Return whether `vector` follows `last`: one epoch is one higher,
+    those above it are equal and those below it are 0.
+    """
     for place, (old, new) in enumerate(zip(last, vector, strict=True)):
         if old != new:
             outside = last[0] == OUTSIDE

@@ -1,7 +1,7 @@
 """Erases secrets in a forked child process.
 
-Two processes with the same subkey and the same counter would use a nonce twice. So a child must never encrypt with the keys of
-its parent. Open a node after the fork instead.
+Two processes with the same subkey and the same counter would use a nonce twice.
+So a child must never encrypt with the keys of its parent. Open a node after the fork instead.
 """
 
 from __future__ import annotations

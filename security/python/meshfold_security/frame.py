@@ -32,8 +32,9 @@ SUITE_CHACHA20_POLY1305: Final = 2
 SUITES: Final = frozenset((SUITE_AES_256_GCM, SUITE_CHACHA20_POLY1305))
 #: The fields of the header in their order. For event frames, security/src/frame.rs writes the header.
 _FORM: Final = struct.Struct(">2sBBBBH8s8s8sQIIQQII8s14sH")
-#: Where fields of the header are, for code that looks at a frame before it is opened. Nothing there is verified yet.
-#: A request on a secure channel has the tags of its recipient and its sender in the same places.
+#: Where fields of the header are, for code that looks at a frame before it is opened. Nothing there
+#: is verified yet. A request on a secure channel has the tags of its recipient and its sender in
+#: the same places.
 N_EVENTS: Final = slice(6, 8)
 ADDRESS_TAG: Final = slice(8, 16)
 SENDER_TAG: Final = slice(16, 24)
@@ -59,7 +60,10 @@ class Flags:
 
 
 class Header(NamedTuple):
-    """The header of a frame. The broker can read it, but cannot change it, because the encryption is bound to it."""
+    """The header of a frame.
+
+    The broker can read it, but cannot change it, because the encryption is bound to it.
+    """
 
     flags: int
     kind: FrameKind
@@ -87,7 +91,8 @@ class Header(NamedTuple):
     def parse(cls, frame: bytes) -> Header:
         """Parse the header of a frame.
 
-        :raises FrameRejected: with reason `short`, `size`, `magic`, `version`, `flags`, `suite`, `kind` or `ext`
+        :raises FrameRejected: with reason `short`, `size`, `magic`, `version`, `flags`, `suite`,
+            `kind` or `ext`
         """
         if len(frame) < HEADER_BYTES:
             raise FrameRejected("short", f"a frame of {len(frame)} bytes")

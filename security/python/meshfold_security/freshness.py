@@ -1,7 +1,8 @@
 """Nonces that prove that a request is recent, even if the clocks of sender and recipient differ.
 
-If the timestamp of a request is too far from the recipient's clock, the recipient answers with a nonce. The sender repeats the
-request with that nonce, which proves that the request is newer than the nonce. Nonces expire, so a delayed request is refused.
+If the timestamp of a request is too far from the recipient's clock, the recipient answers with a nonce. The
+sender repeats the request with that nonce, which proves that the request is newer than the nonce. Nonces
+expire, so a delayed request is refused.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from typing import Final
 
 __all__ = ("CLOCK_MS_MAX", "FreshnessNonce")
 
-#: The largest difference between the clocks of sender and recipient, in either direction, for events and heartbeats.
+#: The largest difference between the clocks of sender and recipient, in either direction,
+#: for events and heartbeats.
 CLOCK_MS_MAX: Final = 60_000
 #: How long a nonce is given out. It is accepted for as long again.
 LIFE_MS: Final = 60_000

@@ -2,7 +2,8 @@
 
 Layout of a link, with sizes in bytes:
 
-magic 'MG' | ver 1 | flags 0 | caps_len 2 | cluster 16 | issuer_pub 32 | subject_pub 32 | parent_hash 32 | nonce 16
+magic 'MG' | ver 1 | flags 0 | caps_len 2 | cluster 16 | issuer_pub 32 | subject_pub 32 |
+parent_hash 32 | nonce 16
 | not_before 8 | not_after 8 (ms) | policy_epoch 4 | depth_left 1 | n_caps 1 | caps | signature 64
 cap: actions 2 | pattern (length byte) | caveats_len 1 | caveats
 """
@@ -32,7 +33,8 @@ DOMAIN: Final = b"MG1 grant"
 LINKS_MAX: Final = 4
 CAPS_MAX: Final = 32
 CHAIN_BYTES_MAX: Final = 4096
-#: `not_before_ms` of a grant that is valid immediately, even if the signer's clock is ahead of the verifier's.
+#: `not_before_ms` of a grant that is valid immediately,
+#: even if the signer's clock is ahead of the verifier's.
 AT_ONCE: Final = 0
 #: `not_after_ms` of the delegation of an issuer. It holds for the issuer's term, which `GrantBook` knows.
 NO_END: Final = 2**63 - 1
@@ -166,7 +168,9 @@ class Grant:
         depth_left: int = 0,
         parent: Grant | None = None,
     ) -> Grant:
-        """Create a grant of one link, or add a link to `parent`. It checks the format only, not the rules of a chain.
+        """Create a grant of one link, or add a link to `parent`.
+
+        It checks the format only, not the rules of a chain.
 
         :param depth_left: how many further links may follow
         :raises FrameRejected: with reason `key`, `size` or `pattern` if every verifier would refuse the link
@@ -246,7 +250,9 @@ class Grant:
         return made
 
     def verify(self, *, cluster: bytes, roots: frozenset[bytes], now_ms: int) -> None:
-        """Check the whole chain, from the root to the last link. The root's key is compared before any signature is verified.
+        """Check the whole chain, from the root to the last link.
+
+        The root's key is compared before any signature is verified.
 
         :param roots: the public keys that may issue grants in this mesh
         :raises FrameRejected: with the reason of the first rule that does not hold; the detail names the link
@@ -264,7 +270,9 @@ class Grant:
 
 
 def newest_generations(grants: Collection[Grant]) -> list[Grant]:
-    """Return the grants of one holder without those that another replaces: one that allows the same, and ends later."""
+    """Return the grants of one holder without those that another replaces:
+    one that allows the same, and ends later.
+    """
     last_end_ms: dict[object, int] = {}
     for grant in grants:
         right = grant.capabilities, grant.leaf.depth_left

@@ -1,10 +1,12 @@
-"""`GrantBook`: the grants that a node knows, and the access decisions that follow from them. Without a grant, access is denied.
+"""`GrantBook`: the grants that a node knows, and the access decisions that follow from them.
+
+Without a grant, access is denied.
 
 - Only verified grants are added.
 - The policy epoch never goes back.
 - The grant of an issuer is valid only during that issuer's term.
-- Decisions are cached. The cache is cleared with every new grant, policy and term, and an entry expires with its grant. So a cached
-  decision is always the one that would be made now.
+- Decisions are cached. The cache is cleared with every new grant, policy and term, and an entry expires with
+  its grant. So a cached decision is always the one that would be made now.
 """
 
 from __future__ import annotations
@@ -47,7 +49,8 @@ _DENIALS: Final = {
 }
 #: Called for each new decision, and for each denial: (principal, action, address, decision).
 Decided = Callable[[bytes, Action, Address, Decision], None]
-#: Says how to allow what was refused, from the name of the node, the action, the address, and its name in messages.
+#: Says how to allow what was refused, from the name of the node, the action, the address,
+#: and its name in messages.
 Advice = Callable[[str, Action, str, str], str]
 
 
@@ -64,7 +67,10 @@ class Policy:
 
 
 class GrantBook:
-    """Stores verified grants by holder, and decides whether an action is allowed. Implements `AccessDecider`."""
+    """Stores verified grants by holder, and decides whether an action is allowed.
+
+    Implements `AccessDecider`.
+    """
 
     def __init__(
         self,
@@ -79,7 +85,8 @@ class GrantBook:
         self._advice = advice
         self._cluster = cluster
         self._roots = roots
-        #: the wall clock; `wall_ns` is faster where it exists, which matters because every decision reads the clock
+        #: the wall clock; `wall_ns` is faster where it exists,
+        #: which matters because every decision reads the clock
         self._wall_ns: Callable[[], int] = getattr(clock, "wall_ns", None) or (lambda: clock.now()[0])
         self._mono_ns: Callable[[], int] = lambda: clock.now()[1]
         self._checks = Allowance(CHECKS_MAX, CHECKS_PER_S)
@@ -94,7 +101,9 @@ class GrantBook:
         self.verifications = 0
 
     def add(self, grant: Grant, now_ms: int) -> None:
-        """Verify a grant and store it. If its holder has too many, it replaces one that allows the same and ends earlier.
+        """Verify a grant and store it.
+
+        If its holder has too many, it replaces one that allows the same and ends earlier.
 
         :param now_ms: the current time, in ms since 1970
         :raises FrameRejected: if the grant is invalid, or with reason `limit` if there are too many grants
@@ -125,8 +134,8 @@ class GrantBook:
         """Verify and store a grant that a node presents as its own.
 
         :param holder: the tag of that node
-        :raises FrameRejected: as `add`. Also with reason `grant` if the grant belongs to another node, and with reason `limit` if
-            the node has presented too many new grants recently
+        :raises FrameRejected: as `add`. Also with reason `grant` if the grant belongs to another node, and
+            with reason `limit` if the node has presented too many new grants recently
         """
         if grant.tag != holder:
             raise FrameRejected("grant", "the grant belongs to another node")
@@ -156,7 +165,10 @@ class GrantBook:
             raise
 
     def _forget_ended(self, held: dict[bytes, Grant]) -> None:
-        """Remove expired grants, or revoked ones if none has expired. Revoked grants are kept longer to explain refusals."""
+        """Remove expired grants, or revoked ones if none has expired.
+
+        Revoked grants are kept longer to explain refusals.
+        """
         faults = {key: fault[0] for key, grant in held.items() if (fault := self._fault(grant)) is not None}
         least = min(faults.values(), default=None)
         for grant_hash in [key for key, reason in faults.items() if reason is least]:
@@ -175,12 +187,17 @@ class GrantBook:
         self._decisions.clear()
 
     def set_terms(self, ends_ms: Mapping[bytes, int]) -> None:
-        """Set when the term of each issuer ends, in ms since 1970, by the public key that signs its grants."""
+        """Set when the term of each issuer ends, in ms since 1970,
+        by the public key that signs its grants.
+        """
         self._terms = ends_ms
         self._decisions.clear()
 
     def end_ms(self, link: Link) -> int:
-        """Return when a link ends, in ms since 1970. A delegation ends with the term of its issuer, or at 0 if that is unknown."""
+        """Return when a link ends, in ms since 1970.
+
+        A delegation ends with the term of its issuer, or at 0 if that is unknown.
+        """
         return self._terms.get(link.subject_pub, 0) if link.not_after_ms == NO_END else link.not_after_ms
 
     def holders(self) -> list[bytes]:
@@ -188,7 +205,9 @@ class GrantBook:
         return list(self._grants)
 
     def standing_of(self, tag: bytes) -> tuple[int, frozenset[bytes]]:
-        """Return a value that changes whenever decisions about this node may change, except through the passing of time."""
+        """Return a value that changes whenever decisions about this node may change,
+        except through the passing of time.
+        """
         return self.policy.epoch, frozenset(self._grants.get(tag, ()))
 
     def grants_of(self, tag: bytes) -> list[Grant]:
@@ -220,7 +239,10 @@ class GrantBook:
         return decision
 
     def probe(self, principal: bytes, action: Action, address: Address) -> Decision:
-        """Like `decide`, for an action that the node has not attempted. A denial is not reported as a refusal."""
+        """Like `decide`, for an action that the node has not attempted.
+
+        A denial is not reported as a refusal.
+        """
         key = principal, action._value_, address.text
         hit = self._decisions.get(key)
         if hit is not None and self._wall_ns() < hit[1]:
@@ -234,7 +256,10 @@ class GrantBook:
         return decision[0]
 
     def allows_any(self, principal: bytes, actions: Collection[Action], address: Address) -> bool:
-        """Return whether a node may perform one of the actions. Only if it may perform none are they reported as refused."""
+        """Return whether a node may perform one of the actions.
+
+        Only if it may perform none are they reported as refused.
+        """
         return any(self.probe(principal, action, address).allowed for action in actions) or any(
             self.decide(principal, action, address).allowed for action in actions
         )
@@ -273,8 +298,8 @@ class GrantBook:
 
         :param principal: the tag of the node
         :param what: the name of the address in messages, if it is not a route
-        :raises GrantDenied: if no grant allows the action. The message names the node, the action, the route, and how to
-            allow it
+        :raises GrantDenied: if no grant allows the action.
+            The message names the node, the action, the route, and how to allow it
         :raises GrantExpired: if the grant that allowed the action has expired
         :raises GrantRevoked: if the grant that allowed the action was revoked
         """
@@ -296,7 +321,8 @@ class GrantBook:
     def opens_since(self, principal: bytes, action: Action, address: Address) -> int:
         """Return since when events must have been published so that the node may perform the action on them.
 
-        The result is in ms since 1970; 0 means that all events are allowed. With several grants, the earliest time counts.
+        The result is in ms since 1970; 0 means that all events are allowed.
+        With several grants, the earliest time counts.
         """
         times = [
             next((caveat.limit for caveat in capability.caveats if caveat.kind is CaveatKind.SINCE_MS), 0)

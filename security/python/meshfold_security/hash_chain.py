@@ -1,8 +1,8 @@
 """Hash chains: after one signature, a node can prove many times that it still runs.
 
-The node hashes a random value again and again, and signs the last hash, the anchor. Later it reveals the values in reverse order.
-Everybody can check a value with one hash, and nobody else can compute the next one (Lamport, "Password Authentication with
-Insecure Communication", 1981).
+The node hashes a random value again and again, and signs the last hash, the anchor. Later it reveals the
+values in reverse order. Everybody can check a value with one hash, and nobody else can compute the next one
+(Lamport, "Password Authentication with Insecure Communication", 1981).
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ class HashChain:
 
 
 def steps_between(known: bytes, link: bytes) -> int | None:
-    """Return how many links after an anchor or a known link this one comes. None if it is not a later one of that chain."""
+    """Return how many links after an anchor or a known link this one comes.
+
+    None if it is not a later one of that chain.
+    """
     for steps in range(1, LINKS_MAX + 1):
         link = sha256(DOMAIN + link).digest()
         if link == known:

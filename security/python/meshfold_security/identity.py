@@ -2,7 +2,8 @@
 
 Layout, with sizes in bytes:
 
-magic 'ID' | version 1 | cluster 16 | serial 16 | node_pub 32 | wrap_pub 32 | login_pub 32 | not_before 8 | not_after 8 (ms)
+magic 'ID' | version 1 | cluster 16 | serial 16 | node_pub 32 | wrap_pub 32 | login_pub 32 | not_before 8 |
+not_after 8 (ms)
 | name (length byte, UTF-8) | n_roles 1 | roles (each as name) | issuer_pub 32 | signature 64
 """
 
@@ -92,8 +93,8 @@ class Identity:
     def verify(self, *, cluster: bytes, issuers: frozenset[bytes], now_ms: int) -> None:
         """Check the mesh, the issuer, the expiry time and the signature.
 
-        `not_before_ms` is not checked, because the signer's clock may have been ahead. It only shows which of two records
-        is newer.
+        `not_before_ms` is not checked, because the signer's clock may have been ahead.
+        It only shows which of two records is newer.
 
         :param cluster: the id of the expected mesh
         :param issuers: the public keys that may sign identities
@@ -129,8 +130,8 @@ class IdentitySigner:
     ) -> Identity:
         """Create and sign an identity.
 
-        :raises FrameRejected: with reason `key` for an unusable key, and `size` for a name or role that is empty or longer
-            than 255 bytes, or for more than 8 roles
+        :raises FrameRejected: with reason `key` for an unusable key, and `size` for a name or role that is
+            empty or longer than 255 bytes, or for more than 8 roles
         """
         check_ed25519_public(node_pub)
         check_x25519_public(wrap_pub)

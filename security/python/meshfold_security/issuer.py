@@ -2,11 +2,13 @@
 
 The root's identity key signs a certificate (IC1) for each issuer. Its layout, with sizes in bytes:
 
-magic 'IC' | version 1 | cluster 16 | identity_pub 32 | grant_pub 32 | enrol_pub 32 (X25519) | not_before 8 | not_after 8 (ms)
+magic 'IC' | version 1 | cluster 16 | identity_pub 32 | grant_pub 32 | enrol_pub 32 (X25519) | not_before 8 |
+not_after 8 (ms)
 | root_pub 32 | signature 64
 
-A grant from an issuer is a chain. Its first link is the delegation, which the root's grant key signed for the issuer.
-The delegation has no end of its own. The period of the certificate is the issuer's first term, which the voters extend (`term`).
+A grant from an issuer is a chain. Its first link is the delegation, which the root's grant key signed for the
+issuer. The delegation has no end of its own. The period of the certificate is the issuer's first term, which
+the voters extend (`term`).
 """
 
 from __future__ import annotations
@@ -33,7 +35,8 @@ __all__ = ("Issuer", "IssuerCertificate", "Trust")
 
 DOMAIN: Final = b"IC1 issuer"
 AUTHORITY_DOMAIN: Final = b"MF1 authority\0"
-#: How many links may follow the delegation: one of the issuer, and one of the node that received the issuer's grant.
+#: How many links may follow the delegation: one of the issuer,
+#: and one of the node that received the issuer's grant.
 DEPTH: Final = 2
 CERTIFICATES_MAX: Final = 128
 _FORM: Final = ">2sB16s32s32s32sQQ32s64s"
@@ -84,7 +87,9 @@ class IssuerCertificate:
     def of_signer(
         cls, signed: bytes, domain: bytes, data: bytes, *, cluster: bytes, root_pub: bytes
     ) -> IssuerCertificate:
-        """Check what `Issuer.sign_with_certificate` returned, and return the certificate. Its voter may have been removed.
+        """Check what `Issuer.sign_with_certificate` returned, and return the certificate.
+
+        Its voter may have been removed.
 
         :raises FrameRejected: if no issuer of this mesh has signed the data
         """
@@ -105,7 +110,10 @@ class Trust:
 
     @property
     def authority_hash(self) -> bytes:
-        """The hash of the mesh's id and root keys. Join tokens contain it, so a broker cannot substitute another authority."""
+        """The hash of the mesh's id and root keys.
+
+        Join tokens contain it, so a broker cannot substitute another authority.
+        """
         return hashlib.sha256(AUTHORITY_DOMAIN + self.cluster + self.identity_root + self.grant_root).digest()
 
     @property
@@ -114,7 +122,9 @@ class Trust:
         return self.authority_hash[:16].hex()
 
     def issuers(self) -> frozenset[bytes]:
-        """Return the public keys that sign identities: the root's key and those of valid certificates, whatever their terms."""
+        """Return the public keys that sign identities:
+        the root's key and those of valid certificates, whatever their terms.
+        """
         issuer_keys = {self.identity_root}
         for raw in self.certificates:
             try:
@@ -128,7 +138,8 @@ class Trust:
     def with_certificates(self, raws: Iterable[bytes]) -> Trust:
         """Return a copy that also contains these certificates.
 
-        :raises FrameRejected: if a certificate is invalid, or with reason `limit` if there are more than 128 issuers
+        :raises FrameRejected: if a certificate is invalid,
+            or with reason `limit` if there are more than 128 issuers
         """
         fresh = [raw for raw in dict.fromkeys(raws) if raw not in self.certificates]
         for raw in fresh:
@@ -140,7 +151,10 @@ class Trust:
 
 
 class Issuer(Signer):
-    """Signs identities and grants within the root's certificate and delegation. Its `repr` does not show its keys."""
+    """Signs identities and grants within the root's certificate and delegation.
+
+    Its `repr` does not show its keys.
+    """
 
     def __init__(
         self,
@@ -181,12 +195,18 @@ class Issuer(Signer):
         return self._certified(authority, keys, not_before_ms, not_after_ms)
 
     def with_enrol_key(self, key: bytes) -> Issuer:
-        """Return this issuer with a later enrol key of its mesh. The certificate still names the first one, so do not save it."""
+        """Return this issuer with a later enrol key of its mesh.
+
+        The certificate still names the first one, so do not save it.
+        """
         enrol_key = X25519PrivateKey.from_private_bytes(key)
         return Issuer(self._identity_key, self._grant_key, enrol_key, self.certificate, self.delegation)
 
     def sign_with_certificate(self, domain: bytes, data: bytes) -> bytes:
-        """Return this issuer's certificate, followed by its signature of the data. See `IssuerCertificate.of_signer`."""
+        """Return this issuer's certificate, followed by its signature of the data.
+
+        See `IssuerCertificate.of_signer`.
+        """
         return self.certificate.raw + self.sign(domain, data)
 
     @classmethod

@@ -1,17 +1,21 @@
-"""The enrolment protocol: how a new node joins a mesh with a token. Messages are bytes; this module uses no network.
+"""The enrolment protocol: how a new node joins a mesh with a token.
+
+Messages are bytes; this module uses no network.
 
 A join token admits one node. A fleet token admits a fixed number of nodes, each with its own name.
 
-The operator gives the token to the new node outside the mesh. The token contains a secret that is never sent. Requests and
-answers are authenticated with it (HMAC-SHA256) and encrypted with HPKE. A broker that reads, delays, repeats or forges
-messages learns no key and cannot join.
+The operator gives the token to the new node outside the mesh. The token contains a secret that is never sent.
+Requests and answers are authenticated with it (HMAC-SHA256) and encrypted with HPKE. A broker that reads,
+delays, repeats or forges messages learns no key and cannot join.
 
-    request: token_id 16 | HPKE to the issuer's enrol key of (body | HMAC under k_request over the request's transcript)
+    request: token_id 16 | HPKE to the issuer's enrol key of (body | HMAC under k_request over the
+    request's transcript)
     body:    node_pub 32 | wrap_pub 32 | login_pub 32 | nonce 16 | signature 64 by node_pub
     answer:  kind 1 | ...
-      kind 1 granted: HPKE to wrap_pub of (document | signature 64 by the issuer | HMAC under k_answer over both transcripts)
-      kind 2 refused: code, text (length byte each) | HMAC under k_answer over the token's id, the body, code and text
-      kind 3 unknown: the issuer knows no token with this id; this answer cannot be authenticated
+      kind 1 granted: HPKE to wrap_pub of (document | signature 64 by the issuer | HMAC under k_answer over
+      both transcripts) kind 2 refused: code, text (length byte each) | HMAC under k_answer over the token's
+      id, the body, code and text kind 3 unknown: the issuer knows no token with this id; this answer cannot
+      be authenticated
 """
 
 from __future__ import annotations
@@ -76,11 +80,12 @@ class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     roles: tuple[str, ...]
     expires_ms: int
     url: str
-    #: NATS login for the enrolment subject only: the user JWT, and the private key that signs the server's nonce. Both are empty
-    #: if the mesh does not run the server
+    #: NATS login for the enrolment subject only: the user JWT, and the private key that signs the server's
+    #: nonce. Both are empty if the mesh does not run the server
     login_jwt: str = ""
     login_key: bytes = b""
-    #: whether several nodes can join; each is named `name`, a dash, and eight hex digits of the hash of its key
+    #: whether several nodes can join; each is named `name`, a dash,
+    #: and eight hex digits of the hash of its key
     fleet: bool = False
 
     @property
@@ -102,7 +107,8 @@ class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     def decode(cls, text: str) -> JoinToken:
         """Parse the text of a token.
 
-        :raises ConfigError: if the text is not a valid token. The message does not contain the text, because it is secret
+        :raises ConfigError: if the text is not a valid token.
+            The message does not contain the text, because it is secret
         """
         text = text.strip()
         try:
@@ -155,7 +161,10 @@ class JoinRequest:
 
 
 def _transcript(token: JoinToken, body: bytes) -> bytes:
-    """Return everything that the request states. Each part has a fixed length or is preceded by its length."""
+    """Return everything that the request states.
+
+    Each part has a fixed length or is preceded by its length.
+    """
     names = [token.mesh, token.name, *token.roles]
     said = b"".join(bytes([len(name.encode())]) + name.encode() for name in names)
     kind = b"fleet" if token.fleet else b""
@@ -185,7 +194,8 @@ def open_request(data: bytes, token: JoinToken, enrol_private: X25519PrivateKey)
     """Decrypt and check a request, on the issuer's side.
 
     :param token: the token as it was issued
-    :raises FrameRejected: with reason `short`, `unwrap`, `tag` (the sender's token differs from `token`), `key` or `sig`
+    :raises FrameRejected: with reason `short`, `unwrap`, `tag` (the sender's token differs from `token`),
+        `key` or `sig`
     """
     inner = unwrap(data[16:], [enrol_private], REQUEST_DOMAIN + token.cluster + token.id, "the join request")
     if len(inner) != BODY_BYTES + MAC_BYTES:
@@ -252,7 +262,9 @@ def open_answer(data: bytes, token: JoinToken, keys: NodeKeys, body: bytes) -> t
 def check_answer_signature(
     document: bytes, signature: bytes, token: JoinToken, body: bytes, issuer_pub: bytes
 ) -> None:
-    """Check the issuer's signature of the document. Check the issuer's certificate against the token's authority first.
+    """Check the issuer's signature of the document.
+
+    Check the issuer's certificate against the token's authority first.
 
     :raises FrameRejected: with reason `sig`
     """

@@ -1,10 +1,11 @@
 """`KeyStore`: the secret keys of a voter.
 
-They are the root keys of the key tree, the members' keys, the keys of shreddable routes, and the enrol keys that have followed the first.
+They are the root keys of the key tree, the members' keys, the keys of shreddable routes, and the enrol keys
+that have followed the first.
 
-On disk, each key has its own file with mode 0600. The key of a shreddable route is encrypted with a file key in another file.
-Overwriting the 32 bytes of the file key makes it unreadable. This does not protect against earlier copies of the disk
-(docs/concepts/security.md).
+On disk, each key has its own file with mode 0600. The key of a shreddable route is encrypted with a file key
+in another file. Overwriting the 32 bytes of the file key makes it unreadable. This does not protect against
+earlier copies of the disk (docs/concepts/security.md).
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ class KeyStore(Guarded):
 
     @classmethod
     def generate(cls, folder: Path | None = None) -> KeyStore:
-        """Create a store with new root keys and a new members' key. If `folder` is given, it must not exist."""
+        """Create a store with new root keys and a new members' key.
+
+        If `folder` is given, it must not exist.
+        """
         check_random_source()
         if folder is not None:
             folder.mkdir(mode=0o700, parents=True)
@@ -93,7 +97,10 @@ class KeyStore(Guarded):
             self._outside[key_class, tuple(tokens), int(epoch)] = key
 
     def draw_roots(self, epoch: int) -> None:
-        """Generate the root keys of an epoch that do not exist yet. They are random, not derived from earlier ones."""
+        """Generate the root keys of an epoch that do not exist yet.
+
+        They are random, not derived from earlier ones.
+        """
         for key_class in CLASSES:
             if (key_class, epoch) not in self._roots:
                 self._keep_root(key_class, epoch, os.urandom(32))
@@ -121,7 +128,10 @@ class KeyStore(Guarded):
         return key
 
     def draw_members(self, epoch: int, activate_ms: int) -> None:
-        """Generate a new members' key. The previous one is kept for the time of the overlap, and older ones are erased."""
+        """Generate a new members' key.
+
+        The previous one is kept for the time of the overlap, and older ones are erased.
+        """
         self._keep_members(epoch, activate_ms, os.urandom(32))
 
     def _keep_members(self, epoch: int, activate_ms: int, key: bytes) -> None:
@@ -142,7 +152,10 @@ class KeyStore(Guarded):
         return list(self._members)
 
     def draw_enrol(self) -> int:
-        """Generate an enrol key, and return its id. The id is random, so a key of a failed attempt is never used later."""
+        """Generate an enrol key, and return its id.
+
+        The id is random, so a key of a failed attempt is never used later.
+        """
         key_id = 1 + int.from_bytes(os.urandom(7))
         self._keep_enrol(key_id, os.urandom(32))
         return key_id
@@ -155,7 +168,10 @@ class KeyStore(Guarded):
         self._enrol[key_id] = key
 
     def enrol_keys(self) -> dict[int, bytes]:
-        """Return the enrol keys by their ids. None is ever erased, because links keep the one with which they were made."""
+        """Return the enrol keys by their ids.
+
+        None is ever erased, because links keep the one with which they were made.
+        """
         self.check_fork()
         return dict(self._enrol)
 
@@ -227,7 +243,9 @@ class KeyStore(Guarded):
         return by_name
 
     def adopt(self, name: str, key: bytes) -> None:
-        """Store a key from another voter. It replaces a key with the same name, and is on disk when this returns.
+        """Store a key from another voter.
+
+        It replaces a key with the same name, and is on disk when this returns.
 
         :param name: a name as in `stock`
         :raises FrameRejected: with reason `format` if the name or the key is not valid

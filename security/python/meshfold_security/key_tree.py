@@ -1,13 +1,17 @@
-"""`KeyTree`: derives the keys of all routes from a few root keys, and sends them to the nodes that have grants.
+"""`KeyTree`: derives the keys of all routes from a few root keys,
+and sends them to the nodes that have grants.
 
-Each class of keys has a random root key. The key of each further address prefix is derived from the key of the prefix above:
+Each class of keys has a random root key. The key of each further address prefix is derived from the key of
+the prefix above:
 
     K(child) = HKDF-SHA256(K(parent), info = "MF1 key" || class || path || epoch of the child)
 
-`path` contains the tokens of the prefix, each with its length. `meshfold_security.epochs` describes the epochs.
+`path` contains the tokens of the prefix, each with its length.
+`meshfold_security.epochs` describes the epochs.
 
-A node with a grant for a prefix gets the key of that prefix, and derives the others. So each node needs one key packet, however
-many routes there are. A pattern with `*` gives no key above its last token, only those of the routes that the node names.
+A node with a grant for a prefix gets the key of that prefix, and derives the others. So each node needs one
+key packet, however many routes there are. A pattern with `*` gives no key above its last token, only those of
+the routes that the node names.
 """
 
 from __future__ import annotations
@@ -74,7 +78,10 @@ def wrap(data: bytes, public: bytes, info: bytes) -> bytes:
 
 
 def unwrap(box: bytes, privates: Iterable[X25519PrivateKey], info: bytes, what: str) -> bytes:
-    """Decrypt what `wrap` made. Raises FrameRejected (`unwrap`), which names `what`, if none of the keys fits."""
+    """Decrypt what `wrap` made.
+
+    Raises FrameRejected (`unwrap`), which names `what`, if none of the keys fits.
+    """
     for private in privates:
         with contextlib.suppress(InvalidTag, ValueError):
             return _suite().decrypt(box, private, info=info)
@@ -119,15 +126,20 @@ def key_classes(actions: Action) -> set[str]:
 
 
 def path_of(pattern: str) -> tuple[str, ...]:
-    """Return the lowest node of the tree that has all addresses of a pattern below it. Rotating it replaces their keys.
+    """Return the lowest node of the tree that has all addresses of a pattern below it.
 
-    If the pattern has a `*`, the key of that node opens more than the pattern. Use `keyed_paths` to give out keys.
+    Rotating it replaces their keys.
+
+    If the pattern has a `*`, the key of that node opens more than the pattern.
+    Use `keyed_paths` to give out keys.
     """
     return tuple(takewhile(lambda token: token not in ("*", ">"), pattern.split(".")))
 
 
 def keyed_paths(capability: Capability, named: Iterable[str]) -> list[tuple[str, ...]]:
-    """Return the nodes of the tree whose keys a capability gives. No key opens an address outside its pattern.
+    """Return the nodes of the tree whose keys a capability gives.
+
+    No key opens an address outside its pattern.
 
     :param named: addresses for which the holder wants keys; they matter only if the pattern has a `*`
     """
@@ -149,7 +161,10 @@ def _fitting(named: Sequence[str]) -> list[str]:
 
 
 class KeyTree:
-    """Derives keys from the root keys in a store, and creates key packets. Used by voters. Its `repr` does not show keys."""
+    """Derives keys from the root keys in a store, and creates key packets.
+
+    Used by voters. Its `repr` does not show keys.
+    """
 
     def __init__(self, cluster: bytes, store: KeyStore) -> None:
         self._cluster = cluster
@@ -213,7 +228,10 @@ class KeyTree:
         return keys
 
     def _derive_once(self, slot: Slot, derived: dict[Slot, bytes]) -> bytes:
-        """As `key`, with the keys that were `derived` for the same packet. Its paths share most of their prefixes."""
+        """As `key`, with the keys that were `derived` for the same packet.
+
+        Its paths share most of their prefixes.
+        """
         key_class, path, vector = slot
         if not path:
             return self.store.root(key_class, vector[0])
@@ -223,7 +241,10 @@ class KeyTree:
         return derived[slot]
 
     def route_key(self, key_class: str, tokens: tuple[str, ...], vector: Vector) -> bytes | None:
-        """Return the key of one route for any epochs. None if it was shredded, or this voter has never had it."""
+        """Return the key of one route for any epochs.
+
+        None if it was shredded, or this voter has never had it.
+        """
         if vector[0] != OUTSIDE:
             return self.key(key_class, tokens, vector) if self.store.has_root(vector[0]) else None
         is_kept = self.store.holds_outside(key_class, tokens, vector[-1])

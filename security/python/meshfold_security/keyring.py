@@ -1,7 +1,7 @@
 """The keys that a node holds.
 
-A `Keyring` installs the key packets that voters send, and derives the key of a route from them. A vector of epochs, one for
-each level of the key tree, selects the key.
+A `Keyring` installs the key packets that voters send, and derives the key of a route from them.
+A vector of epochs, one for each level of the key tree, selects the key.
 
 - A key is installed only from a packet that a voter signed, and only if it matches its commitment.
 - A second, different key for the same node of the tree and the same epochs is refused.
@@ -32,7 +32,8 @@ PACKET_BYTES_MAX: Final = 768 * 1024
 CACHE_MAX: Final = 16_384
 #: Keys of the tree that are kept. This is enough for several epochs of everything that a node is granted.
 SLOTS_MAX: Final = 65_536
-#: Keys of earlier epochs that are kept. Beyond that the one that came first is dropped, and fetched again if it is needed.
+#: Keys of earlier epochs that are kept. Beyond that the one that came first is dropped,
+#: and fetched again if it is needed.
 PAST_MAX: Final = 8192
 MEMBERS_MAX: Final = 4
 _NAMES: Final = {"m": "metadata", "d": "payload", "x": "debug"}
@@ -57,7 +58,8 @@ class Keyring(Guarded):
         self.suite = 1
         #: rises whenever a key is erased or the epochs change, so that users derive their subkeys again
         self.revision = 0
-        #: is told the class and the route of a key that is missing, and returns whether it has the voters asked for it
+        #: is told the class and the route of a key that is missing,
+        #: and returns whether it has the voters asked for it
         self.on_missing: Callable[[str, Address], bool] = lambda key_class, address: False
 
     @property
@@ -66,7 +68,9 @@ class Keyring(Guarded):
         return self._epochs
 
     def set_epochs(self, epochs: Epochs, suite: int, now_ms: int) -> None:
-        """Apply the epochs and the cipher suite of a newer policy. Keys that can no longer be in use are erased.
+        """Apply the epochs and the cipher suite of a newer policy.
+
+        Keys that can no longer be in use are erased.
 
         :param now_ms: the current time, in ms since 1970
         :raises FrameRejected: with reason `commit` if an installed key does not match the voters' commitment
@@ -104,8 +108,8 @@ class Keyring(Guarded):
         """Open a key packet, install its keys and return their number.
 
         :param voters: the identities of the voters, by tag
-        :raises FrameRejected: with reason `size`, `member`, `sig`, `unwrap`, `commit`, `limit` or `format`. No key has been
-            installed then
+        :raises FrameRejected: with reason `size`, `member`, `sig`, `unwrap`, `commit`, `limit` or `format`.
+            No key has been installed then
         """
         self.check_fork()
         if len(packet) > PACKET_BYTES_MAX:
@@ -138,7 +142,9 @@ class Keyring(Guarded):
         return len(slots)
 
     def _check(self, slots: dict[Slot, bytes]) -> None:
-        """Refuse keys that differ from an installed key, or from the key that a majority of the voters committed to."""
+        """Refuse keys that differ from an installed key,
+        or from the key that a majority of the voters committed to.
+        """
         raised = {(raised.path, raised.vector): raised.kc for raised in self._epochs.raises}
         for (key_class, tokens, vector), key in slots.items():
             held = self._slots.get((key_class, tokens, vector))
@@ -165,8 +171,8 @@ class Keyring(Guarded):
         """Return (key, commitment) of a route for the epochs that a frame names.
 
         :param key_class: `m` for metadata, `d` for payload, `x` for debug
-        :raises KeyMissing: if the key cannot be derived from any installed key. Its field `because` is `epoch` if this node
-            has a key of the route for another epoch, and `grant` if it has none
+        :raises KeyMissing: if the key cannot be derived from any installed key. Its field `because` is
+            `epoch` if this node has a key of the route for another epoch, and `grant` if it has none
         """
         cached = self._cache.get((key_class, address.text, vector))
         if cached is not None:
@@ -216,14 +222,18 @@ class Keyring(Guarded):
         self.on_missing(key_class, address)
         raise KeyMissing(
             f"this node has no {_NAMES[key_class]} key of {address.short} for epoch {vector}",
-            fix="a node gets the keys since it has had its right; earlier ones need `reads_since` in its role",
+            fix="a node gets the keys since it has had its right; earlier ones need `reads_since`"
+            " in its role",
             route=address.short,
             key_class=key_class,
             because="grant",
         )
 
     def add_past(self, address: Address, vector: Vector, keys: Mapping[str, bytes]) -> None:
-        """Keep the keys of a route for an earlier epoch, by class. Those of a shredded epoch are not taken."""
+        """Keep the keys of a route for an earlier epoch, by class.
+
+        Those of a shredded epoch are not taken.
+        """
         self.check_fork()
         if not self.is_shredded(address, vector):
             self._past.update({(key_class, address.tokens, vector): key for key_class, key in keys.items()})
@@ -268,7 +278,9 @@ class Keyring(Guarded):
         return sorted(self._past)
 
     def members_for(self, at_ms: int) -> tuple[int, bytes]:
-        """Return (epoch, key) of the members' key at a time. It seals heartbeats, credit and acknowledgements.
+        """Return (epoch, key) of the members' key at a time.
+
+        It seals heartbeats, credit and acknowledgements.
 
         :raises KeyMissing: if no key packet has been installed yet
         """
@@ -277,8 +289,8 @@ class Keyring(Guarded):
             if activate_ms <= at_ms:
                 return epoch, key
         if self._members:
-            # No key is active yet: several were announced shortly after each other, or this node's clock is behind. Use the
-            # oldest one, because every member has it.
+            # No key is active yet: several were announced shortly after each other, or this node's clock is
+            # behind. Use the oldest one, because every member has it.
             return self._members[0][0], self._members[0][2]
         raise KeyMissing(
             "this node has no members' key yet",

@@ -4,7 +4,8 @@ A node has three keys, each with one use:
 
 - `sign` signs frames and records. It is the identity of the node.
 - `wrap` decrypts what other nodes encrypt for this one.
-- `login` signs the nonce of the NATS server. The server chooses that nonce, so this key must not sign anything else.
+- `login` signs the nonce of the NATS server. The server chooses that nonce,
+  so this key must not sign anything else.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ __all__ = (
 )
 
 _P: Final = 2**255 - 19
-#: y-coordinates of the eight points of small order on edwards25519 (RFC 8032 curve), and their non-canonical twins.
+#: y-coordinates of the eight points of small order on edwards25519 (RFC 8032 curve),
+#: and their non-canonical twins.
 _SMALL_ORDER_Y: Final = frozenset(
     (
         0,
@@ -68,14 +70,17 @@ WRAP_COMING: Final = "wrap.key.new"
 
 
 def tag_of(node_pub: bytes) -> bytes:
-    """Return the 8-byte identifier of a node on the wire: the first bytes of SHA-256 of its public signing key."""
+    """Return the 8-byte identifier of a node on the wire:
+    the first bytes of SHA-256 of its public signing key.
+    """
     return hashlib.sha256(node_pub).digest()[:8]
 
 
 def check_ed25519_public(raw: bytes) -> None:
     """Check an Ed25519 public key.
 
-    Points of small order are refused, because one signature would be valid for many messages. So are non-canonical encodings.
+    Points of small order are refused, because one signature would be valid for many messages.
+    So are non-canonical encodings.
 
     :raises FrameRejected: with reason `key`
     """
@@ -112,7 +117,8 @@ def verifying_key(pub: bytes) -> VerifyingKey:
 def verify(pub: bytes, domain: bytes, data: bytes, signature: bytes) -> None:
     """Check a signature of `domain || NUL || data`.
 
-    :raises FrameRejected: with reason `sig` if the signature is not valid, and `key` if the public key is unusable
+    :raises FrameRejected: with reason `sig` if the signature is not valid,
+        and `key` if the public key is unusable
     """
     if not verifying_key(pub).holds(signature, domain + b"\0" + data):
         raise FrameRejected("sig", f"the signature for {domain.decode()!r} is not valid")
@@ -130,7 +136,8 @@ def save_secret(path: Path, raw: bytes) -> None:
 def load_secret(path: Path) -> bytes:
     """Read 32 secret bytes from a file.
 
-    :raises ConfigError: if the file is missing, a symbolic link, readable by other users, or does not have 32 bytes
+    :raises ConfigError: if the file is missing, a symbolic link, readable by other users,
+        or does not have 32 bytes
     """
     try:
         # Do not block: if the file is a pipe, opening it would wait forever.
@@ -191,7 +198,10 @@ def _finish_rotation(directory: Path) -> None:
 
 
 class NodeKeys(Guarded):
-    """The three private keys of a node. Its `repr` does not show them, and they are erased in a forked child."""
+    """The three private keys of a node.
+
+    Its `repr` does not show them, and they are erased in a forked child.
+    """
 
     def __init__(
         self,
@@ -265,7 +275,10 @@ class NodeKeys(Guarded):
         self.wrap_pub = fresh.public_key().public_bytes_raw()
 
     def drop_old_wrap(self) -> None:
-        """Erase the previous wrapping key. Call this when messages that were encrypted with it have arrived."""
+        """Erase the previous wrapping key.
+
+        Call this when messages that were encrypted with it have arrived.
+        """
         self._wraps = self._wraps[:1]
 
     def sign(self, domain: bytes, data: bytes) -> bytes:
@@ -286,7 +299,9 @@ class NodeKeys(Guarded):
         return self._signer
 
     def own_key(self, purpose: bytes) -> bytes:
-        """Derive a key for what this node encrypts for itself. It is the same as long as the node has its identity.
+        """Derive a key for what this node encrypts for itself.
+
+        It is the same as long as the node has its identity.
 
         :raises KeyMissing: in a forked child
         """

@@ -1,6 +1,9 @@
-"""Proofs of leadership: a voter signs that a node won an election. Nodes check the proof before they accept a fencing token.
+"""Proofs of leadership: a voter signs that a node won an election.
 
-proof: tag of the voter 8 | signature 64 over "MF1 leader" NUL cluster 16 | tag of the leader 8 | number u64 | election name
+Nodes check the proof before they accept a fencing token.
+
+proof: tag of the voter 8 | signature 64 over "MF1 leader" NUL cluster 16 | tag of the leader 8 | number u64
+| election name
 
 The proof names the leader, so no other node can use it.
 """

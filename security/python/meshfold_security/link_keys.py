@@ -1,10 +1,12 @@
 """The keys of a link's ends, and the secrets of its tokens.
 
-The voters derive them from an enrol key, which they share. So the control log has no secret, and a standby, another voter and a restored
-backup all come to the same keys. The removal of a voter replaces the enrol key: pass the issuer with the right one (`Issuer.with_enrol_key`).
+The voters derive them from an enrol key, which they share. So the control log has no secret, and a standby,
+another voter and a restored backup all come to the same keys. The removal of a voter replaces the enrol key:
+pass the issuer with the right one (`Issuer.with_enrol_key`).
 
-The roots of a mesh are public, so anybody can put them on a card. An endorsement shows that this mesh has made it.
-Layout, in bytes: public enrol key 32 | the certificate of an issuer | its signature of the card and that key 64
+The roots of a mesh are public, so anybody can put them on a card. An endorsement shows that this mesh has
+made it. Layout, in bytes: public enrol key 32 | the certificate of an issuer | its signature of the card
+and that key 64
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Small stored frames are linked: each begins its metadata with a digest of the one before it.
 
-So the signature of the last frame of a run stands for all of them, and a reader that catches up verifies only that one. Each frame still
-has its own signature, for readers that get it alone.
+So the signature of the last frame of a run stands for all of them, and a reader that catches up verifies only
+that one. Each frame still has its own signature, for readers that get it alone.
 
-Invariant: nothing is returned of a frame unless a valid signature of its sender covers its bytes, directly or through the links.
+Invariant: nothing is returned of a frame unless a valid signature of its sender covers its bytes,
+directly or through the links.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ LINKED_BYTES_MAX: Final = 4096
 INFLATED_BYTES: Final = 1024 * 1024
 _FLAGS: Final = Flags.ENC | Flags.SIG | Flags.LINKED
 _COMPRESSED: Final = Flags.ZSTD_META | Flags.ZSTD_PAYLOAD
-#: The fields of a header that a run has in common: version, suite and kind; route, sender and incarnation; generation; schema and key.
+#: The fields of a header that a run has in common: version, suite and kind; route, sender and incarnation;
+#: generation; schema and key.
 _COMMON: Final = struct.Struct(">3sx2s2x24s8x4s28x24s")
 _OWN: Final = struct.Struct(">3xB2xH24xQ8xQQII")
 
@@ -43,7 +45,10 @@ class LinkedFrame(NamedTuple):
 
 
 def link_to(frame: bytes) -> bytes:
-    """Return what the next frame of the route begins its metadata with. It is empty if the frame is too large."""
+    """Return what the next frame of the route begins its metadata with.
+
+    It is empty if the frame is too large.
+    """
     return hashlib.sha256(frame).digest()[:LINK_BYTES] if len(frame) <= LINKED_BYTES_MAX else b""
 
 
@@ -53,9 +58,12 @@ def follow_links(
     meta_key: tuple[SectionKey, bytes],
     payload_key: tuple[SectionKey, bytes],
 ) -> list[LinkedFrame]:
-    """Decrypt frames as long as each continues the one before it. The caller must verify the signature of the last one.
+    """Decrypt frames as long as each continues the one before it.
 
-    :param meta_key: the key of the previous frame's metadata, with the associated data after the header; `payload_key` likewise
+    The caller must verify the signature of the last one.
+
+    :param meta_key: the key of the previous frame's metadata, with the associated data after the header;
+        `payload_key` likewise
     """
     common = _COMMON.unpack_from(previous)
     _, n_events, first_seq, _, _, _, _ = _OWN.unpack_from(previous)
@@ -87,7 +95,10 @@ def follow_links(
 
 
 def inflate(frames: Iterable[LinkedFrame]) -> list[LinkedFrame]:
-    """Return the first frames with their sections decompressed, until they have `INFLATED_BYTES`. Raises as `unpack`."""
+    """Return the first frames with their sections decompressed, until they have `INFLATED_BYTES`.
+
+    Raises as `unpack`.
+    """
     inflated: list[LinkedFrame] = []
     size_bytes = 0
     for frame in frames:

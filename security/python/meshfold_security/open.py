@@ -58,7 +58,8 @@ _KeyOf = Callable[[str, Address, tuple[int, ...]], tuple[bytes, bytes]]
 class Opened(NamedTuple):
     """A batch from a valid frame. `payload` is None in the metadata-only form.
 
-    `partial` is true for a valid chunk of a batch that is not complete yet; `meta` is then empty and `payload` is None.
+    `partial` is true for a valid chunk of a batch that is not complete yet;
+    `meta` is then empty and `payload` is None.
     """
 
     header: Header
@@ -72,8 +73,8 @@ class Opened(NamedTuple):
 class OpenedControl:
     """A valid control frame.
 
-    `stale` is empty if the timestamp shows that the frame is recent, and otherwise the reason why it does not. Only
-    `open_box` with `any_time` returns a stale frame.
+    `stale` is empty if the timestamp shows that the frame is recent, and otherwise the reason why it does
+    not. Only `open_box` with `any_time` returns a stale frame.
     """
 
     header: Header
@@ -85,7 +86,8 @@ class OpenedControl:
 class Opener(Guarded):
     """Opens the frames that this node may read.
 
-    An invalid frame raises `FrameRejected` with a reason. The refusal is counted by reason; no other state changes.
+    An invalid frame raises `FrameRejected` with a reason. The refusal is counted by reason;
+    no other state changes.
     """
 
     def __init__(
@@ -112,10 +114,11 @@ class Opener(Guarded):
         self._predictions: dict[bytes, Prediction] = {}
         self._rejected: Counter[str] = Counter()
         self._budgets = Budgets()
-        #: (sender, incarnation) -> route digest -> (generation, counter) that the sender reported while it could own the route
+        #: (sender, incarnation) -> route digest -> (generation,
+        #: counter) that the sender reported while it could own the route
         self._covered: OrderedDict[tuple[bytes, bytes], dict[bytes, tuple[int, int]]] = OrderedDict()
-        #: until this monotonic time in ms, a recent timestamp does not prove that a box is new: after an unclean stop, the
-        #: boxes that were opened before it are not known
+        #: until this monotonic time in ms, a recent timestamp does not prove that a box is new:
+        #: after an unclean stop, the boxes that were opened before it are not known
         self._stale_until_ms = 0
         self.replay = ReplayGuard()
         #: chunks of incomplete batches
@@ -123,7 +126,10 @@ class Opener(Guarded):
         self.starts = starts or StartBook()
 
     def restore_windows(self, saved: bytes | None) -> None:
-        """Restore the replay windows that the last run saved. Call it before the first frame; see `ReplayGuard.restore`."""
+        """Restore the replay windows that the last run saved.
+
+        Call it before the first frame; see `ReplayGuard.restore`.
+        """
         self.replay.restore(saved)
         if self.replay.guarded:
             self._stale_until_ms = self._now_ms()[1] + 2 * CLOCK_MS_MAX
@@ -136,10 +142,12 @@ class Opener(Guarded):
     def note_tallies(
         self, sender: bytes, incarnation: bytes, floors: Mapping[Address, tuple[int, int]]
     ) -> None:
-        """Record the counters that a producer reports for its routes. Routes that it may not own now are ignored.
+        """Record the counters that a producer reports for its routes.
 
-        After a revocation, frames below the recorded counters are still accepted. So a revocation does not lose events in
-        flight, and the revoked producer cannot add new ones.
+        Routes that it may not own now are ignored.
+
+        After a revocation, frames below the recorded counters are still accepted.
+        So a revocation does not lose events in flight, and the revoked producer cannot add new ones.
 
         :param floors: (generation, next counter) of each route
         """
@@ -183,13 +191,16 @@ class Opener(Guarded):
     ) -> Opened:
         """Open a live event frame.
 
-        :param form: the class of the subject on which the frame arrived: `d` with payload, `m` with metadata only
+        :param form: the class of the subject on which the frame arrived:
+            `d` with payload, `m` with metadata only
         :param address: the route that the subject names
         :param allow_plain: accept plaintext, because this node declares the route with `secrecy="none"`
-        :param allow_unsigned: accept a missing signature, because this node declares the route with `secrecy="group"`
+        :param allow_unsigned: accept a missing signature,
+            because this node declares the route with `secrecy="group"`
         :raises FrameRejected: with the reason of the first check that failed
-        :raises KeyMissing: if this node has no key for the frame. If `because` is `epoch`, only the key of this epoch is
-            missing: the refusal is not counted, and the same frame can be opened once the key has arrived
+        :raises KeyMissing: if this node has no key for the frame. If `because` is `epoch`, only the key
+            of this epoch is missing: the refusal is not counted, and the same frame can be opened once
+            the key has arrived
         """
         try:
             opened = self._predicted(address, frame) if form == "d" else None
@@ -243,7 +254,9 @@ class Opener(Guarded):
     def open_linked(
         self, address: Address, previous: bytes, frames: Sequence[bytes], sender: Identity
     ) -> list[LinkedFrame]:
-        """Open the stored frames that continue one which `open_stored` has accepted, as far as they are linked and `inflate` goes. Raises as that."""
+        """Open the stored frames that continue one which `open_stored` has accepted, as far as they are
+        linked and `inflate` goes. Raises as that.
+        """
         header = Header.parse(previous)
         bound = stored_address(address)
         meta, payload = (
@@ -280,7 +293,10 @@ class Opener(Guarded):
         meta: bytes,
         payload: bytes | None,
     ) -> Opened:
-        """Return the batch of a frame. For a chunk, return the whole batch once all its chunks have arrived."""
+        """Return the batch of a frame.
+
+        For a chunk, return the whole batch once all its chunks have arrived.
+        """
         if header.kind is not FrameKind.CHUNK or payload is None:
             return Opened(header, sender, meta, payload)
         key = address.digest, sender.tag, header.incarnation, header.first_seq
@@ -463,8 +479,8 @@ class Opener(Guarded):
     def _judge(self, header: Header, address: Address, now_ms: int) -> Literal["known", "next"]:
         """Return whether this node knows the key epochs of a frame, or expects them next.
 
-        :raises FrameRejected: with reason `epoch` if the epochs are unknown or have ended, and `suite` if the frame uses
-            another cipher suite than the mesh
+        :raises FrameRejected: with reason `epoch` if the epochs are unknown or have ended, and `suite` if the
+            frame uses another cipher suite than the mesh
         """
         if header.suite != self._keyring.suite:
             raise FrameRejected("suite", f"the mesh seals with suite {self._keyring.suite}")
@@ -485,7 +501,9 @@ class Opener(Guarded):
         return sender
 
     def _stale(self, header: Header, now_ms: int) -> tuple[str, str] | None:
-        """Return the reason and detail of a refusal if the timestamp of a frame is too far from this node's clock."""
+        """Return the reason and detail of a refusal if the timestamp of a frame is too far from
+        this node's clock.
+        """
         ahead_ms = (header.hlc >> 16) - now_ms
         if ahead_ms > CLOCK_MS_MAX or header.hlc >> 16 == 0:
             return "clock", f"{ahead_ms} ms ahead"
@@ -493,7 +511,8 @@ class Opener(Guarded):
 
     @staticmethod
     def _split(header: Header, form: str, frame: bytes) -> tuple[bytes, bytes, bytes]:
-        """Split a frame into metadata section, payload section or its digest, and signature, which may be empty.
+        """Split a frame into metadata section, payload section or its digest, and signature,
+        which may be empty.
 
         :raises FrameRejected: if the frame is shorter or longer than its header says
         """
@@ -512,7 +531,9 @@ class Opener(Guarded):
     def _section_key(
         self, key_class: str, address: Address, header: Header, sender: Identity, key_of: _KeyOf
     ) -> tuple[SectionKey, bytes, tuple[object, ...]]:
-        """Return the subkey of a section, its associated data after the header, and its place in the cache."""
+        """Return the subkey of a section, its associated data after the header,
+        and its place in the cache.
+        """
         key, kc = key_of(key_class, address, unpack_vector(header.key_epochs))
         slot = (
             key_class,
@@ -544,8 +565,8 @@ class Opener(Guarded):
         """Open a control frame that was encrypted for this node.
 
         :param subject: the subject on which the frame arrived; the frame is bound to it
-        :param any_time: accept a frame whose timestamp is not recent. The caller must have another proof that the frame is
-            new, or must not need one. `OpenedControl.stale` contains the result of the check
+        :param any_time: accept a frame whose timestamp is not recent. The caller must have another proof that
+            the frame is new, or must not need one. `OpenedControl.stale` contains the result of the check
         :raises FrameRejected: with the reason of the first check that failed
         """
         return self._control(frame, subject, boxed=True, any_time=any_time)
@@ -587,7 +608,10 @@ class Opener(Guarded):
         return OpenedControl(header, sender, body, stale)
 
     def _notice_clone(self, header: Header, said: bytes, signature: bytes) -> None:
-        """Report a frame of an incarnation that has ended. If its signature is valid, the node's keys exist twice."""
+        """Report a frame of an incarnation that has ended.
+
+        If its signature is valid, the node's keys exist twice.
+        """
         with contextlib.suppress(FrameRejected):
             verify(self._sender(header).node_pub, SIG_DOMAIN, said, signature)
             self.starts.spoke(header.sender_tag, header.incarnation, header.hlc, self._now_ms()[0])

@@ -1,8 +1,11 @@
-"""`OutboxKeys`: the keys of the frames that a producer keeps on its disk, so that it can open them without a voter.
+"""`OutboxKeys`: the keys of the frames that a producer keeps on its disk,
+so that it can open them without a voter.
 
 Invariants
-- It has only keys of one route, with which this node has sealed frames. No other key can be derived from them.
-- They are saved encrypted to the node's wrapping key. Shredding replaces that key, so no earlier copy on the disk can be opened.
+- It has only keys of one route, with which this node has sealed frames.
+  No other key can be derived from them.
+- They are saved encrypted to the node's wrapping key.
+  Shredding replaces that key, so no earlier copy on the disk can be opened.
 - A key of a shredded epoch is neither used nor saved.
 """
 

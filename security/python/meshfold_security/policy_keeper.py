@@ -1,10 +1,10 @@
 """`PolicyKeeper`: the newest policy that a node has seen, and how fresh it is.
 
-The rank of the policy (policy epoch, log index) never goes back, also across restarts, because a record is saved before it is
-applied.
+The rank of the policy (policy epoch, log index) never goes back, also across restarts, because a record is
+saved before it is applied.
 
-A jump of more than JUMP_MAX epochs is accepted only in an answer to a fresh nonce. Otherwise a stolen signature of a record with
-a very high epoch could stop the node from accepting valid policies.
+A jump of more than JUMP_MAX epochs is accepted only in an answer to a fresh nonce. Otherwise a stolen
+signature of a record with a very high epoch could stop the node from accepting valid policies.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class PolicyKeeper:
 
         :param fresh: whether the record answers a nonce of this node, so that a jump is allowed
         :param confirms: whether the record comes from a voter, so that the grace period begins again
-        :raises FrameRejected: with reason `policy` if the record is older or jumps too far; otherwise as `PolicyRecord.parse` and
-            `PolicyRecord.verify`
+        :raises FrameRejected: with reason `policy` if the record is older or jumps too far;
+            otherwise as `PolicyRecord.parse` and `PolicyRecord.verify`
         """
         record = PolicyRecord.parse(raw)
         record.verify(self._cluster, self._voters())
@@ -78,13 +78,19 @@ class PolicyKeeper:
             self.rollbacks += 1
             raise FrameRejected(
                 "policy",
-                f"policy epoch {record.policy_epoch} is older than the current policy, epoch {self.record.policy_epoch}"
+                (
+                    f"policy epoch {record.policy_epoch} is older than the current policy,"
+                    f" epoch {self.record.policy_epoch}"
+                )
                 + (_RESTORED if fresh else ""),
             )
         if record.policy_epoch > self.record.policy_epoch + JUMP_MAX and not fresh:
             raise FrameRejected(
                 "policy",
-                f"policy epoch {record.policy_epoch} is too far above the current epoch {self.record.policy_epoch}",
+                (
+                    f"policy epoch {record.policy_epoch} is too far above the current epoch"
+                    f" {self.record.policy_epoch}"
+                ),
                 jump=True,
             )
         if confirms:
@@ -109,14 +115,17 @@ class PolicyKeeper:
             self._heard_ms = heard_ms
 
     def in_grace(self, now_ms: int, limit_ms: int | None = None) -> bool:
-        """Return whether a voter confirmed the policy within the grace period, and within `limit_ms` if that is given."""
+        """Return whether a voter confirmed the policy within the grace period,
+        and within `limit_ms` if that is given.
+        """
         grace_ms = self.record.grace_ms if limit_ms is None else min(limit_ms, self.record.grace_ms)
         return self._heard_ms is not None and now_ms - self._heard_ms <= grace_ms
 
     def check_sender(self, policy_epoch: int, now_ms: int) -> None:
         """Check the policy epoch of a frame.
 
-        :raises FrameRejected: with reason `policy` if that policy was replaced longer ago than the grace period
+        :raises FrameRejected: with reason `policy` if that policy was replaced longer ago than
+            the grace period
         """
         if policy_epoch >= self.record.policy_epoch:
             return

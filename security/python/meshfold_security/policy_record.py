@@ -1,14 +1,17 @@
-"""The policy record (PR1): revocations, key epochs and decisions about clones. A majority of the voters signs it.
+"""The policy record (PR1): revocations, key epochs and decisions about clones.
+
+A majority of the voters signs it.
 
 Layout, with sizes in bytes:
 
-head: magic 'PR' | version 1 | suite 1 | cluster 16 | voters_hash 32 | log_index 8 | policy_epoch 4 | digest 32 (SHA-256 of body)
-body: n_revoked 4 | n x 32 | n_raises 2 | raises (`Raise`) | n_decided 2 | n x (tag 8, incarnation 8)
+head: magic 'PR' | version 1 | suite 1 | cluster 16 | voters_hash 32 | log_index 8 | policy_epoch 4 | digest
+32 (SHA-256 of body) body: n_revoked 4 | n x 32 | n_raises 2 | raises (`Raise`) | n_decided 2 | n x (tag 8,
+incarnation 8)
       | grace_ms 4 (only if it is not the default)
 record: head | body_len 4 | body | n_signatures 1 | n x (voter tag 8, signature 64 over "MF1 policy" NUL head)
 
-Revocations and decided clones are sorted and unique, so a policy has exactly one encoding. `voters_hash` identifies the voters
-whose majority is needed. A record of a former set of voters is refused.
+Revocations and decided clones are sorted and unique, so a policy has exactly one encoding.
+`voters_hash` identifies the voters whose majority is needed. A record of a former set of voters is refused.
 """
 
 from __future__ import annotations

@@ -2,10 +2,12 @@
 
 The proof is a signature over:
 
-"MG1 pop" NUL cluster 16 | verifier_pub 32 | subject_pub 32 | verb (length byte, UTF-8) | SHA-256 of the request | challenge 16
+"MG1 pop" NUL cluster 16 | verifier_pub 32 | subject_pub 32 | verb (length byte, UTF-8) | SHA-256 of the
+request | challenge 16
 | incarnation 8
 
-A proof is valid for one request to one verifier, and only once: the verifier creates the challenge, and accepts it once.
+A proof is valid for one request to one verifier, and only once:
+the verifier creates the challenge, and accepts it once.
 """
 
 from __future__ import annotations
@@ -66,7 +68,10 @@ def prove_possession(
 
 
 class Challenges:
-    """The open challenges of a verifier. Their number is limited; the oldest ones of a node are dropped first."""
+    """The open challenges of a verifier.
+
+    Their number is limited; the oldest ones of a node are dropped first.
+    """
 
     def __init__(self, cluster: bytes, verifier_pub: bytes) -> None:
         self._cluster = cluster
@@ -97,8 +102,8 @@ class Challenges:
     ) -> None:
         """Check a proof. Its challenge cannot be used again, whatever the result is.
 
-        :raises FrameRejected: with reason `pop` if the challenge is unknown, belongs to another node, was used before or is too
-            old, or if the signature is invalid
+        :raises FrameRejected: with reason `pop` if the challenge is unknown, belongs to another node, was
+            used before or is too old, or if the signature is invalid
         """
         subject, at_ms = self._open.pop(challenge, (b"", 0))
         if subject != subject_pub or now_ms - at_ms > LIFE_MS:

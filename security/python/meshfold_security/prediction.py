@@ -1,7 +1,8 @@
 """Header prediction: most event frames differ from the one before only in counters, time and lengths.
 
-So after a frame has passed every check, its keys are kept together with the other fields of its header. A frame that repeats these
-fields needs no lookup of keys or epochs. Its signature and its tags are still checked.
+So after a frame has passed every check, its keys are kept together with the other fields of its header.
+A frame that repeats these fields needs no lookup of keys or epochs. Its signature and its tags are
+still checked.
 """
 
 from __future__ import annotations

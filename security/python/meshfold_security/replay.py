@@ -1,12 +1,12 @@
 """Replay protection: every frame is accepted at most once, also across restarts.
 
-Each combination of form, route, sender, incarnation and generation has a window of 1,024 frame counters. Counters below the
-window count as seen. The number of windows is limited, per sender and in total. The window that was unused longest is dropped
-first.
+Each combination of form, route, sender, incarnation and generation has a window of 1,024 frame counters.
+Counters below the window count as seen. The number of windows is limited, per sender and in total. The window
+that was unused longest is dropped first.
 
-Windows are saved at a clean stop only. After an unclean stop, they are lost. A frame is then accepted only if its counter is not
-below the one that its producer reports in a new heartbeat. That heartbeat must contain the new incarnation of the reader. So
-frames that a broker recorded before cannot be replayed.
+Windows are saved at a clean stop only. After an unclean stop, they are lost. A frame is then accepted only if
+its counter is not below the one that its producer reports in a new heartbeat. That heartbeat must contain the
+new incarnation of the reader. So frames that a broker recorded before cannot be replayed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ __all__ = ("SEQ_GAP_MAX", "ReplayGuard")
 WINDOW: Final = 1024
 WINDOWS_MAX: Final = 65_536
 WINDOWS_EACH_MAX: Final = 16_384
-#: The largest accepted gap between the sequence numbers of two frames. No producer publishes so many events in between.
+#: The largest accepted gap between the sequence numbers of two frames.
+#: No producer publishes so many events in between.
 SEQ_GAP_MAX: Final = 2**32
 PROVEN_MAX: Final = 4096
 _MAGIC: Final = b"RW\x01"
@@ -33,7 +34,9 @@ Key = tuple[bytes, ...]
 
 
 class _Window:
-    """The counters of one key: the highest one, a bit for each of the 1,024 below it, and the last sequence number."""
+    """The counters of one key: the highest one, a bit for each of the 1,024 below it,
+    and the last sequence number.
+    """
 
     __slots__ = ("bits", "seq", "top")
 
@@ -64,16 +67,20 @@ class ReplayGuard:
         return self._guarded
 
     def takes(self, sender: bytes, incarnation: bytes) -> bool:
-        """Return whether frames of this incarnation are accepted now. If not, it must report its counters first."""
+        """Return whether frames of this incarnation are accepted now.
+
+        If not, it must report its counters first.
+        """
         return not self._guarded or (sender, incarnation) in self._proven
 
     def check(self, key: Key, counter: int, seq: int = 0) -> None:
         """Check a frame counter, without changing anything.
 
-        :param key: (form, route digest, sender, incarnation, generation), or (b"c", sender, incarnation) for control frames
+        :param key: (form, route digest, sender, incarnation, generation), or (b"c", sender,
+            incarnation) for control frames
         :param seq: the first sequence number of the frame
-        :raises FrameRejected: with reason `replay` if the counter was seen before or is below the window, `gap` if the sequence
-            number jumps too far, and `limit` if the counter is at its maximum
+        :raises FrameRejected: with reason `replay` if the counter was seen before or is below the window,
+            `gap` if the sequence number jumps too far, and `limit` if the counter is at its maximum
         """
         if counter >= 2**64 - 2:
             raise FrameRejected("limit", "the frame counter is at its maximum")
@@ -104,7 +111,8 @@ class ReplayGuard:
     def prove(self, sender: bytes, incarnation: bytes, floors: Mapping[bytes, tuple[int, int]]) -> None:
         """Record the counters that a producer reports in a heartbeat that contains this node's incarnation.
 
-        Only the first report of an incarnation counts. Later ones would refuse frames that are still in flight.
+        Only the first report of an incarnation counts.
+        Later ones would refuse frames that are still in flight.
 
         :param floors: (generation, next counter) by route digest
         """
@@ -166,7 +174,8 @@ class ReplayGuard:
     def restore(self, data: bytes | None) -> None:
         """Load the windows that the last run saved. Damaged data counts as an unclean stop.
 
-        :param data: what `save` returned; empty after an unclean stop, and None at the first start of the node
+        :param data: what `save` returned; empty after an unclean stop,
+            and None at the first start of the node
         """
         if data is None:
             return

@@ -1,4 +1,7 @@
-"""The proof that the keys of a new replica belong to whoever asks for its admission. Otherwise a member could name those of another node."""
+"""The proof that the keys of a new replica belong to whoever asks for its admission.
+
+Otherwise a member could name those of another node.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Stored frames that are sealed twice, because their producer did not have the right key when it recorded them.
+"""Stored frames that are sealed twice, because their producer did not have the right key when it
+recorded them.
 
 Nouns
-- A **draft** is a stored frame under a key that only its producer has. It needs no grant, no policy and no clock.
+- A **draft** is a stored frame under a key that only its producer has.
+  It needs no grant, no policy and no clock.
 - The **current key** of a route is the one of its present epoch.
 
 Verbs
@@ -10,7 +12,8 @@ Verbs
 
 Invariants
 - Resealing changes neither the events nor their ids, nor the time or the size of the frame.
-- It repeats no nonce. The frame may be from an earlier run, whose counters are not known, so it gets a random generation and counter.
+- It repeats no nonce. The frame may be from an earlier run, whose counters are not known, so it gets a random
+  generation and counter.
 """
 
 from __future__ import annotations

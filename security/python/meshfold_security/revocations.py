@@ -24,7 +24,10 @@ FORMER_MAX: Final = 1024
 
 
 class FormerProducer(NamedTuple):
-    """Its vouchers for the route are revoked if their key epochs are below these. If it owns the route again, it gets later ones."""
+    """Its vouchers for the route are revoked if their key epochs are below these.
+
+    If it owns the route again, it gets later ones.
+    """
 
     route: Annotated[str, msgspec.Meta(max_length=320)]
     tag: Annotated[bytes, msgspec.Meta(max_length=8)]

@@ -1,6 +1,7 @@
 """Encrypts and signs the frames that this process sends.
 
-Only nodes with a grant can decrypt a frame. Everybody who knows the sender's public key can check its signature.
+Only nodes with a grant can decrypt a frame. Everybody who knows the sender's public key can check
+its signature.
 
 - A nonce is never used twice: each section has its own counter, under a subkey of this process's incarnation.
 - A section is encrypted once. A retry sends the same bytes again.
@@ -45,7 +46,8 @@ SIG_DOMAIN: Final = b"MF1 sig"
 TAG_BYTES: Final = 16
 #: Limits of one generation of subkeys: frames, bytes, and milliseconds by the timestamps of the frames.
 GENERATION_MAX: Final = (2**24, 64 * 2**30, 24 * 3_600_000)
-#: Subkeys are derived at most so many times before those of all routes are erased. The counters of the routes are kept.
+#: Subkeys are derived at most so many times before those of all routes are erased.
+#: The counters of the routes are kept.
 SEATS_MAX: Final = 16_384
 
 
@@ -71,7 +73,8 @@ def section_aad(key_class: str, header: bytes, digest: bytes, sender_pub: bytes,
 def signed_bytes(digest: bytes, header: bytes, meta: bytes, payload_digest: bytes) -> bytes:
     """Return the bytes that a signature covers.
 
-    They contain the digest of the payload, not the payload, so that the metadata-only form can be verified too.
+    They contain the digest of the payload, not the payload,
+    so that the metadata-only form can be verified too.
     """
     return digest + header + meta + payload_digest
 
@@ -190,12 +193,13 @@ class Sealer(Guarded):
         """Encrypt and sign a batch. Metadata and payload are encrypted with different keys.
 
         :param compress: try zstd, for schemas that allow it; the result is used only if it is smaller
-        :param secrecy: the secrecy of the route. `group` omits the signature, so everybody who has the keys can forge frames.
-            `none` omits the encryption
+        :param secrecy: the secrecy of the route. `group` omits the signature, so everybody who has the keys
+            can forge frames. `none` omits the encryption
         :param kind: `CHUNK` for a part of a batch that is too large for one frame (see `chunks`)
         :param last: whether a chunk is the last one of its batch
         :param link: of a stored frame: `link_to` the one before it
-        :raises KeyMissing: if this node does not have a key of the route, or after a fork; no counter has been used then
+        :raises KeyMissing: if this node does not have a key of the route, or after a fork;
+            no counter has been used then
         """
         flags = _FLAGS[secrecy] | (Flags.LAST if last else 0)
         if compress:
@@ -279,7 +283,8 @@ class Sealer(Guarded):
     def seal_members(
         self, kind: FrameKind, body: bytes, *, hlc: int, policy_epoch: int, subject: str
     ) -> bytes:
-        """Encrypt a heartbeat, credit or acknowledgement with the members' key, sign it, and bind it to `subject`.
+        """Encrypt a heartbeat, credit or acknowledgement with the members' key, sign it,
+        and bind it to `subject`.
 
         :raises KeyMissing: if the members' key has not arrived yet, or after a fork
         """

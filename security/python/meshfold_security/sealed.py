@@ -2,11 +2,12 @@
 
 Layout, with sizes in bytes:
 
-magic 'SK' | version 1 | kind 1 (1 passphrase, 2 key file) | salt 16 | nonce 12 | ChaCha20-Poly1305 of the secret
+magic 'SK' | version 1 | kind 1 (1 passphrase, 2 key file) | salt 16 | nonce 12 |
+ChaCha20-Poly1305 of the secret
 
-The fields before the nonce are associated data. A passphrase is converted to a key with scrypt (RFC 7914) with N = 2^17, r = 8
-and p = 1, which takes 128 MiB and about a third of a second for each guess. A key file contains 32 random bytes, which are
-converted with HKDF-SHA256.
+The fields before the nonce are associated data. A passphrase is converted to a key with scrypt (RFC 7914)
+with N = 2^17, r = 8 and p = 1, which takes 128 MiB and about a third of a second for each guess. A key file
+contains 32 random bytes, which are converted with HKDF-SHA256.
 """
 
 from __future__ import annotations
@@ -42,7 +43,8 @@ def _key(kind: int, salt: bytes, lock: bytes) -> bytes:
 def seal_secret(secret: bytes, *, passphrase: bytes | None = None, key: bytes | None = None) -> bytes:
     """Encrypt a secret with either a passphrase or the 32 bytes of a key file.
 
-    :raises ConfigError: if neither or both are given, if the passphrase is too short, or if the key has a wrong length
+    :raises ConfigError: if neither or both are given, if the passphrase is too short,
+        or if the key has a wrong length
     """
     kind, lock = _lock(passphrase, key)
     head = b"SK" + bytes([1, kind]) + os.urandom(16)

@@ -1,20 +1,22 @@
 """Start records (SR1): they order the incarnations of a node, and reveal clones.
 
-An incarnation is one run of a node's process. At each start, a node signs a start record. Layout, with sizes in bytes:
+An incarnation is one run of a node's process. At each start, a node signs a start record.
+Layout, with sizes in bytes:
 
 magic 'SR' | version 1 | cluster 16 | node_pub 32 | incarnation 8 | predecessor 8 (zeros: the first) | hlc 8
 | signature 64 over "MF1 start" NUL the rest
 
-Each record names the incarnation before it, and is on disk before the node sends its first frame. `hlc` is the time of the start.
-If the clock was set back, it is one more than in the record before. It orders the incarnations only; frames with earlier
-timestamps are accepted.
+Each record names the incarnation before it, and is on disk before the node sends its first frame. `hlc` is
+the time of the start. If the clock was set back, it is one more than in the record before. It orders the
+incarnations only; frames with earlier timestamps are accepted.
 
-A clone is a second copy of the same keys. It shows when an incarnation sends frames after a later one has started. It is then
-unknown which copy is the right one, so all are refused until an operator decides. After that, the other copies are refused, and all
-incarnations that follow them.
+A clone is a second copy of the same keys. It shows when an incarnation sends frames after a later one has
+started. It is then unknown which copy is the right one, so all are refused until an operator decides. After
+that, the other copies are refused, and all incarnations that follow them.
 
-Two incarnations with the same predecessor are a *restore*: the node runs from an older image. The restored one replaces the other.
-If that one, or its successor, is heard again, both are clones. A voter is never restored so, because it would have lost its votes.
+Two incarnations with the same predecessor are a *restore*: the node runs from an older image. The restored
+one replaces the other. If that one, or its successor, is heard again, both are clones. A voter is never
+restored so, because it would have lost its votes.
 """
 
 from __future__ import annotations
@@ -34,13 +36,15 @@ __all__ = ("START_OVERLAP_MS", "StartBook", "StartRecord")
 
 DOMAIN: Final = b"MF1 start"
 FIRST: Final = bytes(8)
-#: How long frames of an incarnation are accepted after its successor became known, because they may still be in flight.
+#: How long frames of an incarnation are accepted after its successor became known,
+#: because they may still be in flight.
 START_OVERLAP_MS: Final = 60_000
 NODES_MAX: Final = 16_384
 LIVES_EACH_MAX: Final = 64
 #: Copies of one node that are named. Further ones are found after the decision.
 COPIES_MAX: Final = 40
-#: How many refused incarnations are remembered. This is more than a policy can contain; the oldest are dropped first.
+#: How many refused incarnations are remembered. This is more than a policy can contain;
+#: the oldest are dropped first.
 REFUSED_MAX: Final = 8192
 _FORM: Final = ">2sB16s32s8s8sQ"
 
@@ -72,7 +76,8 @@ class StartRecord:
     def parse(cls, raw: bytes, *, cluster: bytes) -> StartRecord:
         """Parse a record and verify its signature.
 
-        :raises FrameRejected: if the record is malformed, belongs to another mesh, or is not signed by the node that it names
+        :raises FrameRejected: if the record is malformed, belongs to another mesh,
+            or is not signed by the node that it names
         """
         reader = Reader(raw)
         magic, version, of_cluster, node_pub, incarnation, predecessor, hlc = reader.unpack(_FORM)
@@ -114,7 +119,8 @@ class StartBook:
     """The known incarnations of all nodes. Decides which incarnation may send frames."""
 
     def __init__(self) -> None:
-        #: by tag, in the order in which they were heard. The times of their starts may be those of wrong clocks
+        #: by tag, in the order in which they were heard.
+        #: The times of their starts may be those of wrong clocks
         self._lives: OrderedDict[bytes, list[_Life]] = OrderedDict()
         self._fenced: dict[bytes, _Clone] = {}
         #: (tag, incarnation) that an operator refused, and those that followed it, oldest first
@@ -130,7 +136,9 @@ class StartBook:
         return texts
 
     def rivals(self, tag: bytes, incarnation: bytes) -> list[bytes]:
-        """Return the other copies that have run beside an incarnation. There are none unless it belongs to a clone.
+        """Return the other copies that have run beside an incarnation.
+
+        There are none unless it belongs to a clone.
 
         One that ran only before or after it may be the same copy, which was restarted.
         """
@@ -188,8 +196,8 @@ class StartBook:
         :param hlc: the timestamp of the frame; None to ignore it
         :param wall_ms: the wall clock of this node, in ms
         :param mono_ms: the monotonic clock of this node, in ms
-        :raises FrameRejected: with reason `incarnation` if there is a clone of the node, if an operator refused the incarnation,
-            or if it has ended
+        :raises FrameRejected: with reason `incarnation` if there is a clone of the node, if an operator
+            refused the incarnation, or if it has ended
         """
         if tag in self._fenced or (tag, incarnation) in self._refused:
             self.check_copy(tag, incarnation)
@@ -210,7 +218,8 @@ class StartBook:
     def check_copy(self, tag: bytes, incarnation: bytes) -> None:
         """As `check`, for an incarnation that may have ended.
 
-        :raises FrameRejected: with reason `incarnation` if there is a clone of the node, or an operator refused the incarnation
+        :raises FrameRejected: with reason `incarnation` if there is a clone of the node, or an operator
+            refused the incarnation
         """
         if self.is_refused(tag, incarnation):
             raise FrameRejected("incarnation", "an operator refused this copy of the node")
@@ -234,10 +243,12 @@ class StartBook:
         return None
 
     def spoke(self, tag: bytes, incarnation: bytes, hlc: int, wall_ms: int) -> bool:
-        """Record a frame with a valid signature from an incarnation that has ended. Returns whether it reveals a clone.
+        """Record a frame with a valid signature from an incarnation that has ended.
 
-        It does if its timestamp is later than the start of the successor. Timestamps too far in the future are ignored, because
-        the clock of the sender may have been ahead.
+        Returns whether it reveals a clone.
+
+        It does if its timestamp is later than the start of the successor.
+        Timestamps too far in the future are ignored, because the clock of the sender may have been ahead.
         """
         if hlc >> 16 > wall_ms + SKEW_MS:
             return False
@@ -273,7 +284,8 @@ class StartBook:
                 continue
             self._refuse(tag, incarnation)
             kept = []
-            # Go through the incarnations in the order of their starts, so that successors come after their predecessors.
+            # Go through the incarnations in the order of their starts,
+            # so that successors come after their predecessors.
             for life in self._lives.get(tag, []):
                 if (tag, life.record.predecessor) in self._refused:
                     self._refuse(tag, life.record.incarnation)

@@ -1,8 +1,10 @@
 """Stored frames: the address that they are bound to, and the attestations (SC1) that keep them readable.
 
-An attestation says: these entries were in the store while this producer owned this route. A voter signs it. Layout, in bytes:
+An attestation says: these entries were in the store while this producer owned this route. A voter signs it.
+Layout, in bytes:
 
-magic 'SC' | version 1 | cluster 16 | route digest 32 | producer_pub 32 | first_seq 8 | last_seq 8 | n 2 | n x SHA-256 32
+magic 'SC' | version 1 | cluster 16 | route digest 32 | producer_pub 32 | first_seq 8 | last_seq 8 | n 2 |
+n x SHA-256 32
 | voter_pub 32 | signature 64 over "MF1 stored" NUL and everything before it
 """
 
@@ -48,16 +50,22 @@ def chunk_address(address: Address) -> Address:
 
 @lru_cache(ADDRESSES_CACHED, typed=True)
 def stored_address(address: Address) -> Address:
-    """Return the address to seal stored frames for. It has the same keys and grants as the route, and another digest.
+    """Return the address to seal stored frames for.
 
-    Subkeys, counters and signatures depend on the digest. So a stored frame is never accepted as a live one, or the reverse.
+    It has the same keys and grants as the route, and another digest.
+
+    Subkeys, counters and signatures depend on the digest.
+    So a stored frame is never accepted as a live one, or the reverse.
     """
     return address if isinstance(address, _ChunkAddress) else _StoredAddress(*address.tokens)
 
 
 @dataclass(frozen=True, slots=True)
 class Attestation:
-    """A voter's statement that entries were stored while their producer owned the route. `raw` is the signed record."""
+    """A voter's statement that entries were stored while their producer owned the route.
+
+    `raw` is the signed record.
+    """
 
     cluster: bytes
     route_digest: bytes

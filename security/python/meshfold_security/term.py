@@ -1,8 +1,9 @@
 """The term of the issuers: until when nodes accept what they have signed.
 
-The root key gives the first term, when it certifies an issuer or signs a voter list. After that each voter *confirms* from time
-to time that its voter list is still in force. The term lasts as long as the confirmations of a majority of that list do.
-So a minority cannot extend it, whatever time it signs, and no two clocks have to agree.
+The root key gives the first term, when it certifies an issuer or signs a voter list. After that each voter
+*confirms* from time to time that its voter list is still in force. The term lasts as long as the
+confirmations of a majority of that list do. So a minority cannot extend it, whatever time it signs, and no
+two clocks have to agree.
 
 Layout of a confirmation (VC1), with sizes in bytes:
 

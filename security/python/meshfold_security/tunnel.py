@@ -1,7 +1,8 @@
 """Tunnels: encrypted messages between the two ends of a link, which belong to different meshes.
 
-The handshake is `Noise_IK_25519_ChaChaPoly_SHA256`, from the Rust crate `snow`. The end that joined begins it. Each end knows the
-other's key beforehand, and nothing depends on a wall clock. Messages may be lost and reordered; each is accepted once. Layouts:
+The handshake is `Noise_IK_25519_ChaChaPoly_SHA256`, from the Rust crate `snow`. The end that joined begins
+it. Each end knows the other's key beforehand, and nothing depends on a wall clock. Messages may be lost and
+reordered; each is accepted once. Layouts:
 
 hello:   0x81 | Noise message 1, with the payload: conversation 8 | application
 reply:   0x82 | Noise message 2, with the payload: conversation 8 | why the application is refused
@@ -58,7 +59,8 @@ REKEY_MS: Final = 3600 * 1000
 SESSION_MS: Final = 3 * REKEY_MS
 #: A message that so many others have overtaken is refused.
 WINDOW: Final = 4096
-#: Hellos whose sessions wait for their first message. A relay can repeat old hellos, but none of those gets one.
+#: Hellos whose sessions wait for their first message.
+#: A relay can repeat old hellos, but none of those gets one.
 ANSWERED_MAX: Final = 4
 HELLO_BYTES_MAX: Final = 4096
 REFUSAL_CHARACTERS_MAX: Final = 300
@@ -140,7 +142,9 @@ def _proof(secret: bytes, card: Card, introduction: bytes) -> bytes:
 
 
 def write_application(secret: bytes, card: Card, introduction: bytes) -> bytes:
-    """Return what shows the inviting end that the end with this card has a token. It is of no use to any other end.
+    """Return what shows the inviting end that the end with this card has a token.
+
+    It is of no use to any other end.
 
     :param introduction: what else the inviting end needs to know, at most 2 KiB
     """
@@ -213,7 +217,9 @@ class _Session:
 
 
 class Tunnel(Guarded):
-    """One end of a tunnel between two pinned keys. A refused message changes nothing. Times are those of a monotonic clock.
+    """One end of a tunnel between two pinned keys.
+
+    A refused message changes nothing. Times are those of a monotonic clock.
 
     :param joins: whether this end begins the handshakes
     :param application: from `write_application`, for an inviting end that does not know this one yet
@@ -250,7 +256,10 @@ class Tunnel(Guarded):
 
     @property
     def rekey_ms(self) -> int | None:
-        """When this end has to `call` for new keys; None without a session. The inviting end leaves the other one time to do so."""
+        """When this end has to `call` for new keys; None without a session.
+
+        The inviting end leaves the other one time to do so.
+        """
         if self._current is None:
             return None
         return self._current.made_ms + (REKEY_MS if self.joins else 2 * REKEY_MS)
@@ -277,7 +286,9 @@ class Tunnel(Guarded):
         return self._hello[0]
 
     def greet(self, message: bytes, now_ms: int) -> bytes | None:
-        """Take a hello and return its reply, or take a reply. The inviting end uses a session once the other one has.
+        """Take a hello and return its reply, or take a reply.
+
+        The inviting end uses a session once the other one has.
 
         :raises FrameRejected: with reason `tag` or `key`; `member` for the hello of another key
         """

@@ -1,8 +1,9 @@
 """The voter list (VL1): who the voters of a mesh are, and the certificates of their issuers.
 
-The root key signs a list to propose it. It is in force once a majority of the previous voters has signed it, too. A list names
-these voters itself, so a node that missed any number of changes needs only the newest list. A list without previous voters
-needs only the root key: it founds a mesh, or rebuilds one that lost its majority.
+The root key signs a list to propose it. It is in force once a majority of the previous voters has signed
+it, too. A list names these voters itself, so a node that missed any number of changes needs only the
+newest list. A list without previous voters needs only the root key: it founds a mesh, or rebuilds one
+that lost its majority.
 
 Layout, with sizes in bytes:
 

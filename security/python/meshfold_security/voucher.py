@@ -1,10 +1,12 @@
-"""Vouchers: what a reader in another mesh needs to verify and open the stored frames of one producer, route and key epoch.
+"""Vouchers: what a reader in another mesh needs to verify and open the stored frames of one producer,
+route and key epoch.
 
-A voter signs that the producer owned the route, and encrypts the route's keys for the voters of the other mesh. Whoever carries a
-voucher learns no key. Layout, in bytes: statement (MessagePack) | signature 64 | HPKE box 112
+A voter signs that the producer owned the route, and encrypts the route's keys for the voters of the
+other mesh. Whoever carries a voucher learns no key. Layout, in bytes: statement (MessagePack) |
+signature 64 | HPKE box 112
 
-It has the route's keys and not the subkeys, so that the reader computes the commitments. Whoever could choose a commitment could
-make a signed ciphertext open under another key.
+It has the route's keys and not the subkeys, so that the reader computes the commitments.
+Whoever could choose a commitment could make a signed ciphertext open under another key.
 """
 
 from __future__ import annotations
@@ -96,7 +98,9 @@ class Voucher:
 
     @classmethod
     def check(cls, raw: bytes) -> Voucher:
-        """Check the signatures of a voucher. The caller must compare its `fingerprint`. It does not expire, as frames do not.
+        """Check the signatures of a voucher.
+
+        The caller must compare its `fingerprint`. It does not expire, as frames do not.
 
         :raises FrameRejected: if it is malformed, or no issuer of that mesh signed it
         """
@@ -123,7 +127,8 @@ class Voucher:
     def open(self, enrol_keys: Iterable[X25519PrivateKey], mirror: Address) -> dict[str, bytes]:
         """Return the keys by class, as a voter of the receiving mesh.
 
-        :raises FrameRejected: with reason `unwrap` if they are for another mesh or mirror, `commit` if they are not the signed ones
+        :raises FrameRejected: with reason `unwrap` if they are for another mesh or mirror, `commit` if they
+            are not the signed ones
         """
         box = self.raw[-BOX_BYTES:]
         try:
@@ -136,7 +141,10 @@ class Voucher:
         return keys
 
     def forward(self, enrol_keys: Iterable[X25519PrivateKey], mirror: Address, voters_pub: bytes) -> bytes:
-        """Return the same statement, with the keys encrypted for the voters of a third mesh. Raises as `open`."""
+        """Return the same statement, with the keys encrypted for the voters of a third mesh.
+
+        Raises as `open`.
+        """
         return self.raw[:-BOX_BYTES] + _box(self.open(enrol_keys, mirror), voters_pub, mirror)
 
     def key_of(

@@ -1,8 +1,10 @@
 """The record of a new wrapping key (WR1), signed by the identity key of the node.
 
-Other nodes use the record with the highest counter when they encrypt for the node. Layout, with sizes in bytes:
+Other nodes use the record with the highest counter when they encrypt for the node.
+Layout, with sizes in bytes:
 
-magic 'WR' | version 1 | cluster 16 | node_pub 32 | wrap_pub 32 | counter 4 | signature 64 over "ID1 wrap" NUL the rest
+magic 'WR' | version 1 | cluster 16 | node_pub 32 | wrap_pub 32 | counter 4 | signature 64 over "ID1
+wrap" NUL the rest
 """
 
 from __future__ import annotations
@@ -41,8 +43,8 @@ class WrapRecord:
     def parse(cls, raw: bytes, *, cluster: bytes, node_pub: bytes) -> WrapRecord:
         """Parse and verify a record.
 
-        :raises FrameRejected: if the record is malformed, belongs to another node or mesh, contains an unusable key, or has an
-            invalid signature
+        :raises FrameRejected: if the record is malformed, belongs to another node or mesh, contains an
+            unusable key, or has an invalid signature
         """
         reader = Reader(raw)
         magic, version, of_cluster, signer, wrap_pub, counter = reader.unpack(_FORM)

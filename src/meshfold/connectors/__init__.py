@@ -1,6 +1,7 @@
 """Sources and sinks for other systems. Give one to `Node.source` or `Node.sink`.
 
-Each is imported when it is first used. If its library is missing, that raises `ConfigError` with the command that installs it.
+Each is imported when it is first used. If its library is missing,
+that raises `ConfigError` with the command that installs it.
 """
 
 from __future__ import annotations

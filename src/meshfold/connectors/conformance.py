@@ -1,6 +1,7 @@
 """Tests that every connector must pass against its real peer. They need pytest and the extra `server`.
 
-Subclass `SourceConformance` or `SinkConformance` under a name that begins with `Test`, and give it a fixture `peer`.
+Subclass `SourceConformance` or `SinkConformance` under a name that begins with `Test`,
+and give it a fixture `peer`.
 """
 
 from meshfold_connectors.conformance.peers import ServerProcess, SinkPeer, SourcePeer

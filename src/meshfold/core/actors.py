@@ -1,7 +1,8 @@
 """Actors: components with named, typed ports, connected to a network.
 
-An actor is an operator of the graph, a port is a route, and a connection is an edge. So everything that works with routes works
-with ports: observe, retain, replay, trace and share them. The README of this folder explains the terms and the rules.
+An actor is an operator of the graph, a port is a route, and a connection is an edge. So everything that works
+with routes works with ports: observe, retain, replay, trace and share them. The README of this folder
+explains the terms and the rules.
 
 >>> @actor
 ... def to_fahrenheit(celsius: float) -> float:

@@ -56,16 +56,20 @@ LINK_NODE = "link-1"
 
 
 class SimulatedMesh:
-    """A mesh whose network, broker, clocks, disks and randomness are simulated. All else is what runs in production.
+    """A mesh whose network, broker, clocks, disks and randomness are simulated.
 
-    The broker, each voter and each node has a machine of its own. Simulated time passes only while the test waits, and then
-    as fast as the processor allows. The test may call the nodes. What is to end with a node belongs in its app.
+    All else is what runs in production.
 
-    Unless it was created with `rules`, the mesh is open: every node may read everything and lead every election.
+    The broker, each voter and each node has a machine of its own. Simulated time passes only while the test
+    waits, and then as fast as the processor allows. The test may call the nodes. What is to end with a node
+    belongs in its app.
 
-    Methods take a node as its `Node` or as its name. The names `broker` and `relay` stand for those servers. A duration is a
-    number of seconds, a `timedelta`, or a text such as `200ms`, `31s` or `20d`. All methods raise `WiringError` for an
-    unknown name, and `ConfigError` for an invalid duration.
+    Unless it was created with `rules`, the mesh is open:
+    every node may read everything and lead every election.
+
+    Methods take a node as its `Node` or as its name. The names `broker` and `relay` stand for those servers.
+    A duration is a number of seconds, a `timedelta`, or a text such as `200ms`, `31s` or `20d`. All methods
+    raise `WiringError` for an unknown name, and `ConfigError` for an invalid duration.
     """
 
     def __init__(self, simulation: Simulation, name: str, sites: list[SimulatedMesh]) -> None:
@@ -101,7 +105,10 @@ class SimulatedMesh:
         rules: str | Path | None,
         sites: list[SimulatedMesh] | None = None,
     ) -> SimulatedMesh:
-        """Create a mesh as `meshfold init` does, and start it. Tests get theirs from the fixture, `simulate` or `add_site`."""
+        """Create a mesh as `meshfold init` does, and start it.
+
+        Tests get theirs from the fixture, `simulate` or `add_site`.
+        """
         mesh = cls(simulation, name, sites or [])
         await mesh._init(voters, None if grace is None else check_grace(seconds_of(grace)), rules)
         return mesh
@@ -178,11 +185,12 @@ class SimulatedMesh:
     async def start(self, *members: Member) -> Node | tuple[Node, ...]:
         """Start nodes, each on its own machine. Return one `Node`, or a tuple of them in the same order.
 
-        A new node joins with a token, and gets what the rules give it. This returns one simulated second after the
-        last app was called, so that the apps have shared and read their routes.
+        A new node joins with a token, and gets what the rules give it. This returns one simulated second
+        after the last app was called, so that the apps have shared and read their routes.
 
-        :param members: each is a name, an `async def app(node, stop)`, or both as a tuple. An app alone gives its name to the
-            node: `tracker_app` runs on `tracker`. A name alone runs the app that the node had last, or none
+        :param members: each is a name, an `async def app(node, stop)`, or both as a tuple. An app alone
+            gives its name to the node: `tracker_app` runs on `tracker`. A name alone runs the app that the
+            node had last, or none
         :raises WiringError: if one of them runs already
         :raises CommandFailed: if a name is not valid
         :raises TimeoutError: if one has not started after two minutes, as when it cannot reach the broker
@@ -229,7 +237,9 @@ class SimulatedMesh:
             raise errors[0][1]
 
     def launch(self, who: Who, app: App | None = None) -> None:
-        """Start a node again, or the broker, without waiting. Use it for a start that may not succeed, as during a cut.
+        """Start a node again, or the broker, without waiting.
+
+        Use it for a start that may not succeed, as during a cut.
 
         :param app: another app, or another version of it
         :raises WiringError: if it runs already
@@ -241,7 +251,10 @@ class SimulatedMesh:
         program.launch()
 
     async def stop(self, who: Who) -> None:
-        """Send SIGTERM, which sets the `stop` of an app, and wait for the end. After 90 s the process is killed, as by systemd."""
+        """Send SIGTERM, which sets the `stop` of an app, and wait for the end.
+
+        After 90 s the process is killed, as by systemd.
+        """
         process = self._program(who).process
         if process is not None and process.is_alive:
             self.timeline.add(process.machine.name, "gets SIGTERM")
@@ -253,7 +266,10 @@ class SimulatedMesh:
                 process.kill()
 
     def kill(self, who: Who) -> None:
-        """Send SIGKILL: no more of its code runs, and its connections close. What it has written to its disk stays."""
+        """Send SIGKILL: no more of its code runs, and its connections close.
+
+        What it has written to its disk stays.
+        """
         process = self._program(who).process
         if process is not None and process.is_alive:
             self.timeline.add("fault", f"{process.machine.name} is killed")
@@ -264,7 +280,9 @@ class SimulatedMesh:
     @overload
     async def restart(self, who: Who, app: App | None = None) -> Node: ...
     async def restart(self, who: Who, app: App | None = None) -> Node | None:
-        """Stop a node if it runs, start it from the same folder, and return its new `Node`. Raises as `start`.
+        """Stop a node if it runs, start it from the same folder, and return its new `Node`.
+
+        Raises as `start`.
 
         :param app: another app, or another version of it
         """
@@ -276,7 +294,10 @@ class SimulatedMesh:
         return program.nodes[-1] if isinstance(program, NodeProgram) else None
 
     def node(self, who: Who) -> Node | None:
-        """Return the `Node` of the process that runs now. None if there is none, or it has not finished starting."""
+        """Return the `Node` of the process that runs now.
+
+        None if there is none, or it has not finished starting.
+        """
         return self._node_program(who).node
 
     def is_running(self, who: Who) -> bool:
@@ -288,11 +309,16 @@ class SimulatedMesh:
         return self._program(who).error
 
     def folder(self, who: Who) -> Path:
-        """Return the state folder of a node. Copy it while the node is stopped, to make an image or to restore one."""
+        """Return the state folder of a node.
+
+        Copy it while the node is stopped, to make an image or to restore one.
+        """
         return self._node_program(who).folder
 
     def clone(self, who: Who, machine: str) -> None:
-        """Copy the folder of a stopped node to a new machine, with the same app. Both are the same member of the mesh.
+        """Copy the folder of a stopped node to a new machine, with the same app.
+
+        Both are the same member of the mesh.
 
         :param machine: the name by which `start`, `launch` and the faults know the copy
         :raises WiringError: if the node runs, or the name is taken
@@ -305,7 +331,9 @@ class SimulatedMesh:
         shutil.copytree(original.folder, copy.folder)
 
     def add_replicas(self, who: Who, *machines: str) -> None:
-        """Add processes that open a stopped node with `replicas=True`. They share its folder, and have its app.
+        """Add processes that open a stopped node with `replicas=True`.
+
+        They share its folder, and have its app.
 
         :param machines: the names by which `start`, `kill` and the faults know them
         :raises WiringError: if the node runs, or a name is taken
@@ -326,16 +354,22 @@ class SimulatedMesh:
         return (self._simulation.scheduler.now_ns - START_NS) / 1e9
 
     async def advance(self, duration: Duration) -> None:
-        """Move every clock, and run everything that is due, in order. For hours and days, `skip` is much faster."""
+        """Move every clock, and run everything that is due, in order.
+
+        For hours and days, `skip` is much faster.
+        """
         self._simulation.check_inside()
         await asyncio.sleep(seconds_of(duration))
 
     async def skip(self, duration: Duration) -> None:
-        """Step over a long quiet time. Renewals, rotations and expiries happen in their order, and heartbeats are left out.
+        """Step over a long quiet time.
 
-        All clocks jump by eight hours, and the mesh lives for a moment after each jump. With a longer `grace` the jumps are
-        longer, up to three days. A timer that is due fires once, at the end of the jump, so a loop that publishes each second
-        publishes three times a day. Leases end, and are won again. The last 15 s pass as in `advance`.
+        Renewals, rotations and expiries happen in their order, and heartbeats are left out.
+
+        All clocks jump by eight hours, and the mesh lives for a moment after each jump. With a longer `grace`
+        the jumps are longer, up to three days. A timer that is due fires once, at the end of the jump, so a
+        loop that publishes each second publishes three times a day. Leases end, and are won again. The last
+        15 s pass as in `advance`.
         """
         self._simulation.check_inside()
         seconds = seconds_of(duration)
@@ -343,7 +377,9 @@ class SimulatedMesh:
         await skip(self._simulation, seconds, min(site._grace_ms for site in self._sites))
 
     async def until(self, condition: Callable[[], T | None], within: Duration = 60) -> T:
-        """Advance until a function returns something true, and return that. It is called every 20 simulated ms.
+        """Advance until a function returns something true, and return that.
+
+        It is called every 20 simulated ms.
 
         :raises TimeoutError: if it has not within this time
         """
@@ -364,7 +400,9 @@ class SimulatedMesh:
     # Faults
 
     def cut(self, *who: Who, direction: Literal["both", "in", "out"] = "both") -> Fault:
-        """Pull the network cable of machines. Nobody is told: bytes wait, until the cut ends or a timeout closes the connection.
+        """Pull the network cable of machines.
+
+        Nobody is told: bytes wait, until the cut ends or a timeout closes the connection.
 
         :param direction: `out` stops only what they send, and `in` only what they receive
         """
@@ -385,7 +423,10 @@ class SimulatedMesh:
         )
 
     def bandwidth(self, who: Who, bytes_per_s: float) -> Fault:
-        """Limit the line of a machine, in each direction. What is sent meanwhile keeps its place in the line's queue."""
+        """Limit the line of a machine, in each direction.
+
+        What is sent meanwhile keeps its place in the line's queue.
+        """
         machine = self._program(who).machine
         if not bytes_per_s > 0:
             raise ConfigError(f"{bytes_per_s} bytes per second", fix="use cut for none", item="bytes_per_s")
@@ -405,7 +446,8 @@ class SimulatedMesh:
         return Fault(self.timeline, f"{program.machine.name} paused", program.process.resume)
 
     def fill_disk(self, who: Who) -> Fault:
-        """Fill the disk of a machine: `os.write`, `os.fsync`, and changes by SQLite connections that were opened there fail.
+        """Fill the disk of a machine: `os.write`, `os.fsync`,
+        and changes by SQLite connections that were opened there fail.
 
         A broker that has met a full disk stores nothing more until it is restarted, as the real one.
         """
@@ -413,7 +455,9 @@ class SimulatedMesh:
         return self._fault(f"the disk of {machine.name} is full", [(machine.disk_fillers, object())])
 
     def set_clock(self, who: Who, time: Duration | datetime) -> Fault:
-        """Set the wall clock of a machine wrong. It keeps running, also over restarts. The monotonic clock does not change.
+        """Set the wall clock of a machine wrong.
+
+        It keeps running, also over restarts. The monotonic clock does not change.
 
         :param time: how far it is moved, such as `+1h`, `-2d` or `-30.0`, or the time that it shows now
         """
@@ -447,11 +491,14 @@ class SimulatedMesh:
                 program.store.full = bool(program.machine.disk_fillers)
 
     def cut_power(self, *who: Who, unsynced: Duration = 0) -> None:
-        """Kill processes at the same moment, as a power failure of their host does. Start them again with `launch` or `start`.
+        """Kill processes at the same moment, as a power failure of their host does.
+
+        Start them again with `launch` or `start`.
 
         The folders of nodes keep what was written.
 
-        :param unsynced: the broker loses the messages that it has stored within this time, as a server with that `sync_interval` can
+        :param unsynced: the broker loses the messages that it has stored within this time, as a server with
+            that `sync_interval` can
         """
         programs = [self._program(name) for name in who]
         unsynced_ns = nanoseconds(seconds_of(unsynced))
@@ -476,7 +523,8 @@ class SimulatedMesh:
     # Operating
 
     async def command(self, line: str, *, check: bool = True) -> CommandResult:
-        """Run a `meshfold` command as the operator of this mesh, such as `node retire truck-7` or `audit flow --json`.
+        """Run a `meshfold` command as the operator of this mesh, such as `node retire truck-7` or
+        `audit flow --json`.
 
         It runs in the first voter's folder, on a machine that has no faults.
 
@@ -509,7 +557,8 @@ class SimulatedMesh:
         return result
 
     async def status(self) -> Status:
-        """Return what `meshfold status` finds: its `problems`, its `warnings`, and the nodes that are `silent`.
+        """Return what `meshfold status` finds: its `problems`, its `warnings`,
+        and the nodes that are `silent`.
 
         :raises CommandFailed: if the command reaches no node
         """
@@ -536,10 +585,13 @@ class SimulatedMesh:
     async def link(
         self, *others: SimulatedMesh, routes: Sequence[str] = (), back: Sequence[str] = (), options: str = ""
     ) -> None:
-        """Link other sites to this one with one token, through the server `relay`. Start the node `link-1` where it does not run.
+        """Link other sites to this one with one token, through the server `relay`.
 
-        It adds a table of `[links]` to the rules of each site. A later `apply` keeps it, unless its text has a table with that name.
-        The table at each other site has this one's name. The one here has the name of the first other site.
+        Start the node `link-1` where it does not run.
+
+        It adds a table of `[links]` to the rules of each site. A later `apply` keeps it, unless its text has
+        a table with that name. The table at each other site has this one's name. The one here has the name of
+        the first other site.
 
         :param routes: the durable routes that go there, as `sends` has them, such as `press-4/>`
         :param back: those that come here
@@ -589,7 +641,9 @@ class SimulatedMesh:
 
     @property
     def failures(self) -> list[TimelineEntry]:
-        """What fails the test at its end: handlers, operators and apps that have raised, and tasks and threads that have died."""
+        """What fails the test at its end: handlers, operators and apps that have raised, and tasks and
+        threads that have died.
+        """
         return self.timeline.failures
 
     def allow_failures(self, pattern: str = "") -> None:
@@ -600,7 +654,8 @@ class SimulatedMesh:
         self.timeline.allow(pattern)
 
     async def check_accounting(self) -> None:
-        """Add a failure for each route and running reader where `offered = delivered + dropped + pending` does not hold.
+        """Add a failure for each route and running reader where `offered = delivered + dropped + pending`
+        does not hold.
 
         This is done at the end of every test.
         """

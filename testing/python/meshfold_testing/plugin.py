@@ -1,7 +1,7 @@
 """The pytest plugin: the fixture `mesh`, the marker `mesh`, and the option `--mesh-seed`.
 
-A test that uses the fixture runs in the simulation, and so do the `async def` fixtures that depend on it. It needs no other
-plugin for asyncio, and does not disturb one.
+A test that uses the fixture runs in the simulation, and so do the `async def` fixtures that depend on it.
+It needs no other plugin for asyncio, and does not disturb one.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ def pytest_configure(config: pytest.Config) -> None:
     """Declare the marker."""
     config.addinivalue_line(
         "markers",
-        "mesh(seed, voters, grace, rules): the options of the simulated mesh, as of meshfold.testing.simulate",
+        (
+            "mesh(seed, voters, grace, rules): the options of the simulated mesh,"
+            " as of meshfold.testing.simulate"
+        ),
     )
 
 
@@ -92,7 +95,9 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
 
 
 def _in_simulation(run: Run, function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a plain fixture function that runs an asynchronous one. pytest binds a method to the test's instance again."""
+    """Return a plain fixture function that runs an asynchronous one.
+    pytest binds a method to the test's instance again.
+    """
     plain = getattr(function, "__func__", function)
 
     def value(*instance: object, **fixtures: object) -> object:

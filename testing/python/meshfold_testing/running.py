@@ -76,17 +76,23 @@ def simulate(
     grace: Duration | None = None,
     rules: str | Path | None = None,
 ) -> T:
-    """Create a simulated mesh, and return the result of `await test(mesh)`. The pytest fixture `mesh` does the same.
+    """Create a simulated mesh, and return the result of `await test(mesh)`.
 
-    Every error has a note with the seed and the timeline. All processes and folders of the mesh are gone afterwards.
+    The pytest fixture `mesh` does the same.
 
-    :param seed: decides the keys, the delays of the network, and the order of things that happen at the same time
+    Every error has a note with the seed and the timeline.
+    All processes and folders of the mesh are gone afterwards.
+
+    :param seed: decides the keys, the delays of the network,
+        and the order of things that happen at the same time
     :param voters: the names of the voters: 1, 3, 5 or 7. They run when the test begins
     :param grace: how long routes work without a voter, as `meshfold init --grace`
-    :param rules: the text of a `rules.toml`, or its path. A node may then do only what they say, as in a mesh of `meshfold init`.
-        Without them the mesh is open: every node may read everything and lead every election
+    :param rules: the text of a `rules.toml`, or its path. A node may then do only what they say, as in a
+        mesh of `meshfold init`. Without them the mesh is open: every node may read everything and lead
+        every election
     :raises CommandFailed: if the rules are not valid
-    :raises MeshFailed: if a handler has raised, a task has died or an event is unexplained; see `SimulatedMesh.allow_failures`
+    :raises MeshFailed: if a handler has raised, a task has died or an event is unexplained;
+        see `SimulatedMesh.allow_failures`
     :raises TimeoutError: if the test has waited for five simulated minutes without a timeout
     :raises ConfigError: for voters or a grace period that a mesh cannot have
     :raises WiringError: if it is called inside a simulation

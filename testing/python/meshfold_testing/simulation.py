@@ -33,7 +33,8 @@ T = TypeVar("T")
 
 #: Simulated seconds after which a test that waits without a timeout is taken to hang.
 HANGS_S: Final = 300
-#: At the end, tasks are cancelled and the time jumps, for at most so many rounds. Then threads are ended in as many.
+#: At the end, tasks are cancelled and the time jumps, for at most so many rounds.
+#: Then threads are ended in as many.
 END_ROUNDS: Final = 60
 END_JUMP_S: Final = 5
 END_MOMENT_S: Final = 0.005
@@ -42,7 +43,10 @@ _SETTINGS: Final = ("MESHFOLD_", "NATS_", "OTEL_")
 
 
 class Simulation:
-    """Runs the coroutines of a test in a simulated process, and all other processes with them. Close it afterwards."""
+    """Runs the coroutines of a test in a simulated process, and all other processes with them.
+
+    Close it afterwards.
+    """
 
     def __init__(self, seed: int) -> None:
         #: holds the folders of all machines
@@ -69,7 +73,8 @@ class Simulation:
         if current.process is None or current.process.world is not self.world:
             raise WiringError(
                 "this mesh is used outside its simulation",
-                fix="use it in an `async def` test or fixture, or in the function that you pass to `simulate`",
+                fix="use it in an `async def` test or fixture, or in the function that you pass"
+                " to `simulate`",
                 item="mesh",
             )
 
@@ -132,7 +137,8 @@ class Simulation:
     def close(self) -> None:
         """End all processes, and remove their folders. Idempotent.
 
-        Tasks are cancelled, so their `finally` blocks run now. That includes the tasks of processes that were killed.
+        Tasks are cancelled, so their `finally` blocks run now.
+        That includes the tasks of processes that were killed.
         """
         if self.scheduler.is_ending:
             return
@@ -158,7 +164,8 @@ class Simulation:
             if not tasks:
                 break
             for task in tasks:
-                # One that has not begun may be a cleanup, which would then never run. It is cancelled in the next round.
+                # One that has not begun may be a cleanup, which would then never run.
+                # It is cancelled in the next round.
                 if not _is_yet_to_begin(task):
                     task.cancel()
             # A function that blocks its event loop would keep all tasks there from ending.
@@ -178,7 +185,8 @@ class Simulation:
             loop.abandon()
         for process in processes:
             process.kill()
-        # As the system does for a process that ends. A cleanup may have been cancelled before it came to its lock.
+        # As the system does for a process that ends.
+        # A cleanup may have been cancelled before it came to its lock.
         for file in self.world.locked_files.values():
             file.close()
 
@@ -227,7 +235,10 @@ def _waits_at(task: asyncio.Task[Any]) -> str:
 
 
 class _LogHandler(logging.Handler):
-    """Puts the warnings of simulated code into the timeline. Meshfold logs an error when one of its tasks has died."""
+    """Puts the warnings of simulated code into the timeline.
+
+    Meshfold logs an error when one of its tasks has died.
+    """
 
     def __init__(self, timeline: Timeline, on_failure: Callable[[str, str], None]) -> None:
         super().__init__(logging.WARNING)

@@ -21,7 +21,9 @@ FAILURES_MAX: Final = 1_000
 
 
 class MeshFailed(AssertionError):
-    """A handler has raised, a task has died, or an event is unexplained, and the test has not allowed that."""
+    """A handler has raised, a task has died, or an event is unexplained,
+    and the test has not allowed that.
+    """
 
 
 class TimelineEntry(NamedTuple):
@@ -37,11 +39,16 @@ class TimelineEntry(NamedTuple):
         minutes, seconds = divmod(self.at_s, 60)
         hours, minutes = divmod(int(minutes), 60)
         days, hours = divmod(hours, 24)
-        return f"{f'{days}d ' if days else ''}{hours:02}:{minutes:02}:{seconds:06.3f}  {self.who:<12} {self.text}"
+        return (
+            f"{f'{days}d ' if days else ''}{hours:02}:{minutes:02}:{seconds:06.3f}  {self.who:<12}"
+            f" {self.text}"
+        )
 
 
 class Timeline:
-    """The starts and ends of processes, the faults, the warnings of all nodes, and the notes of the test, in order."""
+    """The starts and ends of processes, the faults, the warnings of all nodes,
+    and the notes of the test, in order.
+    """
 
     def __init__(self, network: Network, folder: Path) -> None:
         #: the newest 10,000
@@ -98,7 +105,10 @@ class Timeline:
         return any(pattern.search(f"{entry.who}: {entry.text}") for pattern in self.allowed)
 
     def lines(self, last: int = ENTRIES_MAX) -> list[str]:
-        """Return the newest entries as text. The first line says how many earlier ones are left out, if any."""
+        """Return the newest entries as text.
+
+        The first line says how many earlier ones are left out, if any.
+        """
         lines = [str(entry) for entry in list(self.entries)[-last:]]
         left_out = self._count - len(lines)
         return [f"({left_out} earlier entries)", *lines] if left_out else lines

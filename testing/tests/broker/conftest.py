@@ -1,4 +1,6 @@
-"""The contract of a broker: each test with these fixtures runs against a real nats-server and against the simulated one."""
+"""The contract of a broker: each test with these fixtures runs against a real nats-server and against the
+simulated one.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What only the simulated broker does: a full disk on request, clocks that jump, and refusing what it does not implement."""
+"""What only the simulated broker does: a full disk on request, clocks that jump,
+and refusing what it does not implement.
+"""
 
 from __future__ import annotations
 

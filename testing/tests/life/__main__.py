@@ -1,4 +1,7 @@
-"""Run lives of the plant: `python -m testing.tests.life --seeds 1..100`. The exit code is 1 if one has failed."""
+"""Run lives of the plant: `python -m testing.tests.life --seeds 1..100`.
+
+The exit code is 1 if one has failed.
+"""
 
 from __future__ import annotations
 

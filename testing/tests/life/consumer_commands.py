@@ -1,4 +1,7 @@
-"""`ConsumerCommands`: what the operator asks about consumers, and does to them. It records both in the history."""
+"""`ConsumerCommands`: what the operator asks about consumers, and does to them.
+
+It records both in the history.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`Database`: a sink that stores its position with its rows. It has no unique index, so it shows each repeated event."""
+"""`Database`: a sink that stores its position with its rows.
+
+It has no unique index, so it shows each repeated event.
+"""
 
 from __future__ import annotations
 

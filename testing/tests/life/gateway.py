@@ -1,6 +1,7 @@
 """The app of a gateway: it publishes what its sensor weighs.
 
-The first one also has the device with the setpoint, and a pipeline and a sink for the readings of all gateways, including its own.
+The first one also has the device with the setpoint, and a pipeline and a sink for the readings of all
+gateways, including its own.
 """
 
 from __future__ import annotations

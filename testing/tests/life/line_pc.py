@@ -1,4 +1,7 @@
-"""The app of the line PC: a gateway file with a source, actors and a sink. Its scale logs every reading once more."""
+"""The app of the line PC: a gateway file with a source, actors and a sink.
+
+Its scale logs every reading once more.
+"""
 
 from __future__ import annotations
 

@@ -11,8 +11,9 @@ from testing.tests.life.actions.table import Action
 from testing.tests.life.model.history import AT_GATEWAY, FILE, SITE, TABLE
 from testing.tests.life.world import AT_WORKERS, MOVABLE, Layout, Release
 
-#: The shares of lives with a large plant, with three voters beyond those, and with a second site. The others get what their
-#: actions need and one or two more parts, so they take half the time, and their faults meet these parts more often.
+#: The shares of lives with a large plant, with three voters beyond those, and with a second site. The others
+#: get what their actions need and one or two more parts, so they take half the time, and their faults meet
+#: these parts more often.
 LARGE: Final = 0.2
 WITH_VOTERS: Final = 0.15
 WITH_SITE: Final = 0.1

@@ -1,8 +1,8 @@
 """`Plant`: a simulated mesh with the plant's apps, and what its operator and its machines do.
 
-A node is *switched on* or *off*. One that is on is started again when its process ends, as systemd would do. An action *claims*
-the node whose process it stops or pauses, so that no other one does so meanwhile. It declares each *trouble* that it causes:
-the model excuses nothing else.
+A node is *switched on* or *off*. One that is on is started again when its process ends, as systemd would do.
+An action *claims* the node whose process it stops or pauses, so that no other one does so meanwhile. It
+declares each *trouble* that it causes: the model excuses nothing else.
 """
 
 from __future__ import annotations
@@ -298,7 +298,10 @@ class Plant:
         return not seen.problems
 
     async def resolve_dead_letters(self) -> None:
-        """Compare what the commands say about the dead letters of this round. Then redrive or discard them."""
+        """Compare what the commands say about the dead letters of this round.
+
+        Then redrive or discard them.
+        """
         if not self.failing:
             return
         await self.catch_up()
@@ -309,7 +312,10 @@ class Plant:
                 await self.consumers.run(action, consumer)
 
     async def look_at_store(self) -> None:
-        """Note which readings a new reader gets. The gateways have as long to refill the store as any part has to catch up."""
+        """Note which readings a new reader gets.
+
+        The gateways have as long to refill the store as any part has to catch up.
+        """
         while True:
             if (node := self.mesh.node(OFFICE)) is not None:
                 events = await node.history(READINGS[self.world.releases[OFFICE].schema])

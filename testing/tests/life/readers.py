@@ -1,4 +1,6 @@
-"""The apps that read: the office, which writes the table and collects all results, the other site, and a visitor."""
+"""The apps that read: the office, which writes the table and collects all results, the other site,
+and a visitor.
+"""
 
 from __future__ import annotations
 

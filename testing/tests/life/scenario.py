@@ -25,7 +25,8 @@ from testing.tests.life.world import OWN_ERROR
 OVERLAP_S: Final = 4.0
 #: Seconds between two measures of a quiet plant.
 QUIET_S: Final = 1.0
-#: The last commits follow the last event by some seconds. So a file that grows is measured up to so many times.
+#: The last commits follow the last event by some seconds.
+#: So a file that grows is measured up to so many times.
 QUIET_MEASURES: Final = 12
 
 

@@ -17,7 +17,8 @@ from meshfold_mesh.voter.backup_schedule import DAYS_KEPT
 OUTBOX: Final = "outbox"
 #: A voter keeps the 96 bytes of each weekly rotation, because they open what was stored then.
 ROOT_KEYS: Final = "keys/root-*.key"
-#: Backups come and go. A week touches eight days, the one before the newest is kept too, and a new one is there before the oldest goes.
+#: Backups come and go. A week touches eight days, the one before the newest is kept too, and a new one is
+#: there before the oldest goes.
 BACKUPS_MAX: Final = DAYS_KEPT + 3
 SQLITE_MAGIC: Final = b"SQLite format 3\0"
 
@@ -25,8 +26,8 @@ SQLITE_MAGIC: Final = b"SQLite format 3\0"
 async def measure(mesh: SimulatedMesh, nodes: Iterable[str], *, quiet: bool) -> dict[str, int]:
     """Return sizes by their names.
 
-    :param quiet: whether nothing is published or ordered. Then no file may grow. Otherwise logs grow up to their limits, so only
-        the number of files, the tables and the lists are measured
+    :param quiet: whether nothing is published or ordered. Then no file may grow. Otherwise logs grow up to
+        their limits, so only the number of files, the tables and the lists are measured
     """
     sizes: dict[str, int] = {}
     for node in nodes:

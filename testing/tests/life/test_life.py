@@ -1,4 +1,7 @@
-"""Lives of the plant with fixed seeds. A seed always gives the same life, so these tests never fail by chance."""
+"""Lives of the plant with fixed seeds.
+
+A seed always gives the same life, so these tests never fail by chance.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,8 @@ ROOT: Final = Path(__file__).parents[3]
 #: These take about a minute of one core. `make soak` runs many more.
 QUICK_SEEDS: Final = range(1, 3)
 SLOW_SEEDS: Final = range(3, 9)
-#: One of them has a link, which compresses encrypted bytes. So its digest shows any that are not from the seed.
+#: One of them has a link, which compresses encrypted bytes.
+#: So its digest shows any that are not from the seed.
 REPEATED_SEEDS: Final = "1..2"
 
 

@@ -1,4 +1,6 @@
-"""Each check of the model can fail: a right history passes, and each way of spoiling it gives its violation."""
+"""Each check of the model can fail: a right history passes,
+and each way of spoiling it gives its violation.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""`World`: what is outside the mesh and survives its faults: sensors, a database, and the software that is installed."""
+"""`World`: what is outside the mesh and survives its faults:
+sensors, a database, and the software that is installed.
+"""
 
 from __future__ import annotations
 

@@ -37,7 +37,10 @@ SLOW_S: Final = 3.0
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Wait until a function or coroutine function returns something true. Raises `TimeoutError` after two minutes."""
+    """Wait until a function or coroutine function returns something true.
+
+    Raises `TimeoutError` after two minutes.
+    """
     async with asyncio.timeout(WAIT_S):
         while True:
             result = condition()
@@ -87,7 +90,10 @@ class Bench:
 
     @contextlib.asynccontextmanager
     async def doomed_gateway(self, make: Callable[[], Source | Sink]) -> AsyncGenerator[None]:
-        """Run that node in a process, which gets SIGKILL at the end of the block. The block begins when it is connected."""
+        """Run that node in a process, which gets SIGKILL at the end of the block.
+
+        The block begins when it is connected.
+        """
         assert self.mesh.context is not None
         pipe = asyncio.subprocess.PIPE
         program = "meshfold_connectors.conformance.doomed"

@@ -20,7 +20,8 @@ from meshfold_core.ports.connectors import Sink, Source
 __all__ = ("ServerProcess", "SinkPeer", "SourcePeer")
 
 START_S: Final = 120.0
-#: Each process has a block of ports, by its id. All are below those that Linux and macOS give to other sockets.
+#: Each process has a block of ports, by its id. All are below those that Linux and macOS give to
+#: other sockets.
 BLOCK_PORTS: Final = 100
 BLOCK_STARTS: Final = range(10_000, 30_000, BLOCK_PORTS)
 
@@ -53,7 +54,10 @@ class SourcePeer(_Peer, Protocol):
         ...
 
     async def send(self, numbers: Sequence[int]) -> None:
-        """Send numbers, or let a tag have them one after the other. If the source replays, each must have an id."""
+        """Send numbers, or let a tag have them one after the other.
+
+        If the source replays, each must have an id.
+        """
         ...
 
     async def send_bad(self) -> None:
@@ -83,7 +87,10 @@ class SinkPeer(_Peer, Protocol):
 
 
 class ServerProcess:
-    """A base for peers that are a program which listens on a port of the loopback. Its output goes to `log` in its folder."""
+    """A base for peers that are a program which listens on a port of the loopback.
+
+    Its output goes to `log` in its folder.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -101,7 +108,8 @@ class ServerProcess:
 
     @staticmethod
     def free_port() -> int:
-        """Return a port that nothing listens on, and that the system does not give away while the peer is down.
+        """Return a port that nothing listens on, and that the system does not give away while
+        the peer is down.
 
         :raises RuntimeError: if all ports of this process are in use
         """
@@ -112,7 +120,10 @@ class ServerProcess:
         raise RuntimeError(f"the ports {first} to {first + BLOCK_PORTS - 1} are all in use")
 
     async def start(self) -> None:
-        """Run the command, and wait until `answers`. Raises `RuntimeError` with its output if it ends before."""
+        """Run the command, and wait until `answers`.
+
+        Raises `RuntimeError` with its output if it ends before.
+        """
         process = self._process = self._spawn()
         async with asyncio.timeout(START_S):
             while not await self.answers():

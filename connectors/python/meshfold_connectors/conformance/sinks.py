@@ -74,7 +74,10 @@ class SinkConformance:
         run_trial(_Trial, test, peer, tmp_path, monkeypatch)
 
     def test_a_bad_record_and_a_slow_peer(self, peer: SinkPeer, tmp_path: Path, monkeypatch: Any) -> None:
-        """The record becomes a dead letter, and the others of its batch are written. A write that times out is repeated."""
+        """The record becomes a dead letter, and the others of its batch are written.
+
+        A write that times out is repeated.
+        """
 
         async def test(trial: _Trial) -> None:
             await peer.start()

@@ -30,7 +30,10 @@ class _Trial:
         await self.peer.send(numbers)
 
     async def deliver(self) -> None:
-        """Send numbers, and wait for the last. A source that does not replay may need several, until it listens."""
+        """Send numbers, and wait for the last.
+
+        A source that does not replay may need several, until it listens.
+        """
         if self.source.replays:
             await self.send(20)
             await until(lambda: any(event.value == self._sent for event in self.events))
@@ -59,7 +62,10 @@ class _Trial:
 
 
 class SourceConformance:
-    """The tests of a source. One that replays must deliver each number once. Any other must show each gap as bad quality."""
+    """The tests of a source.
+
+    One that replays must deliver each number once. Any other must show each gap as bad quality.
+    """
 
     def test_a_peer_that_is_down_at_the_start_and_is_killed_later(
         self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any

@@ -1,7 +1,7 @@
 """Makes a connector from the `config` of a file, by the annotations of its parameters.
 
-A file is not trusted. It gets a secret only for a parameter that is a `Secret`, and only from where the operator allows. A secret is
-read when the connector connects, and never here.
+A file is not trusted. It gets a secret only for a parameter that is a `Secret`, and only from where the
+operator allows. A secret is read when the connector connects, and never here.
 """
 
 from __future__ import annotations

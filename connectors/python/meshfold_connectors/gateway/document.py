@@ -42,9 +42,12 @@ class _Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RouteEntry(_Entry, frozen=True, kw_only=True):
-    """A durable route of the mesh, with the options of `route`. Without `latest`, `keep` is seven days by default.
+    """A durable route of the mesh, with the options of `route`.
 
-    :param schema: the name of a type, or the type of each field of a record. With `?` a field may be null or missing
+    Without `latest`, `keep` is seven days by default.
+
+    :param schema: the name of a type, or the type of each field of a record.
+        With `?` a field may be null or missing
     """
 
     address: str
@@ -96,7 +99,10 @@ def _type(word: str, types: dict[str, Any]) -> Any:
 
 
 class SourceEntry(_Entry, frozen=True, kw_only=True):
-    """The arguments of `Node.source`. `setpoints` is the address of a write binding with the schema of `into`."""
+    """The arguments of `Node.source`.
+
+    `setpoints` is the address of a write binding with the schema of `into`.
+    """
 
     use: str
     into: str
@@ -138,14 +144,18 @@ class GatewayDocument(msgspec.Struct, frozen=True):
     routes: dict[str, RouteEntry]
     sources: dict[str, SourceEntry]
     sinks: dict[str, SinkEntry]
-    #: the options of the consumer that runs the actors: a number of retries or the arguments of `Retry`, where it begins, and its failover
+    #: the options of the consumer that runs the actors:
+    #: a number of retries or the arguments of `Retry`, where it begins, and its failover
     retry: int | dict[str, Any] | None
     since: str | None
     failover: bool
 
 
 def is_gateway(file: Path) -> bool:
-    """Return whether a network file has routes, sources or sinks. Raises `WiringError` if it cannot be read."""
+    """Return whether a network file has routes, sources or sinks.
+
+    Raises `WiringError` if it cannot be read.
+    """
     return not parse(read_file(file), syntax_of(file), str(file)).keys().isdisjoint(GATEWAY_KEYS)
 
 

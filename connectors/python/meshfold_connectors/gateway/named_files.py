@@ -1,4 +1,6 @@
-"""`NamedFiles`: the files that belong to a version of a gateway file, such as its tags or an OpenAPI document."""
+"""`NamedFiles`: the files that belong to a version of a gateway file,
+such as its tags or an OpenAPI document.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,10 @@ _HASHED_BYTES_MAX: Final = 1 << 20
 
 
 def digest_of(path: Path) -> bytes:
-    """Return what changes with the content of a file. It is empty for a folder, or a file that cannot be read."""
+    """Return what changes with the content of a file.
+
+    It is empty for a folder, or a file that cannot be read.
+    """
     try:
         status = path.stat()
         if status.st_size > _HASHED_BYTES_MAX and path.is_file():
@@ -69,7 +74,9 @@ class _NotingEffects(Effects):
     named: NamedFiles
 
     def __post_init__(self) -> None:
-        """Do not resolve the allowed folders again: a link that has appeared since must allow nothing more."""
+        """Do not resolve the allowed folders again:
+        a link that has appeared since must allow nothing more.
+        """
 
     def read_config(self, path: str | os.PathLike[str]) -> bytes:
         self.check_path(path)

@@ -1,4 +1,7 @@
-"""`Plan`: a gateway file, checked as far as that is possible without a node. Making one connects to nothing and reads no secret."""
+"""`Plan`: a gateway file, checked as far as that is possible without a node.
+
+Making one connects to nothing and reads no secret.
+"""
 
 from __future__ import annotations
 
@@ -134,7 +137,10 @@ class Plan:
             if error.fields["effect"] != need.effect:
                 # Allowing more would not help.
                 raise
-            fix = f"allow it with --allow-{need.effect}, or with `{need.effect}` in the table [allow] of the settings"
+            fix = (
+                f"allow it with --allow-{need.effect}, or with `{need.effect}` in the table [allow] of"
+                " the settings"
+            )
             raise EffectDenied(error.what, fix=fix, **error.fields) from None
 
     def _add_route(self, name: str, route: Route[Any]) -> None:
@@ -333,7 +339,10 @@ class Plan:
 
     @property
     def failover(self) -> bool:
-        """Whether its actors run on one gateway at a time. They do if one of their sources does, or each would publish all results."""
+        """Whether its actors run on one gateway at a time.
+
+        They do if one of their sources does, or each would publish all results.
+        """
         shared = {entry.into for entry in self.document.sources.values() if entry.failover}
         return self.document.failover or any(link.source in shared for link in self.links)
 

@@ -1,12 +1,14 @@
 """`Gateway`: runs a file on a node, and follows its changes.
 
-A change is checked as a whole before anything is touched. Connectors that have not changed stay connected. The actors are one
-consumer, so new ones continue from the last checkpoint of the old ones, while the sources go on. A graph keeps the schema of each route
-for good, so a change of one needs a new node, in the same process.
+A change is checked as a whole before anything is touched. Connectors that have not changed stay
+connected. The actors are one consumer, so new ones continue from the last checkpoint of the old ones,
+while the sources go on. A graph keeps the schema of each route for good, so a change of one needs a new
+node, in the same process.
 
-Invariant: if a version cannot run, the one before it runs on, and that is a problem until the file changes again. That holds across
-a restart, because each version that runs is saved in the node's folder. A start tries the present file first, so that events which
-have waited meanwhile do not go through a version that was replaced.
+Invariant: if a version cannot run, the one before it runs on, and that is a problem until the file
+changes again. That holds across a restart, because each version that runs is saved in the node's folder.
+A start tries the present file first, so that events which have waited meanwhile do not go through a
+version that was replaced.
 """
 
 from __future__ import annotations
@@ -30,7 +32,8 @@ from meshfold_mesh.node import Node
 
 __all__ = ("Gateway",)
 
-#: Seconds between two looks at the file. A change is applied when two looks agree, so a file that is half written is not.
+#: Seconds between two looks at the file. A change is applied when two looks agree,
+#: so a file that is half written is not.
 LOOK_S: Final = 0.5
 #: Seconds that a start waits for the voters to accept the schemas of its routes.
 READY_S: Final = 10.0
@@ -64,13 +67,19 @@ class _Installation:
         await self.stop_actors()
 
     async def share(self, plan: Plan) -> None:
-        """Share the routes that the plan publishes on. Raises if the node may not, or the voters refuse a schema."""
+        """Share the routes that the plan publishes on.
+
+        Raises if the node may not, or the voters refuse a schema.
+        """
         shares = [self._node.share(route) for route in plan.written.values()]
         with contextlib.suppress(TransportTimeout):
             await all_of(share.ready(READY_S) for share in shares)
 
     async def start_actors(self, plan: Plan) -> None:
-        """Start the consumer with the actors, from its last checkpoint. After an error, that checkpoint is as it was."""
+        """Start the consumer with the actors, from its last checkpoint.
+
+        After an error, that checkpoint is as it was.
+        """
         if not plan.has_consumer:
             return
         declare = self._node.pipeline(
@@ -146,7 +155,10 @@ def _actors_of(plan: Plan) -> object:
 
 
 class Gateway:
-    """A file that runs. Call `run` with a new node for as long as `take_wish_for_new_node` returns true afterwards."""
+    """A file that runs.
+
+    Call `run` with a new node for as long as `take_wish_for_new_node` returns true afterwards.
+    """
 
     #: the version that runs, once `run` has chosen one
     plan: Plan
@@ -179,7 +191,9 @@ class Gateway:
         return plan
 
     def choose_version(self, node_folder: Path) -> None:
-        """Choose between the file and the version that is saved in the folder of the node. `run` does that if nobody has.
+        """Choose between the file and the version that is saved in the folder of the node.
+
+        `run` does that if nobody has.
 
         :raises MeshfoldError: the first error of the file, if there is no saved version that may run
         """
@@ -200,7 +214,9 @@ class Gateway:
         self._saved = saved
 
     def _plan_of(self, version: Version | None) -> Plan | None:
-        """Return the plan of a saved version, unless it has an error, as when the operator no longer allows what it needs."""
+        """Return the plan of a saved version, unless it has an error,
+        as when the operator no longer allows what it needs.
+        """
         if version is None:
             return None
         try:
@@ -223,9 +239,12 @@ class Gateway:
         return wants
 
     async def run(self, node: Node, stop: asyncio.Event) -> None:
-        """Run on a node that has nothing else, until `stop` is set. It sets that itself if it wants a new node.
+        """Run on a node that has nothing else, until `stop` is set.
 
-        :raises MeshfoldError: if the file cannot start, and no version that the gateway has accepted before can
+        It sets that itself if it wants a new node.
+
+        :raises MeshfoldError: if the file cannot start,
+            and no version that the gateway has accepted before can
         """
         await asyncio.to_thread(self.choose_version, node.folder)
         installation = _Installation(node)
@@ -348,7 +367,8 @@ def _digests_of(paths: list[Path]) -> dict[Path, bytes]:
 
 def _renamed(before: Plan, after: Plan) -> WiringError:
     return WiringError(
-        f'the states of the actors are saved under the `name` of the network, which has changed from "{before.network.name}"'
+        "the states of the actors are saved under the `name` of the network,"
+        f' which has changed from "{before.network.name}"'
         f' to "{after.network.name}"',
         fix="undo the change. To begin empty under a new name, stop the gateway before you change it",
         item="name",
@@ -356,7 +376,10 @@ def _renamed(before: Plan, after: Plan) -> WiringError:
 
 
 def _changes_a_route(before: Plan, after: Plan) -> bool:
-    """Whether a route is declared in another way, or is no longer published here or by the actors. A new node sends its outboxes."""
+    """Whether a route is declared in another way, or is no longer published here or by the actors.
+
+    A new node sends its outboxes.
+    """
     entries = {entry.address: entry for entry in before.document.routes.values()}
     is_changed = any(entries.get(entry.address, entry) != entry for entry in after.document.routes.values())
     is_kept = set(before.written.values()) <= set(after.written.values()) and before.outputs <= after.outputs

@@ -1,7 +1,8 @@
 """`SavedVersion`: the last version of its file that a gateway has accepted, in the folder of its node.
 
-The copies of the files that it names are written first, each under the digest of its content. Then one record that lists them is
-replaced atomically. So a power failure leaves the earlier version or the later one, and each is complete.
+The copies of the files that it names are written first, each under the digest of its content. Then one record
+that lists them is replaced atomically. So a power failure leaves the earlier version or the later one, and
+each is complete.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ _RECORD: Final = "accepted"
 
 
 class Version(NamedTuple):
-    """A version that was saved. It is as untrusted as the file, and must be checked against the present permissions.
+    """A version that was saved.
+
+    It is as untrusted as the file, and must be checked against the present permissions.
 
     :param copies: the copy of each file that it names
     :param refused_name: another name for its network, which the running gateway has refused. Empty: none

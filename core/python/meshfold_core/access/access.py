@@ -1,12 +1,12 @@
 """Access control inside one process: who may do what on which route, and an audit log.
 
-Terms: a **principal** is an object that only `Access` can make, not a name that a caller passes. A **local grant** allows
-actions on a pattern of routes; it can expire and be revoked. A **view** (`meshfold_core.view`) is the graph limited to the
-rights of one principal.
+Terms: a **principal** is an object that only `Access` can make, not a name that a caller passes. A **local
+grant** allows actions on a pattern of routes; it can expire and be revoked. A **view** (`meshfold_core.view`)
+is the graph limited to the rights of one principal.
 
-Rules: everything is denied by default. An explicit denial takes precedence over every grant and export. A delegated grant
-never allows more than the grant it comes from, and ends with it. The graph object itself has all rights, so pass views, not
-the graph, to other code.
+Rules: everything is denied by default. An explicit denial takes precedence over every grant and export. A
+delegated grant never allows more than the grant it comes from, and ends with it. The graph object itself has
+all rights, so pass views, not the graph, to other code.
 """
 
 from __future__ import annotations
@@ -83,7 +83,9 @@ class LocalGrant:
         self.revoked = True
 
     def holds(self, now: int) -> bool:
-        """Return whether this grant and every grant above it are valid at `now`, in ns of the graph's monotonic clock."""
+        """Return whether this grant and every grant above it are valid at `now`,
+        in ns of the graph's monotonic clock.
+        """
         if self.revoked or (self.not_after is not None and now > self.not_after):
             return False
         return self.parent is None or self.parent.holds(now)
@@ -176,8 +178,8 @@ class Access:
 
         :param pattern: a route, its address, or `prefix.>` for all addresses that begin with `prefix.`
         :param lasts: how long the grant is valid. None: it is valid until revoked
-        :param by: the principal that delegates the grant. It needs DELEGATE and all of `actions` on all routes of the
-            pattern. None: the owner
+        :param by: the principal that delegates the grant.
+            It needs DELEGATE and all of `actions` on all routes of the pattern. None: the owner
         :raises WiringError: for an invalid pattern, no action, or more than 16,384 grants
         :raises GrantDenied: if `by` may not delegate this, or a principal is unknown
         """
@@ -276,12 +278,17 @@ class Access:
             self._tell(entry)
 
     def audit_to(self, tell: Callable[[AuditEntry], object] | None) -> None:
-        """Set a function that receives every new audit entry, for instance to publish it or write it to an event log."""
+        """Set a function that receives every new audit entry,
+        for instance to publish it or write it to an event log.
+        """
         require_plain("the audit", tell)
         self._tell = tell
 
     def entries(self, since: int = 0) -> Iterator[AuditEntry]:
-        """Return the audit entries in memory, oldest first, beginning with number `since`. Missing numbers were evicted."""
+        """Return the audit entries in memory, oldest first, beginning with number `since`.
+
+        Missing numbers were evicted.
+        """
         return iter([entry for entry in self._entries if entry.number >= since])
 
 

@@ -60,7 +60,8 @@ class Wiring:
     :param routes: the route of each port
     :param connected: the ports that are connected, are exposed, or have initial events
     :param shared: objects that the actors of a network share in this process
-    :param by_cause: `zip` takes events with the same first cause, because its inputs are branches of one source
+    :param by_cause: `zip` takes events with the same first cause,
+        because its inputs are branches of one source
     :param reports_ticks: whether the network reports each tick
     """
 
@@ -74,8 +75,9 @@ class Wiring:
 class Actor:
     """A component with typed ports. Subclass it, declare the ports, and write `run`.
 
-    `run` is called for each tick: once for the events that `wait` selects. It reads the inputs, emits any number of values, and
-    ends with `tick.done` or `tick.fail`. If it raises, the tick fails. A tick that fails emits nothing and changes no state.
+    `run` is called for each tick: once for the events that `wait` selects. It reads the inputs, emits any
+    number of values, and ends with `tick.done` or `tick.fail`. If it raises, the tick fails. A tick that
+    fails emits nothing and changes no state.
 
     >>> class Split(Actor):
     ...     number = In(int)
@@ -92,15 +94,16 @@ class Actor:
     >>> graph.latest(net.route("split.odd")).value
     7
 
-    Two nested dataclasses have a meaning. `State` is the type of `tick.state`: it needs defaults for all fields, and belongs to
-    the operator's checkpoint. `Config` is the type of `config`.
+    Two nested dataclasses have a meaning. `State` is the type of `tick.state`: it needs defaults for all
+    fields, and belongs to the operator's checkpoint. `Config` is the type of `config`.
 
-    :raises WiringError: when a subclass is defined with ports or a `wait` that are not valid, or the source of one of its
-        methods names a port that it does not declare
+    :raises WiringError: when a subclass is defined with ports or a `wait` that are not valid, or the source
+        of one of its methods names a port that it does not declare
     """
 
-    #: When the actor has a tick. `any`: for each event. `zip`: when every input has an event, with the oldest of each.
-    #: `latest`: for each event, with the newest of every input. `by_key(...)`: for events with the same key.
+    #: When the actor has a tick. `any`: for each event. `zip`: when every input has an event, with the
+    #: oldest of each. `latest`: for each event, with the newest of every input. `by_key(...)`: for events
+    #: with the same key.
     wait: Wait = "any"
     #: Where its ticks run, unless `Network.add` says otherwise.
     runs: Run = "inline"
@@ -108,8 +111,8 @@ class Actor:
     optional_inputs: tuple[str, ...] = ()
     #: Taints that all its results get, such as DET_EXTERNAL_LOOKUP.
     taints: tuple[str, ...] = ()
-    #: The fields of `Config` that its state depends on. A state that a node or a checkpoint has saved with another value of one
-    #: is refused. All other fields may change, and the state is kept.
+    #: The fields of `Config` that its state depends on. A state that a node or a checkpoint has saved with
+    #: another value of one is refused. All other fields may change, and the state is kept.
     state_settings: tuple[str, ...] = ()
     #: What the network may do outside the graph. None: nothing.
     effects: Effects | None = None
@@ -152,29 +155,46 @@ class Actor:
         """Process one tick. This and the next four methods may be coroutines."""
 
     def start(self, tick: Tick[Any]) -> Awaitable[None] | None:
-        """Open what the actor needs. Called before its first tick and after each restart, where its ticks run.
+        """Open what the actor needs.
+
+        Called before its first tick and after each restart, where its ticks run.
 
         The tick has no inputs and needs no `done`. If this raises, the network does not start.
         """
 
     def stop(self) -> Awaitable[None] | None:
-        """Close what `start` has opened. Called once for each `start`, also after a failure, unless its process was killed."""
+        """Close what `start` has opened.
+
+        Called once for each `start`, also after a failure, unless its process was killed.
+        """
 
     def on_timer(self, tick: Tick[Any]) -> Awaitable[None] | None:
         """Act at the time that `Tick.wake_after` has set. The tick has no inputs and needs no `done`."""
 
     def on_drain(self, tick: Tick[Any]) -> Awaitable[None] | None:
-        """Emit what the actor has collected, because the network drains. The tick has no inputs and needs no `done`."""
+        """Emit what the actor has collected, because the network drains.
+
+        The tick has no inputs and needs no `done`.
+        """
 
     def check_effects(self) -> None:
-        """Raise `EffectDenied` if `config` needs what `effects` does not allow. Called before anything is installed."""
+        """Raise `EffectDenied` if `config` needs what `effects` does not allow.
+
+        Called before anything is installed.
+        """
 
     def state_fits(self, setting: str, saved: Any, present: Any) -> bool:
-        """Return whether a state stays right although one of `state_settings` has changed. Both values are plain data."""
+        """Return whether a state stays right although one of `state_settings` has changed.
+
+        Both values are plain data.
+        """
         return bool(saved == present)
 
     def ports(self) -> Mapping[str, In[Any] | Out[Any]]:
-        """Return the ports by name: those of the class. Override it if they depend on `config`, which is set by now."""
+        """Return the ports by name: those of the class.
+
+        Override it if they depend on `config`, which is set by now.
+        """
         return {**ports_of(type(self), In), **ports_of(type(self), Out)}
 
     def infer(self, known: Mapping[str, Schema[Any]]) -> Mapping[str, Schema[Any] | Var]:
@@ -187,9 +207,11 @@ class Actor:
         return {}
 
     def always_emits(self) -> Sequence[str]:
-        """Return the outputs that get exactly one event in each tick that does not fail, except ticks of optional inputs.
+        """Return the outputs that get exactly one event in each tick that does not fail,
+        except ticks of optional inputs.
 
-        Where such branches meet again at an actor that waits with `zip`, a failed tick does not shift the later pairs.
+        Where such branches meet again at an actor that waits with `zip`,
+        a failed tick does not shift the later pairs.
         """
         return ()
 
@@ -258,7 +280,10 @@ def _instance_of(function: FunctionActor[..., Any]) -> Actor:
 
 
 class FunctionActor(Generic[P, R]):
-    """A function that can be added to networks, any number of times. Made by `actor`. It can still be called."""
+    """A function that can be added to networks, any number of times.
+
+    Made by `actor`. It can still be called.
+    """
 
     def __init__(self, function: Callable[P, R], wait: Wait) -> None:
         self._function = function
@@ -284,7 +309,8 @@ def actor(*, wait: Wait) -> Callable[[Callable[P, R]], FunctionActor[P, R]]: ...
 def actor(function: Callable[..., Any] | None = None, /, *, wait: Wait = "zip") -> Any:
     """Make an actor from a function. Its parameters are the inputs, and its result goes to the output `out`.
 
-    A function that is annotated to return None has no output. The types of the ports are those of the annotations.
+    A function that is annotated to return None has no output.
+    The types of the ports are those of the annotations.
 
     >>> @actor
     ... def total(price: float, tax: float) -> float:
@@ -294,7 +320,8 @@ def actor(function: Callable[..., Any] | None = None, /, *, wait: Wait = "zip") 
 
 
     :param wait: when the function is called; see `Actor.wait`. `any` is possible with one parameter
-    :raises WiringError: if the function has no parameters, a parameter or the result has no type, or a parameter has a default
+    :raises WiringError: if the function has no parameters, a parameter or the result has no type, or a
+        parameter has a default
     :raises SchemaMismatch: if a type is not supported
     """
     if function is None:

@@ -26,8 +26,9 @@ _SERVER: Final = re.compile(r"(\[[^\[\]@]+\]|[^\[\]@:]+)(:[0-9]*)?")
 class Effects:
     """What the actors of a network may do outside of the graph. Whatever is not listed is denied.
 
-    Templates ask before each effect, so a network from a file can do only what is listed here. Your own actors can ask, too,
-    with `tick.effects`. This is not a sandbox: Python code that does not ask is not stopped.
+    Templates ask before each effect, so a network from a file can do only what is listed here. Your
+    own actors can ask, too, with `tick.effects`. This is not a sandbox: Python code that does not ask
+    is not stopped.
 
     >>> Effects(http=["api.local:8080"]).check_url("http://api.local/orders")
     Traceback (most recent call last):
@@ -35,13 +36,15 @@ class Effects:
     meshfold.core.errors.EffectDenied: the effect http is not allowed for api.local:80; add it to Effects(http=[...])
 
     :param files: files and folders that may be read and written, with everything in them except `secrets`
-    :param http: servers that may get requests, as `host:port`. The port `*` stands for all. Hosts are compared by name
+    :param http: servers that may get requests, as `host:port`. The port `*` stands for all.
+        Hosts are compared by name
     :param listen: addresses on which a server may listen, in the same form
     :param programs: programs that may be started, by the name or path with which they are started
     :param connect: servers that may be reached by other protocols than HTTP, as `host:port`
     :param devices: devices that may be opened, such as `/dev/video0`, or folders of them
-    :param secrets: files and folders with passwords and keys, and variables of the environment as `$NAME`. Templates use them
-        only to log in. A network can still send each of them to each allowed server, also to one that it runs itself
+    :param secrets: files and folders with passwords and keys, and variables of the environment as `$NAME`.
+        Templates use them only to log in. A network can still send each of them to each allowed server, also
+        to one that it runs itself
     :raises WiringError: if one of these is a single text, or an address is not valid
     """
 
@@ -62,14 +65,17 @@ class Effects:
             if name == "files":
                 given = map(os.path.realpath, given)
             elif name in ("devices", "secrets"):
-                # Their links change when a device is plugged in or a secret is renewed, so they are resolved at each use.
+                # Their links change when a device is plugged in or a secret is renewed,
+                # so they are resolved at each use.
                 given = (path if str(path).startswith("$") else os.path.abspath(path) for path in given)
             object.__setattr__(self, name, tuple(given))
         for address in (*self.http, *self.listen, *self.connect):
             split_address(address)
 
     def check_path(self, path: str | os.PathLike[str]) -> Path:
-        """Return the absolute path without links. To open it, use `open_file` or `open_folder`: a link may appear after this check.
+        """Return the absolute path without links.
+
+        To open it, use `open_file` or `open_folder`: a link may appear after this check.
 
         :raises EffectDenied: if that is not within `files`, or is within `secrets`
         """
@@ -87,14 +93,16 @@ class Effects:
         """Open a regular file to read it.
 
         :raises EffectDenied: as `check_path`
-        :raises OSError: if it cannot be opened, is of another kind, or a link has appeared in its path since the check
+        :raises OSError: if it cannot be opened, is of another kind,
+            or a link has appeared in its path since the check
         """
         return open_to_read(self.check_path(path))
 
     def read_config(self, path: str | os.PathLike[str]) -> bytes:
         """Return the content of a file that is a part of an actor's settings. Raises as `open_file`.
 
-        A gateway restarts its actors when such a file changes, and saves it with the version of its own file that it has accepted.
+        A gateway restarts its actors when such a file changes, and saves it with the version of its own file
+        that it has accepted.
         """
         with self.open_file(path) as file:
             return file.read()
@@ -126,7 +134,8 @@ class Effects:
         return [os.path.realpath(allowed) for allowed in self.secrets if not str(allowed).startswith("$")]
 
     def reveal(self, secret: Mapping[Any, str]) -> str:
-        """Return the secret that `{"$file": path}` or `{"$env": name}` refers to, without a final line break. It is read each time.
+        """Return the secret that `{"$file": path}` or `{"$env": name}` refers to, without a final line break.
+        It is read each time.
 
         :raises EffectDenied: if it is not within `secrets`
         :raises WiringError: if the reference has another form, or the secret cannot be read
@@ -189,7 +198,8 @@ class Effects:
     def check(self, effect: str, target: str) -> None:
         """Check a target of `files`, `devices`, `connect`, `listen` or `secrets`. A variable is `$NAME`.
 
-        :raises EffectDenied: if it is not allowed, is a folder of `files` with secrets in it, or the effect is another one
+        :raises EffectDenied: if it is not allowed, is a folder of `files` with secrets in it,
+            or the effect is another one
         :raises WiringError: if an address is not `host:port`
         """
         checks = {

@@ -76,8 +76,9 @@ class LoadOptions(TypedDict, total=False):
 class Network(Closing):
     """Actors and the connections between their ports. A context manager. Any thread may use it.
 
-    Add and connect the actors, then call `start`. Each port is a route of the graph: its owner is the network, its family the
-    actor, and its stream the port. All edits also work while the network runs, but not from its own actors or from observers.
+    Add and connect the actors, then call `start`. Each port is a route of the graph: its owner is the
+    network, its family the actor, and its stream the port. All edits also work while the network runs, but
+    not from its own actors or from observers.
 
     >>> @actor
     ... def double(value: int) -> int:
@@ -92,8 +93,9 @@ class Network(Closing):
     20
 
     :param name: the name in addresses and listings
-    :param store: keeps states and waiting events, so that a network of this name continues with them after a crash. A tick
-        runs when its inputs are on disk, and its results are sent when they are on disk together with its state
+    :param store: keeps states and waiting events, so that a network of this name continues with them after a
+        crash. A tick runs when its inputs are on disk, and its results are sent when they are on disk
+        together with its state
     :param effects: the files and hosts that templates may use. None: none
     :param placement: decides which actors run here. None: all
     :param report_ticks: `events` also has each tick, with the ids of its events. This makes ticks slower
@@ -139,11 +141,15 @@ class Network(Closing):
         effects: Effects | None = None,
         placement: Placement | None = None,
     ) -> Self:
-        """Return a new network on the graph of the first one. It has a copy of each network as a subgraph with its name.
+        """Return a new network on the graph of the first one.
 
-        :param connections: pairs of ports with these names in front, such as `("left.scale.out", "right.numbers")`
+        It has a copy of each network as a subgraph with its name.
+
+        :param connections: pairs of ports with these names in front, such as
+            `("left.scale.out", "right.numbers")`
         :param name: the name of the result. None: the names of the networks, joined by `-`
-        :raises WiringError: if two networks have the same name, or a connection names a port that does not exist
+        :raises WiringError: if two networks have the same name,
+            or a connection names a port that does not exist
         :raises SchemaMismatch: if the types of two connected ports differ
         """
         name = name or "-".join(part.name for part in (first, *others))
@@ -158,16 +164,21 @@ class Network(Closing):
 
     @classmethod
     def load(cls, path: str | Path, **options: Unpack[LoadOptions]) -> Self:
-        """Return the network of a file, not yet started. The file is JSON if its name ends with `.json`, else TOML.
+        """Return the network of a file, not yet started.
 
-        A file contains no code and imports none. Errors name the line or the path in the file, and nothing is installed.
+        The file is JSON if its name ends with `.json`, else TOML.
+
+        A file contains no code and imports none. Errors name the line or the path in the file,
+        and nothing is installed.
 
         :param graph: the graph to run in. None: a new one
         :param actors: your own actors, by the names that `use` has in the file. They win over templates
         :param packs: where templates such as `vision@2/resize` are found
         :param store: as for `Network`, like `effects` and `placement`
-        :raises WiringError: if the file cannot be read, has more than 64 MiB or 64 levels, or has an unknown version, key or name
-        :raises SchemaMismatch, EncodeError: if the types of a connection differ, or an initial event does not fit
+        :raises WiringError: if the file cannot be read, has more than 64 MiB or 64 levels, or has an unknown
+            version, key or name
+        :raises SchemaMismatch, EncodeError: if the types of a connection differ,
+            or an initial event does not fit
         :raises PackRefused: if the pack of a template cannot be used
         """
         from meshfold_core.actors.files.document import read_network
@@ -177,11 +188,14 @@ class Network(Closing):
 
     @classmethod
     def from_reflow(cls, text: str | bytes, *, partial: bool = False, **options: Unpack[LoadOptions]) -> Self:
-        """Return the network for a graph that reflow has exported as JSON. `import_report` lists every change.
+        """Return the network for a graph that reflow has exported as JSON.
+        `import_report` lists every change.
 
-        :param partial: use placeholders for components without an equivalent, and leave out what else has none
+        :param partial: use placeholders for components without an equivalent,
+            and leave out what else has none
         :param options: as for `load`, with the same errors. The keys of `actors` are ids of components
-        :raises WiringError: if the text is not an export, or something has no equivalent. The field `refused` lists all of that
+        :raises WiringError: if the text is not an export, or something has no equivalent.
+            The field `refused` lists all of that
         """
         from meshfold_core.actors.reflow.importer import Importer
 
@@ -191,11 +205,14 @@ class Network(Closing):
         return net
 
     def save(self, path: str | Path) -> None:
-        """Write what was declared to a file for `load`. The file is replaced atomically, and is on disk on return.
+        """Write what was declared to a file for `load`.
+
+        The file is replaced atomically, and is on disk on return.
 
         Of your own actors it has the names and settings. It has no states.
 
-        :raises WiringError: if a setting is not plain data, different actors have the same `use`, or the file cannot be written
+        :raises WiringError: if a setting is not plain data, different actors have the same `use`,
+            or the file cannot be written
         """
         from meshfold_core.actors.files.document import write_network
         from meshfold_core.actors.files.syntax import syntax_of, write_file
@@ -239,21 +256,24 @@ class Network(Closing):
     def add(self, name: str, actor: Addable, **options: Unpack[ActorOptions]) -> None:
         """Add an actor.
 
-        :param actor: an instance, which must not be part of a network yet; or a class, function or template, which can be used
-            many times; or a network, which is copied as a subgraph with actors and states of its own
-        :param config: the settings of the actor, checked against its class `Config`; or the parameters of a subgraph
-        :param run: where its ticks run. `inline` (the default): in the thread that publishes. `thread`, `process`, or `loop`
-            (the default for coroutines): elsewhere, with a queue at each input
+        :param actor: an instance, which must not be part of a network yet; or a class, function or
+            template, which can be used many times; or a network, which is copied as a subgraph with actors
+            and states of its own
+        :param config: the settings of the actor, checked against its class `Config`;
+            or the parameters of a subgraph
+        :param run: where its ticks run. `inline` (the default): in the thread that publishes.
+            `thread`, `process`, or `loop` (the default for coroutines): elsewhere, with a queue at each input
         :param workers: the number of threads or processes. Emitted values keep the order of the inputs
         :param parallel: how many ticks run at once in a loop. Emitted values keep the order of the inputs
-        :param deadline: the time after which a tick has failed, including waits for credit. Its process is killed, its task
-            cancelled, or its thread abandoned
-        :param on_failure: what happens after a tick has failed. For a subgraph: for its actors that have no policy
+        :param deadline: the time after which a tick has failed, including waits for credit.
+            Its process is killed, its task cancelled, or its thread abandoned
+        :param on_failure: what happens after a tick has failed. For a subgraph:
+            for its actors that have no policy
         :param on: the node that runs it, if the network has a placement
         :param types: a type or schema for generic ports, by their names
         :param use: what a file calls the actor. None: the name of its template, class or function
-        :raises WiringError: if the name is taken or not valid, the instance was already added, or an option, a setting or the
-            state is not valid; nothing was added
+        :raises WiringError: if the name is taken or not valid, the instance was already added, or an option,
+            a setting or the state is not valid; nothing was added
         :raises SchemaMismatch: if one of `types` does not fit its port
         """
         self._declare(Design.add, name, self._use(actor, options))
@@ -261,22 +281,26 @@ class Network(Closing):
     def connect(
         self, source: str, sink: str, *, flow: FlowPolicy | None = None, durable: bool = False
     ) -> None:
-        """Connect an output to an input, such as `first.out` to `second.value`. Every connection gets all events, in order.
+        """Connect an output to an input, such as `first.out` to `second.value`.
+
+        Every connection gets all events, in order.
 
         By default nothing is lost: when the input is full, the sender waits.
 
-        :param flow: makes the connection lossy. With `backpressure="isolate"`, events that find the input full are dropped.
-            With an `overflow` rule that drops, it has a queue of its own. Drops are counted
-        :param durable: events wait in the store of the network, so the sender waits only for the disk. Between nodes,
-            they wait at the broker
-        :raises WiringError: if there is no such output or input, if the two are already connected, or if the connection would
-            close a cycle in which all actors run inline or no connection is lossy or durable
+        :param flow: makes the connection lossy. With `backpressure="isolate"`, events that find the input
+            full are dropped. With an `overflow` rule that drops, it has a queue of its own. Drops are counted
+        :param durable: events wait in the store of the network, so the sender waits only for the disk.
+            Between nodes, they wait at the broker
+        :raises WiringError: if there is no such output or input, if the two are already connected, or if the
+            connection would close a cycle in which all actors run inline or no connection is lossy or durable
         :raises SchemaMismatch: if the types of the two ports differ
         """
         self._declare(Design.connect, ConnectionSpec(source=source, sink=sink, flow=flow, durable=durable))
 
     def expose(self, name: str, port: str) -> None:
-        """Give a port a name of its own. `publish`, `connect` and `route` accept it, and a subgraph `x` has it as `x.name`.
+        """Give a port a name of its own.
+
+        `publish`, `connect` and `route` accept it, and a subgraph `x` has it as `x.name`.
 
         :raises WiringError: if there is no such port, or the name is taken or contains `.` or `/`
         """
@@ -298,7 +322,9 @@ class Network(Closing):
         self._declare(Design.group, name, tuple(actors))
 
     def note(self, about: str, text: str) -> None:
-        """Set the note that diagrams show for an actor, a group, or with `""` the network. An empty text removes it.
+        """Set the note that diagrams show for an actor, a group, or with `""` the network.
+
+        An empty text removes it.
 
         :raises WiringError: if there is no such actor or group
         """
@@ -318,7 +344,9 @@ class Network(Closing):
             self._design.disconnect(source, sink)
 
     def remove(self, name: str) -> None:
-        """Remove an actor with its state, connections and exposed names. Events that wait in it are reported as `dropped`.
+        """Remove an actor with its state, connections and exposed names.
+
+        Events that wait in it are reported as `dropped`.
 
         :raises WiringError: if there is no such actor, or events wait in one of its durable connections
         """
@@ -328,8 +356,8 @@ class Network(Closing):
     def rename(self, name: str, to: str) -> None:
         """Rename an actor. It keeps its state, its events and its connections. Its ports get new routes.
 
-        :raises WiringError: if there is no such actor, the new name is taken or not valid, or events wait in one of its
-            durable connections
+        :raises WiringError: if there is no such actor, the new name is taken or not valid, or events wait in
+            one of its durable connections
         """
         with self.edit():
             self._design.rename(name, to)
@@ -337,11 +365,13 @@ class Network(Closing):
     def replace(self, name: str, actor: Addable, **options: Unpack[ActorOptions]) -> None:
         """Put another actor in the place of one, between two ticks. No event is lost or repeated.
 
-        It gets the connections, the events that wait, the pools, and the fields of the state that have the same name.
+        It gets the connections, the events that wait, the pools,
+        and the fields of the state that have the same name.
 
-        :param options: as for `add`. Where and how the actor runs stays as it was, unless it is given. `config` does not
-        :raises WiringError: as for `add`; if it lacks a port that is in use; or if events wait, and it has other inputs or
-            another rule of waiting. The old actor continues
+        :param options: as for `add`. Where and how the actor runs stays as it was, unless it is given.
+            `config` does not
+        :raises WiringError: as for `add`; if it lacks a port that is in use;
+            or if events wait, and it has other inputs or another rule of waiting. The old actor continues
         :raises SchemaMismatch: if a port has another type than before
         """
         with self.edit():
@@ -361,13 +391,15 @@ class Network(Closing):
 
     @contextlib.contextmanager
     def edit(self) -> Generator[None]:
-        """Apply the changes of a `with` block together at its end, or not at all if one of them or the block raises.
+        """Apply the changes of a `with` block together at its end,
+        or not at all if one of them or the block raises.
 
-        No event sees only some of them. Ticks of actors that leave get 30 s to end, and are repeated after that.
+        No event sees only some of them. Ticks of actors that leave get 30 s to end,
+        and are repeated after that.
 
         :raises WiringError: in an observer or an actor of this network
-        :raises Exception: at the end of the block, the errors of `start`; the network runs as before. If a replaced
-            actor cannot start again, the network stops and keeps its events
+        :raises Exception: at the end of the block, the errors of `start`; the network runs as before.
+            If a replaced actor cannot start again, the network stops and keeps its events
         """
         self._runtime.require_outside()
         with self._lock:
@@ -392,12 +424,14 @@ class Network(Closing):
     # Run
 
     def start(self) -> None:
-        """Start all actors or none, then deliver the events that wait. Does nothing if the network is running.
+        """Start all actors or none, then deliver the events that wait.
+
+        Does nothing if the network is running.
 
         An actor that ran before continues with its state and its events.
 
-        :raises WiringError: if the actors are part of a cycle through other operators, another network has the same name, a
-            durable connection has no store, or a process cannot start
+        :raises WiringError: if the actors are part of a cycle through other operators, another network has
+            the same name, a durable connection has no store, or a process cannot start
         :raises SchemaMismatch: if the type that a generic actor emits does not fit its reader
         :raises StoreDamaged: if a stored state cannot be read
         :raises Exception: what the method `start` of an actor or the placement raised
@@ -413,16 +447,19 @@ class Network(Closing):
                     raise
 
     def publish(self, port: str, value: Any) -> None:
-        """Publish a value on an input. While the network is stopped, the value is kept. Each input gets its values in order.
+        """Publish a value on an input.
 
-        Waits while the input is full, except in observers and in actors of this network, whose values are kept instead.
-        Values that are published before an actor first runs are its initial events. With a store, or in a
-        consumer, they are left out if the last run had the same ones for this input.
-        Other values are on disk after `sync`.
+        While the network is stopped, the value is kept. Each input gets its values in order.
+
+        Waits while the input is full, except in observers and in actors of this network, whose values are
+        kept instead. Values that are published before an actor first runs are its initial events. With a
+        store, or in a consumer, they are left out if the last run had the same ones for this input. Other
+        values are on disk after `sync`.
 
         :param port: the actor and its input, such as `first.value`, or an exposed name
         :raises EncodeError: if the value does not fit the type of the input; nothing was published
-        :raises WiringError: if there is no such input, it runs on another node, or an actor calls this while the input starts
+        :raises WiringError: if there is no such input, it runs on another node,
+            or an actor calls this while the input starts
         :raises QueueFull: if 1,048,576 values are kept
         """
         slot = (self._slots.get(port) if type(port) is str else None) or self._slot(port)
@@ -437,7 +474,8 @@ class Network(Closing):
     def sync(self) -> None:
         """Wait until all values that were published and all complete ticks are on disk.
 
-        :raises WiringError: if the network has no store or does not run, or in an observer or one of its actors
+        :raises WiringError: if the network has no store or does not run,
+            or in an observer or one of its actors
         :raises StoreUnavailable: if the store cannot be written
         """
         self._runtime.require_outside()
@@ -449,9 +487,12 @@ class Network(Closing):
             self._runtime.store.commit()
 
     def drain(self, timeout: Duration = TIMEOUT_S) -> bool:
-        """Wait until all events that can be processed are, and let actors emit what they have collected. The network runs on.
+        """Wait until all events that can be processed are, and let actors emit what they have collected.
 
-        Return False after `timeout` seconds, or if a failure has stopped an actor. Events without a partner stay.
+        The network runs on.
+
+        Return False after `timeout` seconds, or if a failure has stopped an actor.
+        Events without a partner stay.
 
         :raises WiringError: in an observer or an actor of this network
         :raises StoreUnavailable: if the store cannot be written
@@ -465,7 +506,8 @@ class Network(Closing):
         """Stop the network. `start` continues with all states and all events that wait. Idempotent.
 
         :param drain: first stop the sources and `drain`
-        :param timeout: seconds for that and for the ticks that run. Those that take longer are repeated after the next start
+        :param timeout: seconds for that and for the ticks that run.
+            Those that take longer are repeated after the next start
         :raises WiringError: in an observer or an actor of this network
         :raises StoreUnavailable: if the store cannot be written; the network has stopped
         """
@@ -481,7 +523,9 @@ class Network(Closing):
                     self._runtime.stop(max(end - time.monotonic(), min(timeout, 1.0)))
 
     def serve(self, *, timeout: Duration = TIMEOUT_S) -> None:
-        """Start the network, and wait for SIGTERM, Ctrl-C or `close`. Then drain and stop. Raises the errors of both.
+        """Start the network, and wait for SIGTERM, Ctrl-C or `close`.
+
+        Then drain and stop. Raises the errors of both.
 
         :param timeout: as for `close`. A second signal does what it did before this call
         :raises WiringError: outside of the main thread, which alone gets signals
@@ -501,7 +545,9 @@ class Network(Closing):
         self.close(drain=True, timeout=timeout)
 
     def redrive(self, name: str, *, discard: bool = False) -> int:
-        """Repeat the dead letters of an actor or a subgraph, oldest first and with the same tick ids. Return their number.
+        """Repeat the dead letters of an actor or a subgraph, oldest first and with the same tick ids.
+
+        Return their number.
 
         :param discard: delete them instead
         :raises WiringError: if no such actor runs here
@@ -528,7 +574,8 @@ class Network(Closing):
         return topology.route(topology.find(port))
 
     def check(self) -> list[str]:
-        """Return warnings: inputs that get no events, orphans, states that can grow without a bound, half-placed connections.
+        """Return warnings: inputs that get no events, orphans, states that can grow without a bound,
+        half-placed connections.
 
         Cycles and wrong types are not among them, because `connect` refuses those.
 
@@ -538,7 +585,9 @@ class Network(Closing):
         return list(warnings(self._design.topology))
 
     def diagram(self, kind: Literal["mermaid", "svg", "text"] = "mermaid", *, expand: bool = False) -> str:
-        """Draw the actors with their ports, connections, nodes, groups and notes. Of a large network, the first 500.
+        """Draw the actors with their ports, connections, nodes, groups and notes.
+
+        Of a large network, the first 500.
 
         :param expand: show the actors inside subgraphs, instead of one box for each subgraph
         :raises WiringError: for an unknown `kind`
@@ -595,7 +644,8 @@ class Network(Closing):
         return [*self._design.topology.connections.values()]
 
     def events(self, timeout: Duration | None = None) -> Iterator[NetworkEvent]:
-        """Iterate over what the network reports: that it started or stopped, each failure, and what followed from it.
+        """Iterate over what the network reports: that it started or stopped, each failure,
+        and what followed from it.
 
         With `report_ticks`, it also reports each tick.
 

@@ -1,4 +1,7 @@
-"""Finds undeclared ports in the source of an actor when its class is defined. Ticks check what is not certain here."""
+"""Finds undeclared ports in the source of an actor when its class is defined.
+
+Ticks check what is not certain here.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,8 @@ __all__ = ("check_port_uses",)
 def check_port_uses(cls: type, methods: Iterable[str]) -> None:
     """Raise `WiringError` if one of these methods of the class names a port that it does not have.
 
-    A class without inputs or without outputs may be a base that leaves them to its subclasses, so that side is not checked.
+    A class without inputs or without outputs may be a base that leaves them to its subclasses,
+    so that side is not checked.
     """
     declared = {"input": [*ports_of(cls, In)], "output": [*ports_of(cls, Out)]}
     for method in map(vars(cls).get, methods):

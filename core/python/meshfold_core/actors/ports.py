@@ -34,7 +34,8 @@ P = TypeVar("P", bound="In[Any] | Out[Any]")
 PORTS_MAX: Final = 64
 #: How many events may wait at an input, unless it is declared with another capacity.
 CAPACITY_EVENTS: Final = 256
-#: The same for numbers. They need little memory, and their ticks are often so short that switching threads matters.
+#: The same for numbers. They need little memory, and their ticks are often so short that switching
+#: threads matters.
 _CAPACITY_NUMBERS: Final = 1024
 
 
@@ -42,7 +43,8 @@ _CAPACITY_NUMBERS: Final = 1024
 class Var:
     """The type of a generic port. Ports of one actor whose variables have the same name have the same schema.
 
-    The schema comes from the connections, from `Network.add(types=...)`, from `Actor.infer`, or else from the default.
+    The schema comes from the connections, from `Network.add(types=...)`, from `Actor.infer`,
+    or else from the default.
 
     :param kinds: the kinds of schemas that are allowed, such as `("int", "float")`. Empty: all
     :param default: a type or a schema
@@ -71,7 +73,9 @@ def schema_of(of: Any) -> Schema[Any]:
 
 
 class In(Generic[T]):
-    """An input of an actor. Declare it in the class of the actor. It has the name of the attribute, without a final `_`.
+    """An input of an actor.
+
+    Declare it in the class of the actor. It has the name of the attribute, without a final `_`.
 
     :param of: the type of the values: any type that `Schema.of` accepts, a `Schema`, or a `Var`
     :param capacity: how many events may wait here, for other inputs or for the actor. Then producers wait.
@@ -102,7 +106,9 @@ class In(Generic[T]):
 
 
 class Out(Generic[T]):
-    """An output of an actor. Declare it in the class of the actor. It has the name of the attribute, without a final `_`.
+    """An output of an actor.
+
+    Declare it in the class of the actor. It has the name of the attribute, without a final `_`.
 
     :param of: the type of the values: any type that `Schema.of` accepts, a `Schema`, or a `Var`
     :param collapse: send only the last value that a tick emits here

@@ -43,9 +43,9 @@ _RETRYING: Final = "retrying"
 class NetworkEvent(msgspec.Struct, frozen=True, kw_only=True):
     """Something that happened in a network. Read them with `Network.events`.
 
-    :param kind: `started` or `stopped` for the network. `tick` for each attempt to run one, if the network has `report_ticks`.
-        `failed` for a tick, and then what its policy did: `retried`,
-        `restarted`, `dead_letter` or `stopped`. `abandoned`: a thread did not end its tick in time. `full`: somebody waits
+    :param kind: `started` or `stopped` for the network. `tick` for each attempt to run one, if the network
+        has `report_ticks`. `failed` for a tick, and then what its policy did: `retried`, `restarted`,
+        `dead_letter` or `stopped`. `abandoned`: a thread did not end its tick in time. `full`: somebody waits
         for credit. `dropped`: an edit has removed events that waited
     :param actor: the actor. Empty if it is about the whole network
     :param port: the port that is full
@@ -113,7 +113,10 @@ def clear_retry(problems: Problems) -> None:
 
 
 class Reports:
-    """The debug route of a network, and the queue behind `Network.events`. Reporting never waits and never raises."""
+    """The debug route of a network, and the queue behind `Network.events`.
+
+    Reporting never waits and never raises.
+    """
 
     def __init__(self, graph: Kernel, network: str, *, ticks: bool = False) -> None:
         #: whether each tick is reported

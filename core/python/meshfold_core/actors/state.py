@@ -1,4 +1,7 @@
-"""What an actor remembers: its state and its pools. A tick changes a copy, so a committed `Memory` never changes."""
+"""What an actor remembers: its state and its pools.
+
+A tick changes a copy, so a committed `Memory` never changes.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +78,9 @@ class Memory:
             ) from None
 
     def taking(self, earlier: Memory) -> Memory:
-        """Return the pools of an earlier actor, and this state with the values of its fields of the same name."""
+        """Return the pools of an earlier actor, and this state with the values of its fields of
+        the same name.
+        """
         if type(earlier.state) is type(self.state):
             return earlier
         state = copy_of(self.state)
@@ -86,7 +91,9 @@ class Memory:
 
 
 class Pool(MutableMapping[Any, Any]):
-    """A bounded mapping that is part of the state of an actor. Made by `Tick.pool`. Keys keep the order they were added in.
+    """A bounded mapping that is part of the state of an actor.
+
+    Made by `Tick.pool`. Keys keep the order they were added in.
 
     :raises QueueFull: when a key is added to a pool that is full
     """
@@ -118,7 +125,10 @@ class Pool(MutableMapping[Any, Any]):
         del self._entries[key]
 
     def pop(self, key: Any, default: Any = _ABSENT) -> Any:
-        """Remove a key and return its value, or else the default. Without one, a missing key raises `KeyError`."""
+        """Remove a key and return its value, or else the default.
+
+        Without one, a missing key raises `KeyError`.
+        """
         if key not in self._entries and default is not _ABSENT:
             return default
         value = self._entries.pop(key)

@@ -48,8 +48,9 @@ class Ending:
 class Tick(TickBase, Generic[S]):
     """One call of an actor. It is passed to `Actor.run`. `tick[port]` is the value of an input.
 
-    What a tick does takes effect together when `run` returns: the emitted values are sent in order, the state is kept, and
-    the inputs are acknowledged. If the tick fails, nothing is emitted and the state is that of before.
+    What a tick does takes effect together when `run` returns: the emitted values are sent in order, the
+    state is kept, and the inputs are acknowledged. If the tick fails, nothing is emitted and the state is
+    that of before.
     """
 
     __slots__ = ()
@@ -60,7 +61,8 @@ class Tick(TickBase, Generic[S]):
         That may wait for another node, so the actor should run in a thread.
 
         :raises PayloadGone: if the payload is no longer there, or its route no longer retains the event
-        :raises WiringError: as `tick[port]` does, and for a lazy payload in a process. See also `Payloads.open`
+        :raises WiringError: as `tick[port]` does, and for a lazy payload in a process.
+            See also `Payloads.open`
         """
         value: T = self._step.fetch(self.event(port))
         return value
@@ -69,7 +71,9 @@ class Tick(TickBase, Generic[S]):
 
     @property
     def state(self) -> S:
-        """The state of the actor, an instance of its class `State`. Changes are kept if the tick does not fail.
+        """The state of the actor, an instance of its class `State`.
+
+        Changes are kept if the tick does not fail.
 
         :raises WiringError: if the tick has ended
         """
@@ -82,7 +86,8 @@ class Tick(TickBase, Generic[S]):
         """Return a mapping that is part of the state. The first use of a name makes an empty one.
 
         :param items_max: the most entries. Adding another one raises `QueueFull`
-        :raises WiringError: if the tick has ended, the actor has 64 other pools, or several of its ticks run at once
+        :raises WiringError: if the tick has ended, the actor has 64 other pools,
+            or several of its ticks run at once
         """
         step = self._step
         if self._over:
@@ -116,10 +121,12 @@ class Tick(TickBase, Generic[S]):
 
     @property
     def problems(self) -> Problems:
-        """Where the actor reports what is wrong with it, for `meshfold status`. The object may be kept beyond the tick.
+        """Where the actor reports what is wrong with it, for `meshfold status`.
 
-        A report holds even if the tick fails, and is cleared when the actor is removed or replaced. Reports in a process
-        take effect when a tick ends.
+        The object may be kept beyond the tick.
+
+        A report holds even if the tick fails, and is cleared when the actor is removed or replaced.
+        Reports in a process take effect when a tick ends.
         """
         return self._step.problems
 
@@ -130,11 +137,16 @@ class Tick(TickBase, Generic[S]):
 
     @property
     def stopping(self) -> bool:
-        """Whether the actor is about to stop or be replaced. A tick that runs for a long time should then end."""
+        """Whether the actor is about to stop or be replaced.
+
+        A tick that runs for a long time should then end.
+        """
         return self._step.is_stopping()
 
     def wake_after(self, seconds: Duration | None) -> None:
-        """Let `Actor.on_timer` be called, so long after this tick is complete. An actor has one timer, which this replaces.
+        """Let `Actor.on_timer` be called, so long after this tick is complete.
+
+        An actor has one timer, which this replaces.
 
         :param seconds: by the graph's clock. None: clear the timer
         :raises WiringError: if the actor has no `on_timer`, the time is negative, or the tick has ended
@@ -150,8 +162,9 @@ class Tick(TickBase, Generic[S]):
     ) -> None:
         """Send a value now, before those that the tick emits. Without credit, wait while other threads run.
 
-        The value stays sent if the tick fails. If the tick is repeated, the values that it had already sent get the taint
-        DELIVERY_DUPLICATED. Inline actors and `start` cannot wait, so there this is `emit`. It raises the same errors.
+        The value stays sent if the tick fails. If the tick is repeated, the values that it had already sent
+        get the taint DELIVERY_DUPLICATED. Inline actors and `start` cannot wait, so there this is `emit`. It
+        raises the same errors.
 
         :param timeout: the longest wait, in seconds. None: no limit
         :raises WouldBlock: if there was no credit in that time; nothing was sent
@@ -177,7 +190,10 @@ class Tick(TickBase, Generic[S]):
         key: str | None = None,
         timeout: Duration | None = None,  # noqa: ASYNC109 - the same parameters and errors as `send`
     ) -> None:
-        """Send a value like `send`, and wait without blocking the event loop. If it is cancelled, nothing was sent."""
+        """Send a value like `send`, and wait without blocking the event loop.
+
+        If it is cancelled, nothing was sent.
+        """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")
         import asyncio
 
@@ -200,11 +216,14 @@ class Tick(TickBase, Generic[S]):
     def open(
         self, port: Out[ByteStream] | str, *, content_type: str | None = None, timeout: Duration = TIMEOUT_S
     ) -> StreamWriter:
-        """Begin a byte stream on an output. End it during this tick, best with `with`. A repeated tick writes a new stream.
+        """Begin a byte stream on an output.
+
+        End it during this tick, best with `with`. A repeated tick writes a new stream.
 
         :param content_type: a media type for the readers, such as `image/png`
         :param timeout: how long each frame waits for credit, in seconds
-        :raises WiringError: if the output does not have the type `ByteStream`, in `start`, or if the tick has ended
+        :raises WiringError: if the output does not have the type `ByteStream`, in `start`,
+            or if the tick has ended
         :raises QueueFull: if the tick has 64 open streams
         """
         timeout = to_seconds(timeout, "timeout")
@@ -215,8 +234,8 @@ class Tick(TickBase, Generic[S]):
     def sender(self, port: Out[T] | str) -> Sender[T]:
         """Return an object that sends on an output after this tick, from any thread, until the actor stops.
 
-        It is for sources that have a thread or a callback of their own. Ask for it in `start`. That method itself should
-        use `emit`, because no credit comes back until it has returned.
+        It is for sources that have a thread or a callback of their own. Ask for it in `start`.
+        That method itself should use `emit`, because no credit comes back until it has returned.
 
         :raises WiringError: if there is no such output, or the actor has no `start` or runs in a process
         """
@@ -241,7 +260,10 @@ class Tick(TickBase, Generic[S]):
         return ending
 
     def end(self, error: BaseException | None) -> Ending | None:
-        """Called by the network when the actor's method has returned or raised. Return None if the tick is simply done."""
+        """Called by the network when the actor's method has returned or raised.
+
+        Return None if the tick is simply done.
+        """
         if self._over and error is None and self._extras is None and not self._step.stored:
             return None
         ending: Ending = self._extras or Ending()
@@ -282,7 +304,8 @@ class Sender(Generic[T]):
         """Send a value. Without credit, wait for at most `timeout` seconds (None: no limit).
 
         :raises EncodeError: if the value does not fit the type of the output
-        :raises WouldBlock: if there was no credit in that time, or at once inside an observer; nothing was sent
+        :raises WouldBlock: if there was no credit in that time, or at once inside an observer;
+            nothing was sent
         :raises WiringError: if the actor has stopped
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")

@@ -17,7 +17,9 @@ _OBSERVE_A_ROUTE: Final = (
 
 
 def is_async(function: Callable[..., Any]) -> bool:
-    """Return whether a function is an `async def`, an object with an `async def __call__`, or a `partial` of these."""
+    """Return whether a function is an `async def`, an object with an `async def __call__`,
+    or a `partial` of these.
+    """
     while isinstance(function, partial):
         function = function.func
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
@@ -34,7 +36,9 @@ def refuse_async(function: Callable[..., Any], user: str = "a pipeline", fix: st
 
 
 def require_plain(user: str, *functions: object) -> None:
-    """Raise `WiringError` if one of the arguments is an async function. Those that are no functions are left out.
+    """Raise `WiringError` if one of the arguments is an async function.
+
+    Those that are no functions are left out.
 
     :param user: what would call them, for the error message
     """

@@ -17,7 +17,8 @@ KINDS_MAX: Final = 16
 #: Characters of a message or of one frame, and of a whole traceback.
 PART_CHARS_MAX: Final = 600
 TRACEBACK_CHARS_MAX: Final = 6000
-#: Seconds after which a kind gets the text of a newer exception. Formatting each one would slow a failing program down.
+#: Seconds after which a kind gets the text of a newer exception.
+#: Formatting each one would slow a failing program down.
 SAMPLE_S: Final = 1.0
 
 #: Returns a text without secrets.

@@ -1,6 +1,7 @@
 """Iterators over items that other threads produce, for `async for` and `for`.
 
-Leaving a loop, a timeout or a cancellation ends only the wait. No item is lost, and a later loop or call continues.
+Leaving a loop, a timeout or a cancellation ends only the wait.
+No item is lost, and a later loop or call continues.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ class Wake:
     """Wakes tasks that wait for a condition. May be called from any thread, signal handler or finalizer."""
 
     def __init__(self) -> None:
-        # Each step is one atomic dict operation, so no lock is needed that a signal handler or finalizer could find held.
+        # Each step is one atomic dict operation, so no lock is needed that a signal handler or finalizer
+        # could find held.
         self._waiting: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
 
     def __call__(self) -> None:
@@ -41,7 +43,9 @@ class Wake:
                     loop.call_soon_threadsafe(event.set)
 
     async def until(self, look: Callable[[], T | None]) -> T:
-        """Call `look` until it returns something other than None, each time after this object was called. Return the result.
+        """Call `look` until it returns something other than None, each time after this object was called.
+
+        Return the result.
 
         If the call is cancelled, nothing was taken.
         """
@@ -60,10 +64,13 @@ class Wake:
 
 
 class Blocking(Iterator[T]):
-    """An iterator that blocks its thread until an item is available. It ends after the timeout, or at the end of the items.
+    """An iterator that blocks its thread until an item is available.
+
+    It ends after the timeout, or at the end of the items.
 
     :param poll: takes the next item
-    :param wait: sleeps until an item may be available, at most the given number of seconds (None: without limit)
+    :param wait: sleeps until an item may be available, at most the given number of seconds (None:
+        without limit)
     :param timeout: seconds without an item. None: no limit
     """
 
@@ -96,8 +103,8 @@ class Blocking(Iterator[T]):
 class Stream(Closing, Generic[T]):
     """The events of a route or the results of a pipeline, in order. Made by the methods `stream`.
 
-    Read it with `async for`, or outside an event loop with `for`. It is closed when nothing refers to it any more.
-    Any number of loops, tasks and threads may read it at the same time. Each item goes to one of them.
+    Read it with `async for`, or outside an event loop with `for`. It is closed when nothing refers to it any
+    more. Any number of loops, tasks and threads may read it at the same time. Each item goes to one of them.
     """
 
     wake: Wake

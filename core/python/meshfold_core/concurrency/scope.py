@@ -1,21 +1,26 @@
-"""`Scope`: the owner of tasks, callbacks and cleanups. It is structured concurrency, as in the nurseries of trio.
+"""`Scope`: the owner of tasks, callbacks and cleanups.
+
+It is structured concurrency, as in the nurseries of trio.
 
 Nouns
-- A **scope** belongs to one part of a program. It holds tasks, cleanups and child scopes, in the order in which they were added.
+- A **scope** belongs to one part of a program. It holds tasks, cleanups and child scopes, in the order in
+  which they were added.
 - An **expected error** is a `MeshfoldError` or an `OSError`. Its cause is outside the program, and can pass.
 - A **problem** is a line that says what is wrong now. A scope reports it to a `ProblemSink`.
-- A **failure** is an error that nothing has handled. It goes to the **supervisor**: the nearest scope with `on_failure`.
+- A **failure** is an error that nothing has handled. It goes to the **supervisor**:
+  the nearest scope with `on_failure`.
 
 Verbs
 - `spawn` runs a task, and `call_soon` and its relatives run a callback. Each of their errors is a failure.
-- `attempt` does something once, `retrying` until it succeeds, `every` regularly, and `when` each time an event is set. An
-  expected error is a problem until the next success. Any other error is a failure.
+- `attempt` does something once, `retrying` until it succeeds, `every` regularly, and `when` each time an
+  event is set. An expected error is a problem until the next success. Any other error is a failure.
 - `isolate` runs a task on what another process has sent. None of its errors is a failure.
 - `defer` adds a cleanup, and `child` a scope. `close` ends everything.
 
 Invariants
 - No error is lost. It is raised to a caller, reported as a problem, or logged. A failure is always logged.
-- Everything ends in the reverse order in which it was added. Tasks that follow each other are cancelled together.
+- Everything ends in the reverse order in which it was added.
+  Tasks that follow each other are cancelled together.
 - Each cleanup runs exactly once, also if another one raises, or if the caller of `close` is cancelled.
 - A closed scope has no task, runs no callback, and has no problem.
 """
@@ -68,7 +73,10 @@ class _Cleanup:
 
 
 def error_text(error: BaseException) -> str:
-    """Describe an error in one line, for people. What UTF-8 cannot hold, as in some file names, is escaped."""
+    """Describe an error in one line, for people.
+
+    What UTF-8 cannot hold, as in some file names, is escaped.
+    """
     if isinstance(error, MeshfoldError):
         text = str(error)
     elif isinstance(error, OSError) and error.strerror:
@@ -79,13 +87,16 @@ def error_text(error: BaseException) -> str:
 
 
 class Scope:
-    """Owns the tasks, callbacks and cleanups of one part. Create it in its event loop, and close it, or use `async with`.
+    """Owns the tasks, callbacks and cleanups of one part.
+
+    Create it in its event loop, and close it, or use `async with`.
 
     Only `child`, `defer` and the methods named `threadsafe` may be called from other threads.
 
     :param problems: gets the problems of this scope and its children. Without it they are logged
     :param exceptions: gets what this scope and its children pass to `note_exception`
-    :param on_failure: makes this scope the supervisor of itself and its children. Without a supervisor, `close` raises the failure
+    :param on_failure: makes this scope the supervisor of itself and its children.
+        Without a supervisor, `close` raises the failure
     """
 
     def __init__(
@@ -129,7 +140,10 @@ class Scope:
                 yield entry
 
     def child(self, name: str, *, on_failure: OnFailure | None = None) -> Scope:
-        """Return a scope that closes with this one, unless it is closed earlier. The child of a closed scope is closed."""
+        """Return a scope that closes with this one, unless it is closed earlier.
+
+        The child of a closed scope is closed.
+        """
         child = Scope(name, self._problems, exceptions=self._exceptions, on_failure=on_failure, parent=self)
         if self.closed:
             child.closed = True
@@ -138,7 +152,8 @@ class Scope:
         return child
 
     def defer(self, cleanup: Step) -> None:
-        """Call a function or coroutine function at the close: after what is added later has ended, before what was added earlier.
+        """Call a function or coroutine function at the close:
+        after what is added later has ended, before what was added earlier.
 
         :raises WiringError: if the scope is closed
         """
@@ -149,7 +164,10 @@ class Scope:
     # Tasks
 
     def spawn(self, name: str, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
-        """Run a task. Each error of it is a failure. It may be cancelled; a closed scope does that before it begins."""
+        """Run a task.
+
+        Each error of it is a failure. It may be cancelled; a closed scope does that before it begins.
+        """
         return self._start(name, work, self._spawned_ended)
 
     def spawn_threadsafe(self, name: str, work: Callable[[], Coroutine[Any, Any, object]]) -> None:
@@ -159,8 +177,8 @@ class Scope:
     def isolate(self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a task on what another process has sent, so that this process survives whatever it is.
 
-        An expected error is only logged. Any other one is a problem until a task with this name succeeds. Its traceback is
-        logged once for each class, so that the sender cannot fill the log.
+        An expected error is only logged. Any other one is a problem until a task with this name succeeds.
+        Its traceback is logged once for each class, so that the sender cannot fill the log.
         """
         return self._start(name, work, self._isolated_ended)
 
@@ -203,7 +221,9 @@ class Scope:
     async def attempt(
         self, name: str, step: Step, *, problem: str = "", quiet: Errors = ()
     ) -> MeshfoldError | OSError | None:
-        """Do something once. Return its expected error, which is the problem `name` until the next success. Others are raised.
+        """Do something once.
+
+        Return its expected error, which is the problem `name` until the next success. Others are raised.
 
         :param problem: the text of the problem before that of the error; by default the name
         :param quiet: expected errors that pass too quickly to be a problem, such as those during an election
@@ -263,7 +283,8 @@ class Scope:
         problem: str = "",
         quiet: Errors = (),
     ) -> asyncio.Task[object]:
-        """Run a task that clears an event each time it is set, and then repeats an `attempt` until it succeeds.
+        """Run a task that clears an event each time it is set,
+        and then repeats an `attempt` until it succeeds.
 
         :param backoff: None makes only one attempt each time
         """
@@ -282,7 +303,10 @@ class Scope:
     # Callbacks
 
     def call_soon(self, callback: Step) -> asyncio.Handle:
-        """As the method of the event loop. An error of the callback is a failure. A closed scope does not call it."""
+        """As the method of the event loop.
+
+        An error of the callback is a failure. A closed scope does not call it.
+        """
         return self.loop.call_soon(self._call, callback)
 
     def call_later(self, seconds: float, callback: Step) -> asyncio.TimerHandle:
@@ -333,7 +357,10 @@ class Scope:
             self._exceptions.note(source, error, self.loop.time(), redact)
 
     def fail(self, name: str, error: BaseException) -> None:
-        """Log that something has failed, and tell the supervisor. During a close, an expected error is only logged."""
+        """Log that something has failed, and tell the supervisor.
+
+        During a close, an expected error is only logged.
+        """
         if isinstance(error, EXPECTED) and self._is_ending():
             _log.info("%s: %s: %s", self._path, name, error)
             return
@@ -361,9 +388,11 @@ class Scope:
     async def close(self) -> None:
         """End everything, in reverse order. Idempotent.
 
-        A caller that is cancelled still waits for the end. If it is cancelled again, the scope goes on closing without it.
+        A caller that is cancelled still waits for the end.
+        If it is cancelled again, the scope goes on closing without it.
 
-        :raises Exception: the first error of a cleanup, or a failure without a supervisor; once. All of them are logged
+        :raises Exception: the first error of a cleanup, or a failure without a supervisor; once.
+            All of them are logged
         """
         self.close_soon()
         if self._unwinding is not None:
@@ -378,7 +407,8 @@ class Scope:
             try:
                 await self._end_newest()
             except asyncio.CancelledError:
-                # Only the end of the event loop cancels this task. It interrupts one step, and the others still run.
+                # Only the end of the event loop cancels this task.
+                # It interrupts one step, and the others still run.
                 _log.warning("%s: a cleanup was cancelled", self._path)
             except Exception as error:  # noqa: BLE001 - `close` raises it
                 self._error = self._error or error

@@ -1,4 +1,7 @@
-"""Tasks that end with the call that starts them, and reliable cancellation. Tasks that live longer belong to a `Scope`."""
+"""Tasks that end with the call that starts them, and reliable cancellation.
+
+Tasks that live longer belong to a `Scope`.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,10 @@ AGAIN_S: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """The pauses between the attempts of something internal, in seconds. They double from the first to the longest."""
+    """The pauses between the attempts of something internal, in seconds.
+
+    They double from the first to the longest.
+    """
 
     first_s: float
     max_s: float
@@ -57,10 +63,12 @@ async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
 async def end_jobs(jobs: Iterable[asyncio.Task[Any]]) -> None:
     """Cancel tasks and return when all have ended. Their exceptions are left to their owner.
 
-    A single cancellation can get lost: before Python 3.12, `asyncio.wait_for` returns its result instead if both happen at
-    once, and some libraries catch CancelledError. So each task is cancelled until it has ended.
+    A single cancellation can get lost: before Python 3.12, `asyncio.wait_for` returns its result
+    instead if both happen at once, and some libraries catch CancelledError. So each task is cancelled
+    until it has ended.
 
-    If the caller is cancelled meanwhile, it waits for the tasks for up to 2 s more, and then raises CancelledError.
+    If the caller is cancelled meanwhile, it waits for the tasks for up to 2 s more,
+    and then raises CancelledError.
     """
     running = set(jobs)
     while running:
@@ -90,7 +98,9 @@ async def _end_despite_cancellation(jobs: set[asyncio.Task[Any]]) -> None:
 
 
 class Subtasks:
-    """The tasks of one call, which takes their results itself. The end of `async with` cancels those that still run.
+    """The tasks of one call, which takes their results itself.
+
+    The end of `async with` cancels those that still run.
 
     An error that is neither a `MeshfoldError` nor leaves the block is logged.
     """
@@ -131,7 +141,10 @@ def _log_lost_error(task: asyncio.Task[Any], raised: BaseException | None = None
 
 
 async def first_of(*works: Awaitable[T]) -> T:
-    """Run coroutines until one of them ends. End the others, then return its result or raise its exception."""
+    """Run coroutines until one of them ends.
+
+    End the others, then return its result or raise its exception.
+    """
     async with Subtasks() as subtasks:
         tasks = [subtasks.start(work) for work in works]
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -139,7 +152,10 @@ async def first_of(*works: Awaitable[T]) -> T:
 
 
 async def all_of(works: Iterable[Awaitable[T]]) -> list[T]:
-    """Run coroutines until all have ended. Return their results in order, or raise the exception of the first that has one."""
+    """Run coroutines until all have ended.
+
+    Return their results in order, or raise the exception of the first that has one.
+    """
     async with Subtasks() as subtasks:
         tasks = [subtasks.start(work) for work in works]
         if tasks:
@@ -148,7 +164,10 @@ async def all_of(works: Iterable[Awaitable[T]]) -> list[T]:
 
 
 async def uninterrupted(work: Awaitable[T]) -> T:
-    """Run something that must not stop half-way, such as a write to the disk. See `wait_despite_cancellation`."""
+    """Run something that must not stop half-way, such as a write to the disk.
+
+    See `wait_despite_cancellation`.
+    """
     task = _named_task(work)
     try:
         await wait_despite_cancellation(task)
@@ -159,7 +178,10 @@ async def uninterrupted(work: Awaitable[T]) -> T:
 
 
 async def wait_despite_cancellation(task: asyncio.Task[Any]) -> None:
-    """Wait until a task has ended. A cancellation is raised only after that, and a second one at once. The task gets neither."""
+    """Wait until a task has ended.
+
+    A cancellation is raised only after that, and a second one at once. The task gets neither.
+    """
     try:
         if not task.done():
             await asyncio.wait((task,))

@@ -38,8 +38,9 @@ _AUTHORITIES: Final = {"mailbox": "mailbox", "tap": "bridge"}
 class CreditInfo:
     """The present credit of one edge.
 
-    :param authority: who returns credit: a `consumer` when it takes an event, a `mailbox` when an entry is acknowledged, a
-        `window` when it fires, a `bridge` when it sends, a `reader` on another node when it reports
+    :param authority: who returns credit: a `consumer` when it takes an event, a `mailbox` when an entry
+        is acknowledged, a `window` when it fires, a `bridge` when it sends, a `reader` on another node
+        when it reports
     :param gate: whether producers wait when no credit is available
     :param unit: what is counted: events on an edge, or slots of a window
     """
@@ -95,7 +96,9 @@ class FlowSnapshot:
 
 
 def credit_of_graph(graph: GraphBase) -> list[CreditInfo]:
-    """Return the credit of all edges with a window, of readers on other nodes, and of windows on event time."""
+    """Return the credit of all edges with a window, of readers on other nodes,
+    and of windows on event time.
+    """
     edge_credits = credit_of_edges(graph)
     by_edge = {info.edge: info for info in edge_credits}
     return [*edge_credits, *_remote(graph, by_edge), *_windows(graph)]

@@ -20,13 +20,15 @@ _BOUNDARIES = ("await_ack", "next_epoch")
 
 
 def credit_cycles(graph: Kernel) -> list[tuple[str, ...]]:
-    """Return the cycles that can deadlock. Each is a tuple of its routes in order, beginning with the first by name.
+    """Return the cycles that can deadlock.
 
-    A thread that takes events from one queue and publishes on another route is part of a cycle as soon as it had to wait for
-    room once.
+    Each is a tuple of its routes in order, beginning with the first by name.
 
-    Cycles may share routes, so there may be too many to list. The result contains one cycle for each step of the search that
-    returns to its own path. It is empty if and only if there is no cycle.
+    A thread that takes events from one queue and publishes on another route is part of a cycle as soon as it
+    had to wait for room once.
+
+    Cycles may share routes, so there may be too many to list. The result contains one cycle for each step of
+    the search that returns to its own path. It is empty if and only if there is no cycle.
     """
     ahead: dict[str, set[str]] = {}
 

@@ -44,7 +44,10 @@ T = TypeVar("T")
 
 
 class Flow:
-    """Flow policies, credit, retention and limits of a graph's routes and edges. Available as `graph.flow`."""
+    """Flow policies, credit, retention and limits of a graph's routes and edges.
+
+    Available as `graph.flow`.
+    """
 
     def __init__(self, graph: Kernel, settings: FlowSettings) -> None:
         self._graph = graph
@@ -58,7 +61,8 @@ class Flow:
     def configure(
         self, policy: FlowPolicy, *, source: Route[Any] | None = None, sink: Route[Any] | None = None
     ) -> None:
-        """Set the flow policy of edges that are made later: of all edges, or of those from `source` or to `sink`.
+        """Set the flow policy of edges that are made later:
+        of all edges, or of those from `source` or to `sink`.
 
         A policy for a sink takes precedence over one for a source, and both over the policy for all edges.
         """
@@ -79,7 +83,9 @@ class Flow:
         return policy_between(self._settings, source, sink, edge)
 
     def edges(self) -> list[EdgeInfo]:
-        """Return every observer, stream, connection, tap and operator input with its counters, in the order of attachment."""
+        """Return every observer, stream, connection, tap and operator input with its counters,
+        in the order of attachment.
+        """
         return edges(self._graph)
 
     def describe(self, edge: Edge | int) -> EdgeDescription:
@@ -92,8 +98,8 @@ class Flow:
     def credit(self) -> list[CreditInfo]:
         """Return the credit of everything that has a window.
 
-        These are the streams, queued observers, taps, mailboxes and queued connections of this graph, the readers on other
-        nodes that limit a route, and windows on event time.
+        These are the streams, queued observers, taps, mailboxes and queued connections of this graph, the
+        readers on other nodes that limit a route, and windows on event time.
         """
         return credit.credit_of_graph(self._graph)
 
@@ -102,7 +108,9 @@ class Flow:
         return room_for(self._graph, r)
 
     def snapshot(self, r: Route[Any]) -> FlowSnapshot:
-        """Return the present backpressure of a route: its room, waiting producers, losses and the deepest queue."""
+        """Return the present backpressure of a route:
+        its room, waiting producers, losses and the deepest queue.
+        """
         return credit.flow_snapshot(self._graph, self._settings, r)
 
     def mailboxes(self) -> list[str]:
@@ -125,7 +133,10 @@ class Flow:
         remove_mailbox(self._graph, name)
 
     def published(self, r: Route[Any]) -> int:
-        """Return how many events this graph has published on a route. This is also the number of the last one."""
+        """Return how many events this graph has published on a route.
+
+        This is also the number of the last one.
+        """
         return published(self._graph, r)
 
     def retain(
@@ -138,8 +149,8 @@ class Flow:
     ) -> None:
         """Set how much a route retains in memory.
 
-        In addition, a route retains the newest event of each of the 16,384 keys that were published last. The payloads of
-        these events have their own limit: also `max_bytes`, but at most 64 MiB.
+        In addition, a route retains the newest event of each of the 16,384 keys that were published last.
+        The payloads of these events have their own limit: also `max_bytes`, but at most 64 MiB.
 
         :param history: number of events; 0: none
         :param max_bytes: bytes of their payloads. None: 128 MiB
@@ -149,7 +160,9 @@ class Flow:
         retain(self._graph, r, history, max_bytes, None if max_age is None else int(max_age * 1e9))
 
     def keys_evicted(self, r: Route[Any]) -> int:
-        """Return how often a route evicted the newest event of a key, because it had too many keys or bytes."""
+        """Return how often a route evicted the newest event of a key,
+        because it had too many keys or bytes.
+        """
         return keys_evicted(self._graph, r)
 
     def route(self, tag: bytes) -> Route[Any] | None:
@@ -164,16 +177,18 @@ class Flow:
         declare(self._graph, r)
 
     def bound_taints(self, r: Route[Any], taints: Iterable[Taint | str]) -> None:
-        """Declare which taints the events of a route may have. Taints that stand for a perfect value are always allowed.
+        """Declare which taints the events of a route may have.
 
-        From now on, an event with another taint is refused before it gets a number: `publish` raises TaintExceeded, an
-        operator or connection counts a failure, and a batch from another node is refused as a whole. A bound can only be
-        extended.
+        Taints that stand for a perfect value are always allowed.
+
+        From now on, an event with another taint is refused before it gets a number: `publish` raises
+        TaintExceeded, an operator or connection counts a failure, and a batch from another node is refused as
+        a whole. A bound can only be extended.
 
         :param taints: the allowed taints; empty: none
         :raises WiringError: for an unknown taint
-        :raises TaintExceeded: if the new bound excludes taints that were declared before or that events already had; the
-            bound is unchanged
+        :raises TaintExceeded: if the new bound excludes taints that were declared before or that events
+            already had; the bound is unchanged
         """
         bound_taints(self._graph, r, taints)
 
@@ -202,9 +217,10 @@ class Flow:
         return make_ephemeral(self._graph, owner, family, stream, schema, ttl, seed)
 
     def failures_route(self) -> Route[Failure]:
-        """Return a debug route on which the failures of observers and operators are published, beginning with the first call.
+        """Return a debug route on which the failures of observers and operators are published,
+        beginning with the first call.
 
-        Failures of observers of this route are counted but not published. The same holds for failures that occur while the
-        route has no room.
+        Failures of observers of this route are counted but not published.
+        The same holds for failures that occur while the route has no room.
         """
         return failures_route(self._graph, self._graph.name)

@@ -77,25 +77,28 @@ class MailboxDescriptor:
     """The settings of a mailbox.
 
     :param capacity: the number of entries that wait or are not yet acknowledged
-    :param max_bytes: the number of payload bytes of these entries. A larger single event is refused with TooLarge
-    :param delivery_mode: who receives an entry. `mpsc_serial`: the only consumer. `mpmc_unique`: one consumer of each group.
-        `mpmc_replicated`: every consumer. `key_affine`: the consumer that its key is assigned to
-    :param ordering_policy: the order of delivery. `priority_stable` uses the quality-of-service class. `keyed_fifo` leases
-        only one entry of a key at a time. `latest_only` has a capacity of 1
-    :param overflow_policy: what happens when the mailbox is full: a rule of `Overflow`. `block` makes producers wait.
-        `reject` raises QueueFull before the event gets a number. The other rules drop an entry and count it. Entries past
-        their `ttl` are removed first
+    :param max_bytes: the number of payload bytes of these entries.
+        A larger single event is refused with TooLarge
+    :param delivery_mode: who receives an entry. `mpsc_serial`: the only consumer. `mpmc_unique`: one
+        consumer of each group. `mpmc_replicated`: every consumer. `key_affine`: the consumer that its key
+        is assigned to
+    :param ordering_policy: the order of delivery. `priority_stable` uses the quality-of-service class.
+        `keyed_fifo` leases only one entry of a key at a time. `latest_only` has a capacity of 1
+    :param overflow_policy: what happens when the mailbox is full: a rule of `Overflow`. `block` makes
+        producers wait. `reject` raises QueueFull before the event gets a number. The other rules drop an
+        entry and count it. Entries past their `ttl` are removed first
     :param ttl: how long an entry may wait for delivery. None: without limit
-    :param lease: how long a consumer may take to acknowledge an entry before it is delivered again. In a work queue it limits
-        only jobs on which nobody works
-    :param retry: how often an entry is delivered to a group again before it goes to the poison route, and the pauses before that.
-        During a pause, later entries wait with it. With `unordered`, and in a work queue, only those of its key do. None: five
-        attempts without a pause; in a work queue, 21 attempts in a quarter of an hour
+    :param lease: how long a consumer may take to acknowledge an entry before it is delivered again.
+        In a work queue it limits only jobs on which nobody works
+    :param retry: how often an entry is delivered to a group again before it goes to the poison route, and the
+        pauses before that. During a pause, later entries wait with it. With `unordered`, and in a work queue,
+        only those of its key do. None: five attempts without a pause; in a work queue, 21 attempts in a
+        quarter of an hour
     :param block_timeout: how long a producer waits before QueueFull. None: without limit
     :param weights: the number of turns of each partition key in `weighted_fair`
-    :param spill: a directory for entries that exceed the capacity, so that the mailbox is never full. After a restart,
-        delivery continues after the last acknowledged entry, and entries that are delivered again are tainted
-        DELIVERY_DUPLICATED. After a power failure, more entries may be delivered again
+    :param spill: a directory for entries that exceed the capacity, so that the mailbox is never full. After a
+        restart, delivery continues after the last acknowledged entry, and entries that are delivered again
+        are tainted DELIVERY_DUPLICATED. After a power failure, more entries may be delivered again
     :raises WiringError: if a setting is unknown or does not fit the others
     """
 
@@ -121,7 +124,8 @@ class MailboxDescriptor:
             plain_retry(self.retry)
         if self.spill is not None and self.overflow_policy != Overflow.BLOCK:
             raise WiringError(
-                f"a mailbox with spill is never full, so the overflow policy {self.overflow_policy} has no effect",
+                f"a mailbox with spill is never full, so the overflow policy {self.overflow_policy}"
+                " has no effect",
                 fix="leave out overflow_policy or spill",
                 item="spill",
             )
@@ -129,7 +133,8 @@ class MailboxDescriptor:
     def policy(self, *, pauses_by_key: bool = False) -> str:
         """Return the settings as JSON for the engine.
 
-        :param pauses_by_key: whether an entry in its pause holds up only its own key, whatever the ordering is
+        :param pauses_by_key: whether an entry in its pause holds up only its own key,
+            whatever the ordering is
         """
         retry = self.retry or _AT_ONCE
         # `latest_only` is a mailbox with one entry that newer events replace.
@@ -157,7 +162,9 @@ class MailboxDescriptor:
 
 @dataclass(frozen=True, slots=True)
 class GroupSnapshot:
-    """The present state of a consumer group: its members, its waiting and leased entries, and its counters."""
+    """The present state of a consumer group: its members, its waiting and leased entries,
+    and its counters.
+    """
 
     name: str
     members: tuple[str, ...]
@@ -174,8 +181,8 @@ class GroupSnapshot:
 class MailboxSnapshot:
     """The present state of a mailbox.
 
-    `credit` is the number of further entries it accepts. `oldest_age` is in seconds. `producers` counts entries by (producer,
-    incarnation).
+    `credit` is the number of further entries it accepts. `oldest_age` is in seconds.
+    `producers` counts entries by (producer, incarnation).
     """
 
     name: str
@@ -197,7 +204,8 @@ class MailboxSnapshot:
 class Delivery(Generic[T]):
     """An entry that is leased to one consumer.
 
-    Use it as a context manager: the end of the block acknowledges the entry, an exception returns it for another attempt.
+    Use it as a context manager: the end of the block acknowledges the entry,
+    an exception returns it for another attempt.
     """
 
     def __init__(self, base: MailboxBase, event: Event[T], ticket: int, attempt: int, deadline: int) -> None:
@@ -339,8 +347,8 @@ class Consumer(Closing, Generic[T]):
 class Mailbox(Edge, Generic[T]):
     """A bounded queue whose consumers acknowledge entries. Made by `Graph.mailbox`.
 
-    Publish with `publish` or on the route `ingress`. Read with a `consumer`, or `connect` the mailbox to a route. Entries
-    that fail too often go to the route `poison`; the `operator` of these events is the reason.
+    Publish with `publish` or on the route `ingress`. Read with a `consumer`, or `connect` the mailbox to a
+    route. Entries that fail too often go to the route `poison`; the `operator` of these events is the reason.
     """
 
     _numbers: Final = itertools.count(1)
@@ -389,7 +397,8 @@ class Mailbox(Edge, Generic[T]):
         """Publish a value on the route `ingress` and return its event.
 
         :raises EncodeError: if the value does not fit the schema; nothing was published
-        :raises QueueFull: if the mailbox is full and rejects events, or the block timeout has passed; the event has no number
+        :raises QueueFull: if the mailbox is full and rejects events, or the block timeout has passed;
+            the event has no number
         :raises WouldBlock: inside an observer, if the call would have to wait
         :raises TooLarge: if the payload alone exceeds `max_bytes`
         """
@@ -408,10 +417,11 @@ class Mailbox(Edge, Generic[T]):
         cool
 
 
-        :param group: the name of the group. None: a group of its own in the mode `mpmc_replicated`, else the common group
-            `consumers`
+        :param group: the name of the group. None:
+            a group of its own in the mode `mpmc_replicated`, else the common group `consumers`
         :param name: the name of the member. None: made from a number
-        :raises WiringError: if the delivery mode allows no further consumer, or the group has a member with this name
+        :raises WiringError: if the delivery mode allows no further consumer,
+            or the group has a member with this name
         """
         member = name or f"consumer-{next(self._numbers)}"
         if group is None:
@@ -436,7 +446,10 @@ class Mailbox(Edge, Generic[T]):
         return snapshot_of(self._graph, self.name, self.descriptor, self._base)
 
     def close(self) -> None:
-        """Remove the mailbox. Waiting entries are counted as `closed`; entries on the disk stay there. Idempotent."""
+        """Remove the mailbox.
+
+        Waiting entries are counted as `closed`; entries on the disk stay there. Idempotent.
+        """
         self._base.keep()
         super().close()
         self.open = False
@@ -529,7 +542,10 @@ def remove_mailbox(graph: GraphBase, name: str) -> None:
 def snapshot_of(
     graph: GraphBase, name: str, descriptor: MailboxDescriptor, base: MailboxBase | None
 ) -> MailboxSnapshot:
-    """Return the figures of a mailbox. Raises WiringError if `base` is None, because it was removed meanwhile."""
+    """Return the figures of a mailbox.
+
+    Raises WiringError if `base` is None, because it was removed meanwhile.
+    """
     if base is None:
         raise WiringError(f"no mailbox is named {name}", fix="make it with graph.mailbox", item=name)
     figures = base.figures()

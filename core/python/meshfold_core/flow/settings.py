@@ -35,8 +35,8 @@ class FlowSettings:
     ) -> FlowPolicy:
         """Return the policy of an edge.
 
-        Each field has the first value that is set, in this order: the edge, the sink, the source, the mailboxes, the graph,
-        the built-in policy.
+        Each field has the first value that is set, in this order:
+        the edge, the sink, the source, the mailboxes, the graph, the built-in policy.
         """
         configured = (self.sinks.get(sink), self.sources.get(source))
         return resolve([edge, *configured, *mailboxes, self.default, builtin_policy(source)])

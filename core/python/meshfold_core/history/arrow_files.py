@@ -1,7 +1,7 @@
 """Writes events as Parquet or as an Arrow file, and reads the Arrow file again.
 
-Both have the columns of `table_of`. The Arrow file has two more, with the address and the whole event in the first row of each
-event. Its schema has the route, and its last batch, which is empty, has the gaps.
+Both have the columns of `table_of`. The Arrow file has two more, with the address and the whole event in the
+first row of each event. Its schema has the route, and its last batch, which is empty, has the gaps.
 """
 
 from __future__ import annotations

@@ -47,7 +47,10 @@ def _pair(
     likeness: Callable[[Event[Any]], Hashable],
     tolerance_ns: int,
 ) -> _Pairing:
-    """Give each event the earliest partner that is like it, and near enough. Both sides are in the order of their times."""
+    """Give each event the earliest partner that is like it, and near enough.
+
+    Both sides are in the order of their times.
+    """
     waiting: dict[Hashable, deque[int]] = {}
     for place, event in enumerate(before):
         waiting.setdefault(likeness(event), deque()).append(place)

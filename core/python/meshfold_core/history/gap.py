@@ -27,7 +27,10 @@ def time_text(time_ns: int) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """Events that are missing. Their own times are unknown, so `since` and `until` are usually those of their neighbours."""
+    """Events that are missing.
+
+    Their own times are unknown, so `since` and `until` are usually those of their neighbours.
+    """
 
     route: str
     reason: GapReason

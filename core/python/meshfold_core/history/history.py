@@ -1,15 +1,18 @@
 """`History`: past events of one route, which need no mesh any more.
 
 Nouns
-- A **history** has events and **gaps**, which say what is missing. A **difference** is a result that two histories do not share.
+- A **history** has events and **gaps**, which say what is missing.
+  A **difference** is a result that two histories do not share.
 
 Verbs
 - `Node.history` reads one from the store, and `load` from the file of `save`.
-- `to_arrow` makes a table of it, `through` runs it through operators, and `differences` compares it with another one.
+- `to_arrow` makes a table of it, `through` runs it through operators,
+  and `differences` compares it with another one.
 
 Invariants
 - A history does not change. Its events keep their ids, keys, parents and taints, also in a file.
-- Events are shown in the order of their times. Operators get them in the order in which they were stored, as production did.
+- Events are shown in the order of their times. Operators get them in the order in which they were stored,
+  as production did.
 """
 
 from __future__ import annotations
@@ -78,13 +81,17 @@ class History(Generic[T]):
         return [event.value for event in self._events]
 
     def to_arrow(self) -> Any:
-        """Return a `pyarrow.Table` with the columns `time` and `key`, and one for each field. A value that is no record is in `value`.
+        """Return a `pyarrow.Table` with the columns `time` and `key`, and one for each field.
 
-        Dates and times get their Arrow types, and a time without a zone counts as UTC. Decimals are rounded to 18 places. A field
-        that can have values of several types is JSON text. If a record has a field `time`, the time of the event is `event_time`.
+        A value that is no record is in `value`.
+
+        Dates and times get their Arrow types, and a time without a zone counts as UTC. Decimals are rounded
+        to 18 places. A field that can have values of several types is JSON text. If a record has a field
+        `time`, the time of the event is `event_time`.
 
         :raises SchemaMismatch: if pyarrow is not installed
-        :raises DecodeError: if a value does not fit its column, as a decimal with more than 20 digits before its point
+        :raises DecodeError: if a value does not fit its column,
+            as a decimal with more than 20 digits before its point
         """
         from meshfold_core.history.table import table_of
 
@@ -94,10 +101,13 @@ class History(Generic[T]):
         return self.to_arrow().__arrow_c_stream__(requested_schema)
 
     def save(self, path: str | Path) -> None:
-        """Write the events to a file, **not encrypted**, in the order in which they were stored. It is complete on return.
+        """Write the events to a file, **not encrypted**, in the order in which they were stored.
 
-        :param path: its ending chooses the format. `load` reads `.arrow`, which has whole events and the gaps. `.parquet`, `.csv`
-            and `.jsonl` have only the columns of `to_arrow`. An earlier file is replaced
+        It is complete on return.
+
+        :param path: its ending chooses the format. `load` reads `.arrow`, which has whole events and
+            the gaps. `.parquet`, `.csv` and `.jsonl` have only the columns of `to_arrow`. An earlier
+            file is replaced
         :raises ConfigError: if the ending is unknown, or the file cannot be written
         :raises SchemaMismatch, DecodeError: as `to_arrow`, for `.arrow` and `.parquet`
         """
@@ -122,7 +132,8 @@ class History(Generic[T]):
     def through(self, build: Callable[[Graph], object], *others: History[Any]) -> Outputs:
         """Run the events through operators, and return the history of each route that those write.
 
-        The graph's clock shows when each event was published, so timers fire without any waiting. At the end all windows close.
+        The graph's clock shows when each event was published, so timers fire without any waiting.
+        At the end all windows close.
 
         :param build: installs operators in an empty graph, like the function of `Node.pipeline`
         :param others: further inputs. They are merged in the order in which their events were published
@@ -136,10 +147,12 @@ class History(Generic[T]):
     def differences(
         self, before: History[Any], *, tolerance: EventDuration = "0s"
     ) -> list[ResultDifference[T]]:
-        """Return how this history differs from another one, such as the outputs of production, in the order of time.
+        """Return how this history differs from another one, such as the outputs of production,
+        in the order of time.
 
-        Events with the same key and time are compared by their values. Each difference has `time`, `key`, the events `before` and
-        `after`, and its `kind`: `changed`, `added` if only this history has the event, or `removed`.
+        Events with the same key and time are compared by their values. Each difference has `time`, `key`,
+        the events `before` and `after`, and its `kind`: `changed`, `added` if only this history has the
+        event, or `removed`.
 
         :param tolerance: how far the times of two such events may be apart. The results of timers need some
         """

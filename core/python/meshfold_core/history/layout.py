@@ -1,7 +1,7 @@
 """`Layout`: the columns of a route's events, and the rows of each event. It needs no Arrow.
 
-The columns are `time`, `key`, and one for each field of a record. A value that is no record is in the column `value`. A field
-keeps its name, so if a record has its own `time`, that of the event is `event_time`.
+The columns are `time`, `key`, and one for each field of a record. A value that is no record is in the column
+`value`. A field keeps its name, so if a record has its own `time`, that of the event is `event_time`.
 """
 
 from __future__ import annotations

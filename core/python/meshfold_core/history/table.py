@@ -1,4 +1,7 @@
-"""Makes Arrow tables of events. The types of the columns follow from the schema alone, so all tables of a route fit together."""
+"""Makes Arrow tables of events.
+
+The types of the columns follow from the schema alone, so all tables of a route fit together.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Runs past events through operators, in a graph of its own whose clock shows when each event was published."""
+"""Runs past events through operators, in a graph of its own whose clock shows when each event
+was published.
+"""
 
 from __future__ import annotations
 

@@ -58,7 +58,9 @@ def _format_of(path: Path, route: Route[Any]) -> Callable[[IO[bytes], Layout], R
 
 
 class HistoryWriter:
-    """Use it in a `with` block, which removes all that was written unless `finish` was called. Only its owner can read the file.
+    """Use it in a `with` block, which removes all that was written unless `finish` was called.
+
+    Only its owner can read the file.
 
     :raises ConfigError: from every method, if the format is unknown or the file cannot be written
     :raises SchemaMismatch: if the format needs pyarrow, and that is not installed

@@ -1,3 +1,6 @@
-"""The kernel of a graph: publishing, reading and retaining events. It does not import operators or other features."""
+"""The kernel of a graph: publishing, reading and retaining events.
+
+It does not import operators or other features.
+"""
 
 __all__ = ()

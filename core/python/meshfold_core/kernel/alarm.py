@@ -1,7 +1,8 @@
 """The thread that runs operators whose deadline has come.
 
-It starts when the first operator waits for time, sleeps until the earliest deadline, and ends with its graph. It does not
-poll. A graph with a clock other than `SystemClock` has no such thread: the code that moves the clock calls `graph.advance()`.
+It starts when the first operator waits for time, sleeps until the earliest deadline, and ends with its graph.
+It does not poll. A graph with a clock other than `SystemClock` has no such thread: the code that moves the
+clock calls `graph.advance()`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`ConsumerHooks`: what the networks of actors in a graph leave to the consumer that runs it.
 
-The consumer owns the checkpoint, the default retry policy and the dead letters. It starts the actors after it has restored their
-states. So a graph that is only inspected starts no thread and no process.
+The consumer owns the checkpoint, the default retry policy and the dead letters. It starts the actors after it
+has restored their states. So a graph that is only inspected starts no thread and no process.
 """
 
 from __future__ import annotations
@@ -61,10 +61,12 @@ class ConsumerHooks:
         self.failed_ticks = deque[FailedTick]()
         #: the operators of the actors that wait to repeat a tick
         self.retrying: dict[int, Callable[[], None]] = {}
-        #: of the present step: the exception of each tick that has failed in it, by its message, and what a rollback must call
+        #: of the present step: the exception of each tick that has failed in it, by its message,
+        #: and what a rollback must call
         self.raised: dict[str, BaseException | None] = {}
         self.undo: list[Callable[[], object]] = []
-        #: called in any thread: with the source of an exception, and when an actor has done something outside of a step
+        #: called in any thread: with the source of an exception,
+        #: and when an actor has done something outside of a step
         self.on_exception: Callable[[str, BaseException], object] = _ignore
         self.on_change: Callable[[], object] = _ignore
 

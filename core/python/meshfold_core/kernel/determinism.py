@@ -1,4 +1,6 @@
-"""Tools that check whether a graph is deterministic: a transcript to compare two runs, and a rerun of logged inputs."""
+"""Tools that check whether a graph is deterministic:
+a transcript to compare two runs, and a rerun of logged inputs.
+"""
 
 from __future__ import annotations
 
@@ -50,8 +52,8 @@ def transcript_of(graph: GraphBase) -> Transcript:
 def rerun(graph: GraphBase, log: Iterable[Event[Any]], clock: LogClock) -> int:
     """Publish the inputs of a log again, in order, each at its original time. Return their number.
 
-    A graph with the same producer, incarnation and operators, and with this clock, then contains exactly the same events.
-    Events that operators derived are skipped, because the operators derive them again.
+    A graph with the same producer, incarnation and operators, and with this clock, then contains exactly the
+    same events. Events that operators derived are skipped, because the operators derive them again.
     """
     count = 0
     for event in log:

@@ -25,8 +25,8 @@ TAKE_MAX = 1024
 class Dispatcher:
     """Calls an observer with the events that wait in its queue.
 
-    The graph refers to the dispatcher. The thread refers to it only while it works, so a graph that is garbage-collected
-    takes its observers and their threads with it.
+    The graph refers to the dispatcher. The thread refers to it only while it works, so a graph that is
+    garbage-collected takes its observers and their threads with it.
 
     :param batch: call the observer with a list of the waiting events
     :param columns_of: call the observer with the columns of this route
@@ -86,7 +86,8 @@ def _run(signal: SimpleQueue[None], held: weakref.ref[Dispatcher]) -> None:
 
 
 def in_loop(graph: GraphBase, fn: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Return a function that runs an async observer in the event loop that is running now, one event at a time.
+    """Return a function that runs an async observer in the event loop that is running now,
+    one event at a time.
 
     The dispatcher's thread calls the returned function.
 

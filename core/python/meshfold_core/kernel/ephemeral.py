@@ -23,10 +23,10 @@ T = TypeVar("T")
 class Ephemeral(Closing, Generic[T]):
     """An ephemeral route and its owner's access to it. Made by `Flow.ephemeral`.
 
-    Its events are tainted DET_NONREPLAYABLE, or DET_SEEDED_ENTROPY if they record a seed. The graph does not retain them:
-    `graph.latest` returns None, and a new observer receives only new events. Only `latest` of this object returns the last
-    event. At the end of the lifetime, everything attached to the route is detached. The engine enforces the lifetime and the
-    taints for every publisher.
+    Its events are tainted DET_NONREPLAYABLE, or DET_SEEDED_ENTROPY if they record a seed. The graph does not
+    retain them: `graph.latest` returns None, and a new observer receives only new events. Only `latest` of
+    this object returns the last event. At the end of the lifetime, everything attached to the route is
+    detached. The engine enforces the lifetime and the taints for every publisher.
     """
 
     def __init__(self, graph: Kernel, r: Route[T], seed: int | None) -> None:
@@ -63,7 +63,9 @@ class Ephemeral(Closing, Generic[T]):
         return self._last if self.open else None
 
     def promote(self, to: Route[T]) -> Event[T]:
-        """Publish the last value on a normal route. The new event has the last event as its parent and inherits its taints.
+        """Publish the last value on a normal route.
+
+        The new event has the last event as its parent and inherits its taints.
 
         :raises WiringError: if there is no value, or `to` is ephemeral, too
         :raises SchemaMismatch: if `to` has another schema

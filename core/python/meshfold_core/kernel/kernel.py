@@ -1,10 +1,10 @@
 """The kernel of a graph: numbers, retains and delivers events. All other features build on it.
 
-The engine in Rust does the work for each event. This class adds what needs Python: waiting in an event loop, observers with a
-queue, streams. It does not import operators, mailboxes or manifests: those take a `Kernel`.
+The engine in Rust does the work for each event. This class adds what needs Python: waiting in an event loop,
+observers with a queue, streams. It does not import operators, mailboxes or manifests: those take a `Kernel`.
 
-Invariants: events of a route have consecutive numbers from 1; all readers of a route see them in that order; an observer that
-fails does not stop the others; every edge accounts for every event.
+Invariants: events of a route have consecutive numbers from 1; all readers of a route see them in that order;
+an observer that fails does not stop the others; every edge accounts for every event.
 """
 
 from __future__ import annotations
@@ -75,13 +75,16 @@ class SeqRange(NamedTuple):
 
 
 class Kernel(GraphBase, Closing):
-    """A running graph without the features of `meshfold.core.Graph`. Applications make a `Graph`, which is a `Kernel`.
+    """A running graph without the features of `meshfold.core.Graph`.
+
+    Applications make a `Graph`, which is a `Kernel`.
 
     Functions and classes that need only events, readers and edges take a `Kernel`.
     """
 
     name: str
-    #: Where the application reports what is wrong with it. `meshfold status` shows that for the graph of a node.
+    #: Where the application reports what is wrong with it.
+    #: `meshfold status` shows that for the graph of a node.
     problems: Problems
     _consumer_hooks: ConsumerHooks | None = None
 
@@ -113,8 +116,10 @@ class Kernel(GraphBase, Closing):
         If the call is cancelled, nothing was published.
 
         :raises EncodeError: if the value does not fit the schema; nothing was published
-        :raises QueueFull: inside an observer, which may not wait, or if a full queue does not let publishers wait this long
-        :raises Deadlock: if the wait could never end, because the code that would make room waits for room, too
+        :raises QueueFull: inside an observer, which may not wait,
+            or if a full queue does not let publishers wait this long
+        :raises Deadlock: if the wait could never end,
+            because the code that would make room waits for room, too
         """
         since = time.monotonic()
         while True:
@@ -135,8 +140,9 @@ class Kernel(GraphBase, Closing):
     ) -> SeqRange:
         """Publish values in order and return their numbers. Faster than `publish` in a loop.
 
-        Where the result is the same, operators process whole columns. Functions and observers are still called in the order
-        of the values, but other routes may already hold later results than the value they are called with.
+        Where the result is the same, operators process whole columns. Functions and observers are still
+        called in the order of the values, but other routes may already hold later results than the value they
+        are called with.
 
         >>> graph.publish_many(celsius, [20.5, 21.0, 21.5])
         SeqRange(first=1, last=3)
@@ -154,7 +160,8 @@ class Kernel(GraphBase, Closing):
     def feed(self, r: Route[T], values: Iterable[T]) -> int:
         """Publish the values of an iterable one at a time, as it produces them. Return their number.
 
-        If all values are available already, use `publish_many`. For an async iterator or an observable, use `afeed`.
+        If all values are available already, use `publish_many`.
+        For an async iterator or an observable, use `afeed`.
 
         >>> graph.feed(celsius, (20.0 + number for number in range(4)))
         4
@@ -170,10 +177,11 @@ class Kernel(GraphBase, Closing):
         return count
 
     async def afeed(self, r: Route[T], source: AsyncIterable[T] | Observable[T]) -> int:
-        """Publish the values of an async iterator or a ReactiveX observable until it ends, and return their number.
+        """Publish the values of an async iterator or a ReactiveX observable until it ends,
+        and return their number.
 
-        It waits for credit, as `apublish` does. An observable cannot wait, so up to 65,536 of its values are queued. It is
-        disposed when the call ends or is cancelled.
+        It waits for credit, as `apublish` does. An observable cannot wait, so up to 65,536 of its values are
+        queued. It is disposed when the call ends or is cancelled.
 
         >>> import asyncio
         >>> async def readings():
@@ -193,10 +201,12 @@ class Kernel(GraphBase, Closing):
         return count
 
     def latest_by_key(self, r: Route[T]) -> dict[str | None, Event[T]]:
-        """Return the newest retained event of every key, oldest first. Events without a key are under the key None.
+        """Return the newest retained event of every key, oldest first.
 
-        A route keeps these events for the 16,384 keys that were published last. `graph.flow.keys_evicted` counts the evicted
-        ones.
+        Events without a key are under the key None.
+
+        A route keeps these events for the 16,384 keys that were published last.
+        `graph.flow.keys_evicted` counts the evicted ones.
 
         >>> for sensor, value in (("north", 20.0), ("south", 24.0), ("north", 21.0)):
         ...     event = graph.publish(celsius, value, key=sensor)
@@ -233,15 +243,17 @@ class Kernel(GraphBase, Closing):
     ) -> Subscription:
         """Call `fn` with each event of a route.
 
-        By default `fn` is called while the event is published, in the thread of the publisher. With `capacity`, `batch` or
-        `columns`, and for an `async def`, events wait in a queue, and `fn` is called in order on another thread or in the
-        running event loop. An object with an `async def __call__` and a `partial` of an `async def` count as one.
+        By default `fn` is called while the event is published, in the thread of the publisher. With
+        `capacity`, `batch` or `columns`, and for an `async def`, events wait in a queue, and `fn` is called
+        in order on another thread or in the running event loop. An object with an `async def __call__` and a
+        `partial` of an `async def` count as one.
 
-        A plain function that returns a coroutine, such as `lambda event: save(event)`, does not: the coroutine never runs.
-        That counts as a failure.
+        A plain function that returns a coroutine, such as `lambda event: save(event)`, does not:
+        the coroutine never runs. That counts as a failure.
 
-        An `fn` that raises does not stop the publisher or other observers. Its error is counted in `failures()`. A named
-        reader of the store saves no position behind that event, so its next run delivers it again. `Node.on` tries again at once.
+        An `fn` that raises does not stop the publisher or other observers. Its error is counted in
+        `failures()`. A named reader of the store saves no position behind that event, so its next run
+        delivers it again. `Node.on` tries again at once.
 
         >>> seen = []
         >>> with graph.observe(celsius, lambda event: seen.append(event.value)):
@@ -252,13 +264,13 @@ class Kernel(GraphBase, Closing):
 
         :param replay_latest: first call `fn` with the newest retained event of every key, oldest first
         :param capacity: how many events the queue holds
-        :param overflow: what happens when the queue is full: a rule of `Overflow`. None: a reader of the store waits, and
-            other events replace the oldest
+        :param overflow: what happens when the queue is full: a rule of `Overflow`. None:
+            a reader of the store waits, and other events replace the oldest
         :param batch: call `fn` with a list of the waiting events
-        :param columns: call `fn` with the waiting events as `Columns`, up to 65,536 at a time, without an object for each
-            event
-        :raises WiringError: for an unknown overflow rule, a capacity below 1, `columns` of a route whose values have none, or
-            an `async def` outside a running event loop
+        :param columns: call `fn` with the waiting events as `Columns`, up to 65,536 at a time, without an
+            object for each event
+        :raises WiringError: for an unknown overflow rule, a capacity below 1, `columns` of a route whose
+            values have none, or an `async def` outside a running event loop
         """
         name = getattr(fn, "__qualname__", repr(fn))
         if is_async(fn):
@@ -296,7 +308,9 @@ class Kernel(GraphBase, Closing):
     def on(
         self, r: Route[T], **options: Any
     ) -> Callable[[Callable[[Event[T]], Any]], Callable[[Event[T]], Any]]:
-        """Return a decorator that observes a route with the decorated function. Takes the options of `observe`.
+        """Return a decorator that observes a route with the decorated function.
+
+        Takes the options of `observe`.
 
         An `async def` is called in the event loop that is running when the decorator is applied.
 
@@ -321,7 +335,8 @@ class Kernel(GraphBase, Closing):
         capacity: int = QUEUE_EVENTS,
         overflow: OverflowRule | None = None,
     ) -> EventStream[T]:
-        """Return a stream of the events of a route, for `async for` or for `for event in stream.blocking(timeout)`.
+        """Return a stream of the events of a route, for `async for` or for
+        `for event in stream.blocking(timeout)`.
 
         >>> with graph.stream(celsius) as stream:
         ...     numbers = graph.publish_many(celsius, [20.5, 21.0])
@@ -329,10 +344,11 @@ class Kernel(GraphBase, Closing):
         [20.5, 21.0]
 
 
-        :param replay_latest: begin with the newest retained event of every key, oldest first, whatever the capacity
+        :param replay_latest: begin with the newest retained event of every key, oldest first,
+            whatever the capacity
         :param capacity: how many events the queue holds
-        :param overflow: what happens when the queue is full: a rule of `Overflow`. None: a reader of the store waits, and
-            other events replace the oldest. Lost events are counted
+        :param overflow: what happens when the queue is full: a rule of `Overflow`. None:
+            a reader of the store waits, and other events replace the oldest. Lost events are counted
         :raises WiringError: for an unknown overflow rule or a capacity below 1
         """
         wake = Wake()
@@ -350,14 +366,17 @@ class Kernel(GraphBase, Closing):
         return sorted(known_routes(self), key=lambda r: r.address)
 
     def failures(self) -> tuple[int, list[tuple[str, str]]]:
-        """Return the number of failures of observers and operators, and the last 256 of them as (name, error)."""
+        """Return the number of failures of observers and operators,
+        and the last 256 of them as (name, error).
+        """
         return failure_rows(self)
 
     def close(self) -> None:
-        """Close the graph: loops over streams end, observers and operators are not called again, and their threads end.
+        """Close the graph: loops over streams end, observers and operators are not called again,
+        and their threads end.
 
-        Events that were still waiting are counted as `closed`. The graph takes no new events, but retained events can still
-        be read. Idempotent.
+        Events that were still waiting are counted as `closed`.
+        The graph takes no new events, but retained events can still be read. Idempotent.
         """
         for note in notes(self).values():
             if isinstance(note, EdgeNote):
@@ -376,7 +395,9 @@ def set_hooks(graph: Kernel, hooks: ConsumerHooks) -> None:
 
 
 def _producer(name: str | None, seed: int | None) -> bytes:
-    """Return the 8-byte producer id: derived from the name or the seed, or random and marked with the prefix `NAMELESS`."""
+    """Return the 8-byte producer id: derived from the name or the seed,
+    or random and marked with the prefix `NAMELESS`.
+    """
     if name is not None:
         return hashlib.sha256(name.encode()).digest()[:8]
     return _tag(b"producer", seed) if seed is not None else NAMELESS + os.urandom(6)
@@ -390,7 +411,9 @@ def _tag(what: bytes, seed: int | None) -> bytes:
 
 
 def _begin_in_child() -> None:
-    """Give the graphs of a forked process new incarnations, so that their event ids differ from those of the parent."""
+    """Give the graphs of a forked process new incarnations,
+    so that their event ids differ from those of the parent.
+    """
     forked(int.from_bytes(os.urandom(8)))
 
 

@@ -1,4 +1,6 @@
-"""Searches the retained events of a graph: by route, trace or correlation id, and for what some events have caused."""
+"""Searches the retained events of a graph: by route, trace or correlation id,
+and for what some events have caused.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +85,10 @@ class Causes:
         ]
 
     def began(self, event: Event[Any]) -> bool:
-        """Return whether the chain of an event's causes began at one of them. That is known without the events in between."""
+        """Return whether the chain of an event's causes began at one of them.
+
+        That is known without the events in between.
+        """
         return event.causality in self.ids and event.causality != event.id
 
 

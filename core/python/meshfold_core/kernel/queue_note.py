@@ -32,7 +32,8 @@ class Levels(NamedTuple):
 class QueueNote(EdgeNote, ABC):
     """The queue of a stream or an observer.
 
-    :param overflow: the rule that the user chose. None: the default, which drops the oldest event unless that is kept
+    :param overflow: the rule that the user chose. None:
+        the default, which drops the oldest event unless that is kept
     """
 
     def __init__(
@@ -51,7 +52,9 @@ class QueueNote(EdgeNote, ABC):
 
     @abstractmethod
     def keep_arrivals(self, on: bool) -> None:
-        """Begin or stop to keep arriving events, also beyond the capacity. Only for the default rule. Calls can be nested.
+        """Begin or stop to keep arriving events, also beyond the capacity.
+
+        Only for the default rule. Calls can be nested.
 
         Kept events are never dropped, so the caller must wait while there are as many as the capacity.
         """

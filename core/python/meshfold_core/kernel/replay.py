@@ -22,7 +22,8 @@ T = TypeVar("T")
 class Replayed(Generic[T]):
     """Retained events, oldest first, and the missing ranges.
 
-    :param missing: ranges (first, last) of this graph's event numbers that were requested but are no longer retained
+    :param missing: ranges (first, last) of this graph's event numbers that were requested but are no
+        longer retained
     """
 
     events: list[Event[T]]

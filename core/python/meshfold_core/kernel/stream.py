@@ -26,8 +26,8 @@ T = TypeVar("T")
 class EventStream(Subscription, Stream[Event[T]], Generic[T]):
     """The `Stream` of a route. It also has counters, and columns.
 
-    Read it with `async for event in stream` or `for event in stream.blocking(timeout)`. It is closed when nothing refers
-    to it any more.
+    Read it with `async for event in stream` or `for event in stream.blocking(timeout)`.
+    It is closed when nothing refers to it any more.
     """
 
     def __init__(self, graph: GraphBase, queue: Queue, wake: Wake, r: Route[T], note: QueueNote) -> None:
@@ -42,7 +42,10 @@ class EventStream(Subscription, Stream[Event[T]], Generic[T]):
         return sum(self.counters.dropped.values())
 
     def leave_out(self, is_unwanted: Callable[[Event[T]], bool]) -> None:
-        """Skip the events for which a function is true. They count as delivered, and `columns` still has them."""
+        """Skip the events for which a function is true.
+
+        They count as delivered, and `columns` still has them.
+        """
         self._is_unwanted = is_unwanted
 
     def __del__(self) -> None:
@@ -72,7 +75,8 @@ class EventStream(Subscription, Stream[Event[T]], Generic[T]):
         return self._queue.iterate(events) if self._is_unwanted is None else events
 
     def columns(self, timeout: Duration | None = None) -> Iterator[Columns]:
-        """Iterate like `blocking`, but over `Columns` of all waiting events, without a Python object for each event.
+        """Iterate like `blocking`, but over `Columns` of all waiting events,
+        without a Python object for each event.
 
         :param timeout: end after this many seconds without an event. None: wait without limit
         :raises WiringError: if the values of the route have no columns

@@ -22,7 +22,8 @@ class TaintBound:
     """The declared taints of a route, and the taints that its events have had.
 
     :param declared: the allowed taints; None: nothing was declared, so all are allowed
-    :param seen: every taint of any event since this graph started, including events that are no longer retained
+    :param seen: every taint of any event since this graph started,
+        including events that are no longer retained
     """
 
     route: str

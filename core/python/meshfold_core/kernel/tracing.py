@@ -1,8 +1,8 @@
 """Records of sampled events, from which exporters make spans.
 
-The first event of a trace decides whether the trace is sampled. The decision travels with every event of the trace, also to
-other nodes. An event that is not sampled costs one test of a bit. A sampled event leaves a record in a bounded buffer of the
-engine.
+The first event of a trace decides whether the trace is sampled. The decision travels with every event of the
+trace, also to other nodes. An event that is not sampled costs one test of a bit. A sampled event leaves a
+record in a bounded buffer of the engine.
 """
 
 from __future__ import annotations
@@ -79,8 +79,8 @@ class Tracing:
 
         :param ratio: the share of new traces to sample, 0 to 1
         :param roots_per_s: the largest number of new sampled traces per second. None: no limit
-        :param records_per_s: the largest number of records per second, including events from other nodes. Further records are
-            dropped and counted. None: no limit
+        :param records_per_s: the largest number of records per second, including events from other nodes.
+            Further records are dropped and counted. None: no limit
         :raises ValueError: if `ratio` is not between 0 and 1
         """
         if not 0 <= ratio <= 1:
@@ -105,7 +105,10 @@ class Tracing:
         return trace_counts(self._graph)
 
     def ignored(self) -> int:
-        """Return how many trace contexts from outside were invalid. Their events were accepted, in new traces."""
+        """Return how many trace contexts from outside were invalid.
+
+        Their events were accepted, in new traces.
+        """
         return trace_ignored(self._graph)
 
     def bridging(self, batch: Batch, limit: int) -> list[SpanRecord]:

@@ -1,7 +1,8 @@
 """`Inlet`: the receiving end of a bridge. Remote events keep their numbers; gaps and duplicates are counted.
 
-Received events use credit like published ones. If a reader makes producers wait, the rest of a batch waits in the inlet, up
-to a limit, and is delivered when credit returns. `credit` is what a bridge reports to the sending node.
+Received events use credit like published ones. If a reader makes producers wait, the rest of a batch
+waits in the inlet, up to a limit, and is delivered when credit returns. `credit` is what a bridge reports
+to the sending node.
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ HELD_BATCHES_MAX: Final = 64
 class InletReceipt(NamedTuple):
     """The result of pushing a batch.
 
-    `held` is the number of events that wait in the inlet for credit. The other counts do not include them yet.
+    `held` is the number of events that wait in the inlet for credit.
+    The other counts do not include them yet.
     """
 
     delivered: int
@@ -89,8 +91,8 @@ class Inlet:
     ) -> InletReceipt:
         """Receive one batch. Never waits.
 
-        Events without credit wait in the inlet, in order, and are delivered when credit returns. The receipt counts them as
-        `held`.
+        Events without credit wait in the inlet, in order, and are delivered when credit returns.
+        The receipt counts them as `held`.
 
         :param meta: the metadata section of the batch (docs/reference/batch-format.md)
         :param payload: the payload section; None if only metadata was sent
@@ -98,7 +100,8 @@ class Inlet:
         :param incarnation: the incarnation of the producer
         :param taints: taints that are added to every event
         :raises DecodeError: with reason `batch` if the bytes are not a valid batch; nothing was changed
-        :raises WouldBlock: if 64 batches are waiting; nothing was changed. Push the batch again when `credit` is above 0
+        :raises WouldBlock: if 64 batches are waiting; nothing was changed.
+            Push the batch again when `credit` is above 0
         :raises TaintExceeded: if an event has a taint that the route does not allow; nothing was changed
         """
         with self._lock:
@@ -132,10 +135,11 @@ class Inlet:
         next_seq: int,
         taints: Sequence[Taint] = (),
     ) -> None:
-        """Receive the events that a producer retained from before this reader attached: the newest event of every key.
+        """Receive the events that a producer retained from before this reader attached:
+        the newest event of every key.
 
-        An event is delivered, and counted as replayed, unless the graph has the same or a newer event of its key. Never
-        waits: events without credit wait in the inlet.
+        An event is delivered, and counted as replayed, unless the graph has the same or a newer event of its
+        key. Never waits: events without credit wait in the inlet.
 
         :param batches: the metadata and payload sections of each batch (docs/reference/batch-format.md)
         :param next_seq: the next event number of the producer. Counting begins there if the producer is new
@@ -192,13 +196,17 @@ class Inlet:
 
     @property
     def credit(self) -> int:
-        """The number of events that can be pushed now without waiting here. A bridge reports it to the sending node."""
+        """The number of events that can be pushed now without waiting here.
+
+        A bridge reports it to the sending node.
+        """
         return max(0, room_for(self._graph, self._route) - self.held)
 
     def window(self) -> tuple[int, int | None] | None:
         """Return how many further (events, payload bytes) a producer may send without waiting here.
 
-        The second is None if bytes are not limited. The result is None if no reader of this graph makes producers wait.
+        The second is None if bytes are not limited.
+        The result is None if no reader of this graph makes producers wait.
         """
         with self._lock:
             room = window_for(self._graph, self._route)
@@ -209,7 +217,9 @@ class Inlet:
             return max(0, events - self.held), None if size is None else max(0, size - held)
 
     def last_seq(self, producer: bytes, incarnation: bytes) -> int:
-        """Return the last event number received from a producer, including waiting events. 0 for an unknown producer."""
+        """Return the last event number received from a producer, including waiting events.
+        0 for an unknown producer.
+        """
         with self._lock:
             for held in reversed(self._held):
                 if held.of == (producer, incarnation):

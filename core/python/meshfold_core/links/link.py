@@ -106,7 +106,8 @@ class Link:
         :raises WiringError: naming the missing capabilities
         """
         lacks = self.lacks(contract)
-        # There is no fallback to plaintext: only routes with secrecy `none` may use a link without encryption.
+        # There is no fallback to plaintext: only routes with secrecy `none` may use a link
+        # without encryption.
         if r.secrecy != "none" and not self.capabilities.sealed:
             lacks.append("sealed")
         if r.addr.layer == "bulk" and not self.capabilities.bulk:

@@ -32,8 +32,8 @@ LINKS_MAX: Final = 1024
 class Links:
     """The links of a graph by name, and the ends of bridges to other nodes. Available as `graph.links`.
 
-    A bridge over a link is refused if the link cannot fulfil the contract or secrecy of the route. Events that it carries get
-    taints for everything that the link does not guarantee.
+    A bridge over a link is refused if the link cannot fulfil the contract or secrecy of the route.
+    Events that it carries get taints for everything that the link does not guarantee.
     """
 
     def __init__(self, graph: Kernel, links: dict[str, Link]) -> None:
@@ -51,9 +51,11 @@ class Links:
     ) -> Tap:
         """Attach the sending end of a bridge: a queue that is read as encoded batches.
 
-        :param capacity: the number of events that may wait. At most 64 with the credit class `bulk_payload` and `block`
-        :param flow: its `overflow` is the rule for a full queue; the default is `drop_oldest`. `block` and `reject` make
-            producers wait or fail, unless `backpressure` is `isolate`: then new events are dropped
+        :param capacity: the number of events that may wait.
+            At most 64 with the credit class `bulk_payload` and `block`
+        :param flow: its `overflow` is the rule for a full queue; the default is `drop_oldest`. `block`
+            and `reject` make producers wait or fail, unless `backpressure` is `isolate`: then new
+            events are dropped
         :param own: take only events that this graph published, not those received from other nodes
         :param on_ready: called on the publishing thread when the queue is no longer empty; must be fast
         :raises WiringError: for an ephemeral route, an unknown overflow rule, or a capacity below 1
@@ -76,7 +78,10 @@ class Links:
         return Tap(self._graph, queue, note)
 
     def inlet(self, r: Route[Any], *, name: str = "bridge") -> Inlet:
-        """Attach the receiving end of a bridge. Batches of remote producers enter the graph with their own event numbers."""
+        """Attach the receiving end of a bridge.
+
+        Batches of remote producers enter the graph with their own event numbers.
+        """
         declare(self._graph, r)
         return Inlet(self._graph, r, name)
 
@@ -130,13 +135,17 @@ class Links:
         contract: Contract = "at_most_once",
         name: str | None = None,
     ) -> Operator:
-        """Forward `source` to `sink` over a link inside this process. To reach other machines, use `Node.share`.
+        """Forward `source` to `sink` over a link inside this process.
 
-        Each forwarded event is a new event with the source event as its parent, and has the taints of the link.
+        To reach other machines, use `Node.share`.
+
+        Each forwarded event is a new event with the source event as its parent,
+        and has the taints of the link.
 
         :param link: a link, or the name of a registered link
         :param contract: the delivery contract that the link must fulfil
-        :raises WiringError: if the link lacks a capability that the route needs, or if the bridge would close a cycle
+        :raises WiringError: if the link lacks a capability that the route needs,
+            or if the bridge would close a cycle
         :raises SchemaMismatch: if the schemas differ
         """
         over = self.get(link) if isinstance(link, str) else self.register(link)

@@ -31,12 +31,15 @@ class Tap(Edge):
     def drain(self, max_events: int = 4096, max_bytes: int = 65_536) -> Batch | None:
         """Remove waiting events and return them as one encoded batch. None if no event waits.
 
-        A batch contains consecutive events of one incarnation. A single event above `max_bytes` gets its own batch.
+        A batch contains consecutive events of one incarnation.
+        A single event above `max_bytes` gets its own batch.
         """
         return self._queue.drain(max_events, max_bytes)
 
     def tell_credit(self, call: Callable[[], Iterable[RemoteReader]]) -> None:
-        """Set the source of information about readers on other nodes. `graph.flow.credit()` then includes their credit.
+        """Set the source of information about readers on other nodes.
+
+        `graph.flow.credit()` then includes their credit.
 
         :param call: returns the readers. May be called from any thread
         """

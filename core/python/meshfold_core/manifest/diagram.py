@@ -150,7 +150,8 @@ def _svg(picture: _Picture, name: str) -> str:
         short = title if len(title) <= CHARACTERS_MAX else title[: CHARACTERS_MAX - 1] + "…"
         out.append(
             f'<g><title>{html.escape(title)}</title><rect x="{x}" y="{y}" width="{WIDTH}" height="{HEIGHT}" '
-            f'rx="{round_}" fill="{fill}" stroke="#555"/><text x="{x + WIDTH // 2}" y="{y + HEIGHT // 2 + 4}" '
+            f'rx="{round_}" fill="{fill}" stroke="#555"/><text x="{x + WIDTH // 2}"'
+            f' y="{y + HEIGHT // 2 + 4}" '
             f'text-anchor="middle">{html.escape(short)}</text></g>\n'
         )
     if picture.left_out:

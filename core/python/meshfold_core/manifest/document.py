@@ -1,6 +1,7 @@
 """Manifests: typed documents that describe the wiring of a graph. Equal wiring gives equal bytes.
 
-Functions are stored by name. A manifest contains no code, and loading one runs only functions that the caller passes.
+Functions are stored by name. A manifest contains no code,
+and loading one runs only functions that the caller passes.
 """
 
 from __future__ import annotations
@@ -81,7 +82,10 @@ class RouteEntry(_Base, frozen=True):
 
 
 class StageEntry(_Base, frozen=True):
-    """An operator of the engine with its settings. If `kind` is `foreign`: Python functions, as (how it is called, name)."""
+    """An operator of the engine with its settings.
+
+    If `kind` is `foreign`: Python functions, as (how it is called, name).
+    """
 
     kind: str
     config: dict[str, Any] = {}
@@ -108,8 +112,8 @@ class SideEntry(_Base, frozen=True):
 class OperatorEntry(_Base, frozen=True):
     """An operator: its stages, inputs and outputs.
 
-    `observer` is the name of a function that receives the results. If `exclusive` is True, nothing else may publish on
-    `sink`.
+    `observer` is the name of a function that receives the results.
+    If `exclusive` is True, nothing else may publish on `sink`.
     """
 
     name: str
@@ -278,7 +282,9 @@ def _routes(manifest: Manifest) -> set[str]:
 
 
 def _flow_references(manifest: Manifest, known: set[str]) -> None:
-    """Check that mailboxes, loops, links and flow policies have valid settings and use only declared routes."""
+    """Check that mailboxes, loops, links and flow policies have valid settings and use only
+    declared routes.
+    """
     check = _checking(known)
     for place, box in enumerate(manifest.mailboxes):
         path = f"mailboxes[{place}]"

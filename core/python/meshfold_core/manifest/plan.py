@@ -1,7 +1,7 @@
 """Plans: compare the wiring of a graph with a manifest, and change the graph completely or not at all.
 
-A plan lists every step. It can only be applied to the graph as it was when the plan was made. If a step fails, the earlier
-steps are undone.
+A plan lists every step. It can only be applied to the graph as it was when the plan was made.
+If a step fails, the earlier steps are undone.
 """
 
 from __future__ import annotations
@@ -57,7 +57,9 @@ Functions = Mapping[str, Callable[..., Any]]
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """One difference between two manifests: `+` (added), `-` (removed) or `~` (changed), the kind of entry, and its name."""
+    """One difference between two manifests: `+` (added), `-` (removed) or `~` (changed), the kind of
+    entry, and its name.
+    """
 
     sign: str
     kind: str
@@ -150,8 +152,8 @@ class Plan:
     def apply(self) -> None:
         """Change the graph to match the manifest.
 
-        :raises WiringError: if the graph has changed since the plan was made, or a step fails; the graph is then as it was
-            before
+        :raises WiringError: if the graph has changed since the plan was made, or a step fails;
+            the graph is then as it was before
         """
         if write_manifest(self.features).encode() != self.base:
             raise WiringError(

@@ -75,7 +75,10 @@ def operator_entry(installed: Installed) -> OperatorEntry:
 
 
 def write_manifest(features: Features) -> Manifest:
-    """Return the manifest of a graph. The order of its entries does not depend on the order of installation."""
+    """Return the manifest of a graph.
+
+    The order of its entries does not depend on the order of installation.
+    """
     graph = features.kernel
     shadows = features.writes.shadows()
     bound = {shadow.number for shadow in shadows}

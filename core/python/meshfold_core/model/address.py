@@ -1,11 +1,13 @@
 """Addresses: six tokens that identify a route in the whole mesh.
 
-Invariants: two addresses never have the same text; every token has 1 to 48 bytes of `[a-z0-9-]` and `_hh` escapes; `parse`
-accepts only canonical text, so text -> address -> text returns the same text.
+Invariants: two addresses never have the same text; every token has 1 to 48 bytes of `[a-z0-9-]` and `_hh`
+escapes; `parse` accepts only canonical text, so text -> address -> text returns the same text.
 
-Owner, family and stream may be a **placeholder**, such as `{vehicle}`. Such an address stands for all that have any name there.
+Owner, family and stream may be a **placeholder**, such as `{vehicle}`.
+Such an address stands for all that have any name there.
 
-A route of **another site** is in the layer `site`, and has the site's name in the place of the variant: `engine/fuel/used@oslo`.
+A route of **another site** is in the layer `site`, and has the site's name in the place of the variant:
+`engine/fuel/used@oslo`.
 """
 
 from __future__ import annotations
@@ -58,7 +60,8 @@ def escape_token(text: str) -> str:
     '_4biln_207'
 
 
-    :raises WiringError: if `text` is empty, contains a lone surrogate, or has more than 48 bytes after escaping
+    :raises WiringError: if `text` is empty, contains a lone surrogate,
+        or has more than 48 bytes after escaping
     """
     try:
         raw = text.encode()
@@ -131,7 +134,8 @@ class Address:
 
     Make one with `Address.of` from plain text, or with `Address.parse` from the text of an address.
 
-    :raises WiringError: if a token is not valid or reserved, or if plane, layer and variant do not fit together
+    :raises WiringError: if a token is not valid or reserved, or if plane,
+        layer and variant do not fit together
     """
 
     plane: str
@@ -176,14 +180,15 @@ class Address:
     ) -> Address:
         """Make an address from plain text. Owner, family and stream are escaped.
 
-        :raises WiringError: if a token is empty, reserved or too long, or if plane, layer and variant are unknown or do not
-            fit together
+        :raises WiringError: if a token is empty, reserved or too long, or if plane, layer and variant are
+            unknown or do not fit together
         """
         return cls(plane, layer, escape_token(owner), escape_token(family), escape_token(stream), variant)
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """Parse the full form `read.logical.kiln-7.thermal.temperature.meta` or the short form `kiln-7/thermal/temperature`.
+        """Parse the full form `read.logical.kiln-7.thermal.temperature.meta` or the short form
+        `kiln-7/thermal/temperature`.
 
         The short form may end with `@SITE`, or with `@*` for all other sites.
 
@@ -213,7 +218,10 @@ class Address:
 
     @cached_property
     def text(self) -> str:
-        """The full form. Broker subjects, grants, keys, retention, the audit log and credit are stored under it."""
+        """The full form.
+
+        Broker subjects, grants, keys, retention, the audit log and credit are stored under it.
+        """
         return ".".join(self.tokens)
 
     @cached_property
@@ -237,7 +245,8 @@ class Address:
         """Return the address that this route of another site has here.
 
         :param site: its name, or `*` for all
-        :raises WiringError: if the name is invalid, or the address has a placeholder and an unusual plane, layer or variant
+        :raises WiringError: if the name is invalid, or the address has a placeholder and an unusual plane,
+            layer or variant
         """
         token = _site_token(site)
         is_usual = (self.layer, self.variant) == ("logical", _USUAL_VARIANTS.get(self.plane))
@@ -251,7 +260,9 @@ class Address:
 
     @property
     def at_home(self) -> Address:
-        """The address that a route of another site has there, if its plane, layer and variant are the usual ones."""
+        """The address that a route of another site has there, if its plane,
+        layer and variant are the usual ones.
+        """
         if self.layer != "site":
             return self
         return Address(
@@ -280,7 +291,8 @@ class Address:
     def key_of(self, other: Address) -> str | None:
         """Return the names that another address has in the places of the placeholders, joined by `/`.
 
-        None if it does not match. An address without placeholders matches none, and one with them is matched by none.
+        None if it does not match. An address without placeholders matches none,
+        and one with them is matched by none.
         """
         return placeholder_key(self.short, other.short) if self.placeholders else None
 

@@ -9,7 +9,8 @@ from meshfold_core.durations import Duration, Instant, instant_ns, to_seconds
 
 __all__ = ("ManualClock", "SystemClock")
 
-#: A monotonic clock that includes suspend time, if the system has one. Without it, leases would live on while a laptop sleeps.
+#: A monotonic clock that includes suspend time, if the system has one.
+#: Without it, leases would live on while a laptop sleeps.
 _RUNNING = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
@@ -35,7 +36,9 @@ class SystemClock:
 
 
 class ManualClock:
-    """A clock that moves only when it is told to. `sleep` advances it and returns at once, so tests do not wait.
+    """A clock that moves only when it is told to.
+
+    `sleep` advances it and returns at once, so tests do not wait.
 
     >>> clock = ManualClock()
     >>> clock.advance(1.5)
@@ -71,7 +74,10 @@ class ManualClock:
             self._mono_ns += round(seconds * 1e9)
 
     def set_wall(self, wall_ns: Instant) -> None:
-        """Set the wall clock, forward or back, as an administrator or NTP would. The monotonic clock does not change."""
+        """Set the wall clock, forward or back, as an administrator or NTP would.
+
+        The monotonic clock does not change.
+        """
         with self._lock:
             self._wall_ns = instant_ns(wall_ns, "wall_ns")
 

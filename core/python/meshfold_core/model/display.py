@@ -21,7 +21,10 @@ def table(caption: str, head: Iterable[str], rows: Iterable[Iterable[object]], c
     """Return a table with the first of `count` rows."""
     more = f" (the first {ROWS_MAX} of {count})" if count > ROWS_MAX else ""
     body = "".join(_row("td", row) for row in islice(rows, ROWS_MAX))
-    return f"<table><caption>{html.escape(caption)}{more}</caption><thead>{_row('th', head)}</thead><tbody>{body}</tbody></table>"
+    return (
+        f"<table><caption>{html.escape(caption)}{more}</caption><thead>{_row('th', head)}</thead>"
+        f"<tbody>{body}</tbody></table>"
+    )
 
 
 def events_table(events: Collection[Event[Any]]) -> str:

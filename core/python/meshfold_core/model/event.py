@@ -31,12 +31,18 @@ Event._repr_html_ = _html  # type: ignore[attr-defined]  # only notebooks look f
 
 
 def event_document(event: Event[Any]) -> dict[str, Any]:
-    """Return the envelope and value as plain JSON data. Bytes are hex text; NaN and infinities are their names."""
+    """Return the envelope and value as plain JSON data.
+
+    Bytes are hex text; NaN and infinities are their names.
+    """
     return _document(event, event.route.schema.plain(event.value))
 
 
 def queried_event(event: Event[Any]) -> dict[str, Any]:
-    """Return an event as queries show it. The `value` of a large one is None, and `omitted_bytes` has the size of its payload."""
+    """Return an event as queries show it.
+
+    The `value` of a large one is None, and `omitted_bytes` has the size of its payload.
+    """
     size_bytes = event.payload_size
     if size_bytes > QUERIED_BYTES_MAX:
         return _document(event, None) | {"omitted_bytes": size_bytes}

@@ -1,4 +1,7 @@
-"""Policies: what happens after a failure. Actors take all of them. Mailboxes, writes and sensors take `Retry`."""
+"""Policies: what happens after a failure.
+
+Actors take all of them. Mailboxes, writes and sensors take `Retry`.
+"""
 
 from __future__ import annotations
 
@@ -65,10 +68,12 @@ class Stop(_Policy, frozen=True, tag="stop"):
 
 
 class DeadLetter(_Policy, frozen=True, tag="dead_letter"):
-    """Put the tick aside, publish the reason on the output `dead_letters`, and continue. `Network.redrive` repeats it.
+    """Put the tick aside, publish the reason on the output `dead_letters`, and continue.
 
-    :param capacity: how many ticks are kept. When there are as many, the next failure stops the actor. With 0, the reason
-        is published, nothing is kept, and the actor never stops
+    `Network.redrive` repeats it.
+
+    :param capacity: how many ticks are kept. When there are as many, the next failure stops the actor.
+        With 0, the reason is published, nothing is kept, and the actor never stops
     :raises WiringError: if the capacity is negative
     """
 
@@ -81,8 +86,8 @@ class DeadLetter(_Policy, frozen=True, tag="dead_letter"):
 class Retry(_Policy, frozen=True, tag="retry"):
     """Try again after growing pauses. Actors, mailboxes, queues, guarded writes and sensors all take it.
 
-    `Retry(3)` makes up to four attempts, with pauses of 0.1, 0.2 and 0.4 seconds by the graph's clock. While an actor waits to
-    repeat a tick, the results of its later ticks wait too, so the order stays.
+    `Retry(3)` makes up to four attempts, with pauses of 0.1, 0.2 and 0.4 seconds by the graph's clock.
+    While an actor waits to repeat a tick, the results of its later ticks wait too, so the order stays.
 
     :param times: how often it is repeated after the first attempt
     :param backoff: the first pause
@@ -115,7 +120,8 @@ class Retry(_Policy, frozen=True, tag="retry"):
         """Call `work` until it succeeds, and return its result. The thread sleeps between the attempts.
 
         :param clock: None: the clock of this machine
-        :raises Exception: the error of the last attempt. KeyboardInterrupt and similar exceptions are not retried
+        :raises Exception: the error of the last attempt.
+            KeyboardInterrupt and similar exceptions are not retried
         :raises WiringError: if `work` is async, or the policy has a `then`
         """
         require_plain("Retry.call", work)
@@ -141,8 +147,8 @@ def plain_retry(retry: object) -> Retry:
 class Restart(_Policy, frozen=True, tag="restart"):
     """Call `stop` and `start` of the actor, then repeat the tick with the state of the last complete one.
 
-    An actor that was added as a class gets a new instance, and one that runs in a process gets a new process. A native
-    template only repeats the tick.
+    An actor that was added as a class gets a new instance, and one that runs in a process gets a new process.
+    A native template only repeats the tick.
 
     :param times: the most restarts during `within`
     :param then: what happens instead of one more

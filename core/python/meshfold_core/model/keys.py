@@ -10,7 +10,9 @@ __all__ = ("plain_key",)
 
 
 def plain_key(key: object) -> object:
-    """Return a `UUID`, a date or a member of an enum as JSON has it, so that functions and expressions give the same key."""
+    """Return a `UUID`, a date or a member of an enum as JSON has it,
+    so that functions and expressions give the same key.
+    """
     if isinstance(key, enum.Enum):
         return key.value
     return str(key) if isinstance(key, UUID) or type(key) is datetime.date else key

@@ -1,7 +1,9 @@
-"""Small pictures of tensors, for the console and for notebooks. The work does not grow with the size of a tensor.
+"""Small pictures of tensors, for the console and for notebooks.
 
-Three axes with 1, 3 or 4 channels are an image. A few long rows or columns are curves. Other tensors are shades of gray. Complex
-numbers are shown in decibels.
+The work does not grow with the size of a tensor.
+
+Three axes with 1, 3 or 4 channels are an image. A few long rows or columns are curves.
+Other tensors are shades of gray. Complex numbers are shown in decibels.
 """
 
 from __future__ import annotations
@@ -32,7 +34,9 @@ _RANGE_DB: Final = 100
 
 
 def outline_of(event: Event[Any]) -> Any:
-    """Return a value with tensors as plain data, with the dtype and shape in place of each that is not small."""
+    """Return a value with tensors as plain data, with the dtype and shape in place of each that
+    is not small.
+    """
     fields = {
         name: f"{field.dtype}{list(field.shape)}" if _is_large(field) else field
         for name, field in fields_of(event.value).items()
@@ -96,7 +100,8 @@ def _curves(table: Any) -> Any:
     starts = numpy.arange(_SIDE + 1) * (heights.shape[1] - 1) // _SIDE
     lines = numpy.arange(_CURVES_HEIGHT)[:, None]
     for curve, colour in zip(heights, _COLOURS, strict=False):
-        # Each column reaches from the least to the greatest of its points and the next one, so that no peak is lost.
+        # Each column reaches from the least to the greatest of its points and the next one,
+        # so that no peak is lost.
         top = numpy.minimum(numpy.minimum.reduceat(curve, starts[:-1]), curve[starts[1:]])
         bottom = numpy.maximum(numpy.maximum.reduceat(curve, starts[:-1]), curve[starts[1:]])
         pixels[(lines >= top) & (lines <= bottom)] = colour

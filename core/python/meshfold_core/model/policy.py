@@ -47,7 +47,8 @@ class CreditClass:
     :param envelopes: number of events
     :param payload_bytes: bytes of their payloads; None: no limit
     :param lane: the part of the graph's input queue that the edge uses
-    :param authority: who returns credit: a consumer when it takes an event, a mailbox when an entry is acknowledged
+    :param authority: who returns credit: a consumer when it takes an event,
+        a mailbox when an entry is acknowledged
     """
 
     envelopes: int
@@ -72,13 +73,16 @@ _VALUES: Final[dict[str, tuple[str, ...]]] = {
 
 @dataclass(frozen=True, slots=True)
 class FlowPolicy:
-    """The flow policy of an edge. Fields that are None are taken from the next policy in order; see `Graph.connect`.
+    """The flow policy of an edge.
 
-    :param backpressure: `propagate`: a full reader makes the producers before this edge wait; `isolate`: it does not
+    Fields that are None are taken from the next policy in order; see `Graph.connect`.
+
+    :param backpressure: `propagate`: a full reader makes the producers before this edge wait;
+        `isolate`: it does not
     :param credit_class: a name of `CREDIT_CLASSES`
     :param mailbox: the name of the mailbox on this edge; set by the mailbox itself
-    :param async_boundary: `inline`: events are delivered while they are published; `queued`: they wait in a queue and are
-        delivered separately
+    :param async_boundary: `inline`: events are delivered while they are published; `queued`:
+        they wait in a queue and are delivered separately
     :param overflow: what happens when the queue is full: a rule of `Overflow`. Inline edges have no queue
     :raises WiringError: for a value that this module does not list
     """
@@ -111,7 +115,9 @@ def overflow_rule(name: str, allowed: Iterable[Overflow] = tuple(Overflow)) -> O
 
 
 def builtin_policy(r: Route[Any]) -> FlowPolicy:
-    """Return the default policy: bulk routes get the bulk window, write routes the control lane, debug routes the debug lane."""
+    """Return the default policy: bulk routes get the bulk window, write routes the control lane,
+    debug routes the debug lane.
+    """
     credit: Any = "default"
     if r.addr.layer == "bulk":
         credit = "bulk_payload"
@@ -128,7 +134,10 @@ def _builtin(credit: Any) -> FlowPolicy:
 
 
 def resolve(layers: Iterable[FlowPolicy | None]) -> FlowPolicy:
-    """Compose a policy: each field has the first value that is not None. The last policy must have all fields."""
+    """Compose a policy: each field has the first value that is not None.
+
+    The last policy must have all fields.
+    """
     return _composed(*filter(None, layers))
 
 

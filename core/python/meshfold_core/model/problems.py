@@ -15,7 +15,10 @@ CHARS_MAX: Final = 1000
 
 
 class OpenProblem(NamedTuple):
-    """A problem that was reported, and not cleared since. The fields are the arguments of `Problems.report`."""
+    """A problem that was reported, and not cleared since.
+
+    The fields are the arguments of `Problems.report`.
+    """
 
     subject: str
     text: str
@@ -48,8 +51,8 @@ class _Shared:
 class Problems:
     """The open problems of a graph, as `graph.problems`, or of an actor, as `tick.problems`.
 
-    If the graph belongs to a node, `meshfold status`, `doctor`, `top`, the console, `/readyz` and the metrics show them.
-    Any thread may call the methods. They never wait for the graph.
+    If the graph belongs to a node, `meshfold status`, `doctor`, `top`, the console, `/readyz` and the metrics
+    show them. Any thread may call the methods. They never wait for the graph.
 
     >>> graph.problems.report("database", "the database refuses the login", fix="renew the password")
     >>> graph.problems.lines()
@@ -71,16 +74,19 @@ class Problems:
     def report(
         self, subject: str, text: str, *, fix: str = "", severity: Literal["error", "warning"] = "error"
     ) -> None:
-        """Set the problem of a subject, until `clear` is called for it. It replaces an earlier problem of that subject.
+        """Set the problem of a subject, until `clear` is called for it.
 
-        Texts are cut at 1000 characters. Beyond 4096 open problems the oldest warning is dropped, or the oldest error if
-        there is no warning, and counted in `forgotten`.
-        Administrators and the members that may read all routes can read a problem. Other members learn only its severity.
+        It replaces an earlier problem of that subject.
+
+        Texts are cut at 1000 characters. Beyond 4096 open problems the oldest warning is dropped, or the
+        oldest error if there is no warning, and counted in `forgotten`. Administrators and the members that
+        may read all routes can read a problem. Other members learn only its severity.
 
         :param subject: a short name for what the problem is about, such as `database`
         :param text: what is wrong
         :param fix: what somebody should do about it
-        :param severity: with an `error`, `meshfold status` and `doctor` exit with 1. They only print a `warning`
+        :param severity: with an `error`, `meshfold status` and `doctor` exit with 1.
+            They only print a `warning`
         :raises WiringError: for another severity
         """
         check_choice("severity", severity, ("error", "warning"))
@@ -128,22 +134,31 @@ class Problems:
 
     @property
     def forgotten(self) -> dict[Literal["error", "warning"], int]:
-        """How many reports were dropped because too many problems were open, by severity. They may have been cleared since.
+        """How many reports were dropped because too many problems were open, by severity.
 
-        The count of errors ends when all other errors are cleared, and that of warnings when all other problems are.
+        They may have been cleared since.
+
+        The count of errors ends when all other errors are cleared,
+        and that of warnings when all other problems are.
         """
         with self._shared.lock:
             return dict(self._shared.forgotten)
 
     def part(self, name: str) -> Problems:
-        """Return the problems of a part, such as a connector. It has subjects of its own, and its name is put before its texts."""
+        """Return the problems of a part, such as a connector.
+
+        It has subjects of its own, and its name is put before its texts.
+        """
         part = Problems(self._owner)
         part._shared = self._shared
         part._prefix = f"{self._prefix}{name}: "
         return part
 
     def close(self) -> None:
-        """Clear what was reported through this object, and ignore its further reports. Call it when a `part` ends."""
+        """Clear what was reported through this object, and ignore its further reports.
+
+        Call it when a `part` ends.
+        """
         with self._shared.lock:
             self._closed = True
             for key in [key for key in self._shared.open if key[0] is self._key]:

@@ -94,7 +94,10 @@ class Route(RouteBase, Generic[T]):
 
     @property
     def keep(self) -> str | None:
-        """How long the mesh stores its events. A graph alone ignores this and the other options for storing; see `route`."""
+        """How long the mesh stores its events.
+
+        A graph alone ignores this and the other options for storing; see `route`.
+        """
         return self._declared.keep
 
     @property
@@ -139,7 +142,9 @@ class Route(RouteBase, Generic[T]):
 
     @property
     def text(self) -> str:
-        """The short form `kiln-7/thermal/temperature` if plane, layer and variant are the defaults, else the full address."""
+        """The short form `kiln-7/thermal/temperature` if plane, layer and variant are the defaults,
+        else the full address.
+        """
         return self.addr.short
 
     @property
@@ -151,8 +156,8 @@ class Route(RouteBase, Generic[T]):
     def placeholders(self) -> tuple[str, ...]:
         """The names of its placeholders, in order: `("vehicle",)` for `{vehicle}/gps/position`.
 
-        A route with placeholders has the events of all routes that match it. Their key is the name in the place of the
-        placeholder. Several names are joined by `/`.
+        A route with placeholders has the events of all routes that match it.
+        Their key is the name in the place of the placeholder. Several names are joined by `/`.
         """
         return tuple(unescape_token(token)[1:-1] for token in self.addr.placeholders)
 
@@ -182,7 +187,9 @@ class Route(RouteBase, Generic[T]):
         )
 
     def at_site(self, site: str) -> Route[T]:
-        """Return this route of another site. It is read like any durable route, and `Event.site` names the site.
+        """Return this route of another site.
+
+        It is read like any durable route, and `Event.site` names the site.
 
         >>> fuel = route("engine/fuel/used", float, keep="30d")
         >>> fuel.at_site("oslo")
@@ -190,8 +197,8 @@ class Route(RouteBase, Generic[T]):
         >>> fuel.at_site("*")
         <Route engine/fuel/used@{site} of float>
 
-        :param site: its name, or `*` for all other sites. Then the key of an event is the name of its site, followed by `/` and
-            its own key if it has one
+        :param site: its name, or `*` for all other sites.
+            Then the key of an event is the name of its site, followed by `/` and its own key if it has one
         :raises WiringError: if the name is invalid
         """
         return Route(self.addr.at_site(site), self.schema, self.secrecy, False, _Declared(latest=self.latest))
@@ -201,7 +208,8 @@ class Route(RouteBase, Generic[T]):
         return Route(address, self.schema, self.secrecy, self.shreddable, self._declared)
 
     def with_options(self, **options: Unpack[_StorageOptions]) -> Route[T]:
-        """Return this route with other values for `keep`, `keep_bytes`, `keep_events`, `latest`, `delay` or `compress`.
+        """Return this route with other values for `keep`, `keep_bytes`, `keep_events`, `latest`,
+        `delay` or `compress`.
 
         >>> Route.parse("shop/sales/cents", Schema.int()).with_options(keep="7d").is_durable
         True
@@ -304,28 +312,33 @@ def route(  # pyright: ignore[reportInconsistentOverload]
     'read.logical.kiln-7.thermal.celsius.meta'
 
 
-    :param path: `OWNER/FAMILY/STREAM`, or these three parts singly. The owner is the device or service that publishes, and
-        the family a group of its streams. A part may be a placeholder. Each is plain text: it is escaped, and may then have 48 bytes
+    :param path: `OWNER/FAMILY/STREAM`, or these three parts singly. The owner is the device or service that
+        publishes, and the family a group of its streams. A part may be a placeholder. Each is plain text: it
+        is escaped, and may then have 48 bytes
     :param schema: the type of the values, or a `Schema`. It may also follow the path without its name
     :param keep: makes the route durable: how long the mesh stores its events, such as `"7d"` or `"forever"`
-    :param keep_bytes: the size of the stored events, at least 1 MiB and by default 256 MiB. Beyond it the oldest are removed
-    :param keep_events: how many events are stored; by default there is no limit. A later run can raise each of these three limits,
-        but only `meshfold route keep` lowers one
+    :param keep_bytes: the size of the stored events, at least 1 MiB and by default 256 MiB.
+        Beyond it the oldest are removed
+    :param keep_events: how many events are stored; by default there is no limit.
+        A later run can raise each of these three limits, but only `meshfold route keep` lowers one
     :param latest: makes the route durable, but stores only the newest value of each key, without an age limit
-    :param delay: how long the producer of a durable route may collect events, at most an hour. They then share one frame, which
-        saves bytes on the disk and between sites. They wait in memory, so a crash loses them; closing the node and waiting for
-        `reached` store them at once
-    :param compress: compress each batch of events before it is encrypted. Do not use it if an attacker can choose text in
-        events that may share a batch with secrets, because the compressed size would reveal them. Only the producer needs it
+    :param delay: how long the producer of a durable route may collect events, at most an hour. They then
+        share one frame, which saves bytes on the disk and between sites. They wait in memory, so a crash
+        loses them; closing the node and waiting for `reached` store them at once
+    :param compress: compress each batch of events before it is encrypted. Do not use it if an attacker can
+        choose text in events that may share a batch with secrets, because the compressed size would reveal
+        them. Only the producer needs it
     :param plane: `read`, `write`, `state`, `query` or `debug`
     :param layer: `logical`, `raw`, `bulk`, `internal`, `shadow` or `ephemeral`
     :param variant: the role of the route on its plane, such as `meta`, `event`, `request` or `state`
-    :param secrecy: how the mesh protects frames. `sealed` encrypts and signs each frame. `group` encrypts without signing: it
-        is cheaper, but every reader of the route can forge frames, so owner and reader must both declare it. `none` sends
-        plaintext and taints events TRUST_PLAINTEXT
-    :param shreddable: use random keys instead of derived ones, so that `meshfold key shred` can make an epoch unreadable
+    :param secrecy: how the mesh protects frames. `sealed` encrypts and signs each frame. `group` encrypts
+        without signing: it is cheaper, but every reader of the route can forge frames, so owner and reader
+        must both declare it. `none` sends plaintext and taints events TRUST_PLAINTEXT
+    :param shreddable: use random keys instead of derived ones,
+        so that `meshfold key shred` can make an epoch unreadable
     :param site: the route is that of another site, or with `*` of all; see `Route.at_site`
-    :raises WiringError: if a part is missing, empty, reserved or too long, or an option is unknown or does not fit
+    :raises WiringError: if a part is missing, empty, reserved or too long,
+        or an option is unknown or does not fit
     :raises SchemaMismatch: if the type is not supported
     """
     if schema is None and len(path) in (2, 4):
@@ -449,7 +462,8 @@ def require_same_schema(source: Route[Any], sink: Route[Any], fix: str) -> None:
     """
     if source.schema.id != sink.schema.id:
         raise SchemaMismatch(
-            f"the schemas of two routes differ: {source.text} has {source.schema}, {sink.text} has {sink.schema}",
+            f"the schemas of two routes differ: {source.text} has {source.schema},"
+            f" {sink.text} has {sink.schema}",
             fix=fix,
             route=sink.text,
             expected=sink.schema.name,

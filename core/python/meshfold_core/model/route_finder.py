@@ -11,7 +11,8 @@ from meshfold_core.model.route import Route
 
 __all__ = ("RouteFinder",)
 
-#: Routes that placeholders have matched, and that are kept. Beyond that the oldest is made again when it is needed.
+#: Routes that placeholders have matched, and that are kept.
+#: Beyond that the oldest is made again when it is needed.
 MATCHED_MAX: Final = 16_384
 
 
@@ -48,7 +49,9 @@ class RouteFinder:
         return route
 
     def given(self, route: Route[Any]) -> Route[Any]:
-        """Return the route that was given for one that `get` has returned: itself, or the one with placeholders."""
+        """Return the route that was given for one that `get` has returned:
+        itself, or the one with placeholders.
+        """
         if route.address in self._given:
             return self._given[route.address]
         return next((pattern for pattern in self._patterns if pattern.addr.covers(route.addr)), route)

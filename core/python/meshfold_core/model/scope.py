@@ -15,7 +15,10 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class RouteScope:
-    """Declares routes of one owner and family. Each method raises `WiringError` if the stream is not a valid token."""
+    """Declares routes of one owner and family.
+
+    Each method raises `WiringError` if the stream is not a valid token.
+    """
 
     owner: str
     family: str
@@ -25,7 +28,9 @@ class RouteScope:
         return route(self.owner, self.family, stream, schema=schema, variant="event")
 
     def read_state(self, stream: str, *, schema: Schema[T]) -> Route[T]:
-        """Return the route for measured values, the usual kind: `read.logical.<owner>.<family>.<stream>.meta`."""
+        """Return the route for measured values, the usual kind:
+        `read.logical.<owner>.<family>.<stream>.meta`.
+        """
         return route(self.owner, self.family, stream, schema=schema)
 
     def write_request(self, stream: str, *, schema: Schema[T]) -> Route[T]:

@@ -20,11 +20,13 @@ __all__ = ("restore_checkpoint", "save_checkpoint")
 def save_checkpoint(graph: Kernel, store: Keyspace) -> int:
     """Save the state of all operators, as of one moment, under the name of the graph.
 
-    Return the number of operators with state. Operators with equal names are told apart by the order in which they were installed.
+    Return the number of operators with state. Operators with equal names are told apart by the order in which
+    they were installed.
 
     When this returns, the checkpoint is on the disk.
 
-    :raises WiringError: if the state of an operator cannot be saved, or inside an observer; nothing was written
+    :raises WiringError: if the state of an operator cannot be saved, or inside an observer;
+        nothing was written
     :raises StoreUnavailable: if it cannot be written; the previous checkpoint still exists
     """
     rows = list(capture_state(graph).items())
@@ -33,11 +35,15 @@ def save_checkpoint(graph: Kernel, store: Keyspace) -> int:
 
 
 def restore_checkpoint(graph: Kernel, store: Keyspace) -> list[str]:
-    """Restore the state of all operators by their names. Return the names in the checkpoint that are not installed.
+    """Restore the state of all operators by their names.
 
-    Install the operators first, then restore, then publish. Without a checkpoint this does nothing and returns an empty list.
+    Return the names in the checkpoint that are not installed.
 
-    :raises WiringError: if a saved state does not fit the operator with its name; the operators before it are restored
+    Install the operators first, then restore, then publish.
+    Without a checkpoint this does nothing and returns an empty list.
+
+    :raises WiringError: if a saved state does not fit the operator with its name;
+        the operators before it are restored
     :raises SchemaMismatch, DecodeError: if its values cannot be converted to the present schemas
     :raises StoreDamaged: if the stored data is not a checkpoint
     :raises NewerFormat: if a newer version has written it

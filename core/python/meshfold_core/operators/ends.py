@@ -1,4 +1,7 @@
-"""`PipelineEnds`: what runs a finished pipeline, brings its inputs and takes its outputs away. A node does that."""
+"""`PipelineEnds`: what runs a finished pipeline, brings its inputs and takes its outputs away.
+
+A node does that.
+"""
 
 from __future__ import annotations
 

@@ -20,7 +20,9 @@ __all__ = ("EngineSpec", "event_clock", "literal", "spec_text")
 
 
 class EngineSpec:
-    """What the engine receives to install a pipeline: its stages, its routes by index, and its Python functions by run."""
+    """What the engine receives to install a pipeline:
+    its stages, its routes by index, and its Python functions by run.
+    """
 
     def __init__(self) -> None:
         self.stages: list[dict[str, Any]] = []

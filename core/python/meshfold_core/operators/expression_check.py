@@ -51,7 +51,9 @@ class Single:
 
 @dataclass(frozen=True, slots=True)
 class Several:
-    """A tuple that the engine has made: the sides of a join or, if `is_repeated`, any number of values of a window."""
+    """A tuple that the engine has made: the sides of a join or, if `is_repeated`,
+    any number of values of a window.
+    """
 
     parts: tuple[Known, ...]
     is_repeated: bool = False

@@ -1,4 +1,6 @@
-"""The text form of expressions: a subset of Python. `parse` and `unparse` convert between it and the engine's JSON form.
+"""The text form of expressions: a subset of Python.
+
+`parse` and `unparse` convert between it and the engine's JSON form.
 
 Python's parser only builds a tree. Nothing of the text is ever run.
 """

@@ -1,8 +1,8 @@
 """Expressions and aggregates that the engine evaluates without Python's interpreter lock.
 
-`field("temp") > 30` describes a comparison; Python computes nothing. Expressions follow Python's arithmetic. What does not
-fit the type of the route is refused when it is installed. Otherwise a missing field, a division by zero or an int beyond 64 bits is a
-failure of that one event. It is counted like an exception.
+`field("temp") > 30` describes a comparison; Python computes nothing. Expressions follow Python's arithmetic.
+What does not fit the type of the route is refused when it is installed. Otherwise a missing field, a division
+by zero or an int beyond 64 bits is a failure of that one event. It is counted like an exception.
 """
 
 from __future__ import annotations
@@ -58,10 +58,11 @@ Rounding: TypeAlias = Literal["even", "away", "up", "down", "zero"]
 class Expr:
     """A value that the engine computes from each event.
 
-    Combine with `+ - * / // % **`, comparisons, and `& | ~` for and, or, not. Functions are methods: `value.sqrt()`.
+    Combine with `+ - * / // % **`, comparisons, and `& | ~` for and, or, not. Functions are methods:
+    `value.sqrt()`.
 
-    The result is the one that Python gives for the same operation. If Python would raise, or the result is a complex number
-    or an int beyond 64 bits, the event is counted as failed. `&`, `|` and `~` take only bools.
+    The result is the one that Python gives for the same operation. If Python would raise, or the result is a
+    complex number or an int beyond 64 bits, the event is counted as failed. `&`, `|` and `~` take only bools.
 
     >>> operator = graph.pipe(celsius).filter((value > 20.0) & (value < 100.0)).into(mirror)
     >>> numbers = graph.publish_many(celsius, [21.0, 900.0])
@@ -211,8 +212,8 @@ class Expr:
         """The rounded number.
 
         :param digits: the number of decimal digits to keep. None: the result is an int
-        :param to: `even` is Python's `round`. `away` rounds a half away from zero. `up`, `down` and `zero` always round in
-            that direction. All but `even` see a float as it is printed, so 2.675 is a half
+        :param to: `even` is Python's `round`. `away` rounds a half away from zero. `up`, `down` and `zero`
+            always round in that direction. All but `even` see a float as it is printed, so 2.675 is a half
         """
         return self._op("round", digits, to)
 
@@ -342,16 +343,19 @@ def form_of(operand: object) -> Any:
         return operand
     raise WiringError(
         f"an expression cannot contain a {type(operand).__name__}",
-        fix="use an expression, a number, a text, a bool, None, a date, a datetime, a UUID or a member of an enum",
+        fix="use an expression, a number, a text, a bool, None, a date, a datetime,"
+        " a UUID or a member of an enum",
         item="expression",
     )
 
 
 def expression(text: str) -> Expr:
-    """Return the expression that a text describes. The text is a subset of Python, and is never run as Python.
+    """Return the expression that a text describes.
 
-    `value`, `key` and `event_time` are those of the event. Other names are fields of the value. All functions are listed in
-    `docs/reference/expressions.md`.
+    The text is a subset of Python, and is never run as Python.
+
+    `value`, `key` and `event_time` are those of the event. Other names are fields of the value.
+    All functions are listed in `docs/reference/expressions.md`.
 
     >>> operator = graph.pipe(celsius).map(expression("round(value * 1.8 + 32, 1)")).into(fahrenheit)
     >>> event = graph.publish(celsius, 21.3)
@@ -359,8 +363,8 @@ def expression(text: str) -> Expr:
     70.3
 
 
-    :raises WiringError: if the text is not an expression, has more than 16,384 characters or more than 64 levels. The message
-        shows the position, which is also in the fields `line` and `column`
+    :raises WiringError: if the text is not an expression, has more than 16,384 characters or more than 64
+        levels. The message shows the position, which is also in the fields `line` and `column`
     """
     from meshfold_core.operators.expression_text import parse
 
@@ -420,7 +424,8 @@ class Aggregate(Generic[R_co]):
     - NaN is a missing value and is left out. If all values are NaN, the result is NaN.
     - Infinities are numbers. Their sum, mean and so on follow IEEE 754.
     - A result depends only on the values in its window.
-    - `sum_`, `min_`, `max_`, `first` and `last` of ints are exact ints. A sum beyond 64 bits is a failure of that event.
+    - `sum_`, `min_`, `max_`, `first` and `last` of ints are exact ints.
+      A sum beyond 64 bits is a failure of that event.
     """
 
     what: str
@@ -477,7 +482,8 @@ def mean(size: int | None = None, *, of: Expr | None = None) -> Aggregate[float]
     [20.0, 20.5, 21.5]
 
 
-    :param size: the number of latest values. None: all values so far, or those of the window. The same in all aggregates
+    :param size: the number of latest values. None: all values so far, or those of the window.
+        The same in all aggregates
     :param of: an expression for the number to aggregate. None: the value itself. The same in all aggregates
     """
     return Aggregate("mean", size, of)
@@ -515,7 +521,9 @@ def std(size: int | None = None, *, of: Expr | None = None) -> Aggregate[float]:
 
 
 def quantile(q: float, size: int | None = None, *, of: Expr | None = None) -> Aggregate[float]:
-    """The quantile `q` (0 to 1) of the last `size` values, a float. It is interpolated between neighbouring values.
+    """The quantile `q` (0 to 1) of the last `size` values, a float.
+
+    It is interpolated between neighbouring values.
 
     `map` needs a `size`, because every value of the window is kept.
 
@@ -551,7 +559,9 @@ def last(size: int | None = None, *, of: Expr | None = None) -> Aggregate[Any]:
 
 
 def top(n: int, *, by: Expr = value, ties: bool = False) -> Ranking:
-    """The `n` values of a window with the greatest rank, as a tuple. The greatest is first, and of equal ones the earliest.
+    """The `n` values of a window with the greatest rank, as a tuple.
+
+    The greatest is first, and of equal ones the earliest.
 
     >>> with graph.pipe(celsius).window(3, aggregate=top(2), full_only=True).stream() as hottest:
     ...     numbers = graph.publish_many(celsius, [21.0, 23.0, 22.0])
@@ -567,7 +577,9 @@ def top(n: int, *, by: Expr = value, ties: bool = False) -> Ranking:
 
 
 def max_by(by: Expr) -> Choice:
-    """The value of a window with the greatest rank: a whole record, where `max_` gives a number. None if no value has a rank.
+    """The value of a window with the greatest rank: a whole record, where `max_` gives a number.
+
+    None if no value has a rank.
 
     >>> with graph.pipe(celsius).window(3, aggregate=max_by(abs(value)), full_only=True).stream() as extremes:
     ...     numbers = graph.publish_many(celsius, [2.0, -8.0, 5.0])

@@ -1,7 +1,7 @@
 """What the Python type of a value says about its fields, and what expressions may do with each type.
 
-The engine sees JSON, in which a `Decimal`, a time or a `UUID` is a text. A *use* says what an expression does with a value. It is
-allowed only if the result on the JSON form is the one that Python gives.
+The engine sees JSON, in which a `Decimal`, a time or a `UUID` is a text. A *use* says what an expression does
+with a value. It is allowed only if the result on the JSON form is the one that Python gives.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ Use: TypeAlias = Literal[
 #: The uses that are right for a list or a record, whatever it contains.
 FREE_USES: Final = ("presence", "outline", "same", "text")
 _FUNCTION: Final = "use a function, which gets the Python value"
-#: The types that JSON does not have, each with its further uses and what to do otherwise. A subclass comes first.
+#: The types that JSON does not have, each with its further uses and what to do otherwise.
+#: A subclass comes first.
 _ENCODED: Final[dict[type, tuple[tuple[Use, ...], str]]] = {
     Decimal: (("text", "float"), f"{_FUNCTION}, or .to_float() if a float is exact enough"),
     datetime.datetime: (("equal", "order", "time"), f"{_FUNCTION}, or .to_ns()"),
@@ -84,7 +85,9 @@ def members(annotation: Any) -> list[Any]:
 
 
 def fields_of(kind: Any) -> Mapping[str, Any] | None:
-    """Return the types of a record's fields by their names in JSON. None if it is no record, or may have other fields."""
+    """Return the types of a record's fields by their names in JSON.
+    None if it is no record, or may have other fields.
+    """
     try:
         if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
             config = kind.__struct_config__

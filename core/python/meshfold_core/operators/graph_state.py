@@ -1,8 +1,11 @@
-"""The state of a graph: that of each operator, by name. Checkpoint files and consumers store this, each in its own place.
+"""The state of a graph: that of each operator, by name.
 
-`capture_state` takes it as of one moment, and `restore_state` gives it back to the operators with the same names. Operators with equal
-names are told apart by the order in which they were installed: the second is `NAME #2`. One without state has no part.
-`stage_shapes.py` says how an operator may differ from the one that has saved its state.
+Checkpoint files and consumers store this, each in its own place.
+
+`capture_state` takes it as of one moment, and `restore_state` gives it back to the operators with the same
+names. Operators with equal names are told apart by the order in which they were installed: the second is
+`NAME #2`. One without state has no part. `stage_shapes.py` says how an operator may differ from the one that
+has saved its state.
 """
 
 from __future__ import annotations
@@ -86,9 +89,12 @@ def whole_layer(parts: list[bytes], wiring: list[bytes]) -> bytes:
 
 
 def restore_state(graph: GraphBase, state: Mapping[str, bytes]) -> list[str]:
-    """Give the operators their state. Return the names in the state that are not installed, except those of empty actors.
+    """Give the operators their state.
 
-    :raises WiringError: if a part does not fit the operator with its name; the operators before it are restored
+    Return the names in the state that are not installed, except those of empty actors.
+
+    :raises WiringError: if a part does not fit the operator with its name;
+        the operators before it are restored
     :raises SchemaMismatch, DecodeError: if its values cannot be converted to the present schemas
     """
     installed = named_operators(graph)
@@ -99,7 +105,10 @@ def restore_state(graph: GraphBase, state: Mapping[str, bytes]) -> list[str]:
 
 
 def restore_layers(graph: GraphBase, name: str, number: int, state: bytes) -> bool:
-    """Give one operator its state. Return whether that was saved with the same wiring. Raises as `restore_state`."""
+    """Give one operator its state.
+
+    Return whether that was saved with the same wiring. Raises as `restore_state`.
+    """
     try:
         first, *later = (_PARTS.decode(layer) for layer in layers_in(state))
         *whole, routes, saved_shapes = first
@@ -138,7 +147,9 @@ def _is_empty(state: bytes) -> bool:
 
 
 def is_empty_actor(note: object) -> bool:
-    """Return whether an operator is an actor that has nothing to lose now: it remembers nothing, and no event waits in it."""
+    """Return whether an operator is an actor that has nothing to lose now:
+    it remembers nothing, and no event waits in it.
+    """
     actor = _actor_of(note)
     return actor is not None and actor.state_shape(is_final=True).is_empty
 

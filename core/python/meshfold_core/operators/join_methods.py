@@ -103,10 +103,12 @@ class JoinMethods(Staged[T, End]):
         partition_by: tuple[Expr, ...] | bool | None = None,
         keys_max: int | None = None,
     ) -> Pipeline[Any, End]:
-        """Join with the latest values of other routes. Emits a result when one of them changes and every route has a value.
+        """Join with the latest values of other routes.
 
-        If one cause changes several routes, there is one result. The latest events of the other routes count from the start. So
-        does that of the first route with `graph.pipe(route, replay_latest=True)`.
+        Emits a result when one of them changes and every route has a value.
+
+        If one cause changes several routes, there is one result. The latest events of the other routes count
+        from the start. So does that of the first route with `graph.pipe(route, replay_latest=True)`.
 
         >>> operator = graph.pipe(celsius).join_latest(offset, combine=lambda value, offset: value + offset).into(mirror)
         >>> events = graph.publish(celsius, 21.0), graph.publish(offset, 0.5)
@@ -114,11 +116,11 @@ class JoinMethods(Staged[T, End]):
         21.5
 
 
-        :param combine: a function of the values, or an expression over `value[0]`, `value[1]` and so on. None: the tuple of
-            the values
-        :param partition_by: join only values with equal keys: one expression for each input, or True for the keys of the
-            events. None: behind `key_by` or a route with placeholders, by that key, and a value of another route without a
-            key counts for all keys. Elsewhere like False, which ignores keys
+        :param combine: a function of the values, or an expression over `value[0]`, `value[1]` and so on.
+            None: the tuple of the values
+        :param partition_by: join only values with equal keys: one expression for each input, or True for the
+            keys of the events. None: behind `key_by` or a route with placeholders, by that key, and a value
+            of another route without a key counts for all keys. Elsewhere like False, which ignores keys
         :param keys_max: the number of keys held; see `map`
         """
         ports = tuple(Port(place, r, replay=True) for place, r in enumerate(others, 1))
@@ -195,14 +197,16 @@ class JoinMethods(Staged[T, End]):
         21.5
 
 
-        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None: the tuple of both
-        :param missing: what happens to a value while `right` has none. `drop` discards it, counted as `expired`. `wait` holds
-            it for at most `wait`. `none` joins it with None
-        :param partition_by: join only values with equal keys: one expression for each side, or True for the keys of the
-            events. None: behind `key_by` or a route with placeholders, by that key, and a value of another route without a
-            key counts for all keys. Elsewhere like False, which ignores keys
+        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None:
+            the tuple of both
+        :param missing: what happens to a value while `right` has none. `drop` discards it, counted as
+            `expired`. `wait` holds it for at most `wait`. `none` joins it with None
+        :param partition_by: join only values with equal keys: one expression for each side, or True for the
+            keys of the events. None: behind `key_by` or a route with placeholders, by that key, and a value
+            of another route without a key counts for all keys. Elsewhere like False, which ignores keys
         :param keys_max: the number of keys held; see `map`
-        :param versioned: False taints results DET_EXTERNAL_LOOKUP, because a replay may find another value on the right side
+        :param versioned: False taints results DET_EXTERNAL_LOOKUP,
+            because a replay may find another value on the right side
         :param waiting_max: the number of values that may wait
         :raises WiringError: when the pipeline is installed, if `missing` and `wait` contradict each other
         """
@@ -272,10 +276,12 @@ class JoinMethods(Staged[T, End]):
         late: tuple[Route[Any], Route[Any]] | None = None,
         items_max: int = 1 << 20,
     ) -> Pipeline[Any, End]:
-        """Join values with equal keys whose event times are at most `within` apart. Each pair is emitted once.
+        """Join values with equal keys whose event times are at most `within` apart.
 
-        A value is late when it is more than `within + grace` behind the watermark. The watermark is that of `window`, over
-        both sides. A pair has the later of its two times, whichever value arrived last.
+        Each pair is emitted once.
+
+        A value is late when it is more than `within + grace` behind the watermark. The watermark is that of
+        `window`, over both sides. A pair has the later of its two times, whichever value arrived last.
 
         >>> operator = graph.pipe(celsius).interval_join(offset, "1us", max).into(mirror)
         >>> event = graph.publish(celsius, 21.0, time=5_000, key="north")
@@ -284,15 +290,19 @@ class JoinMethods(Staged[T, End]):
         21.0
 
 
-        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None: the tuple of both
-        :param before: instead of `within`: the value of `right` may be so much earlier than this one. None: not earlier
-        :param after: and so much later. None: not later. For lateness, the greater of the two counts as `within`
+        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None:
+            the tuple of both
+        :param before: instead of `within`: the value of `right` may be so much earlier than this one.
+            None: not earlier
+        :param after: and so much later. None: not later.
+            For lateness, the greater of the two counts as `within`
         :param partition_by: an expression for the key of each side. None: the keys of the events
         :param unsafe_cross: join all values that are close enough in time, without keys
         :param ahead_max: as for `window`, like `idle`
         :param late: two routes for values of this side and of `right` that are late or too far ahead
         :param items_max: the number of values held
-        :raises WiringError: without an interval or with two; when the pipeline is installed, for invalid settings
+        :raises WiringError: without an interval or with two;
+            when the pipeline is installed, for invalid settings
         """
         _, clock = event_clock(None, watermark, disorder, grace, idle, ahead_max)
         config: dict[str, Any] = {

@@ -1,12 +1,15 @@
 """A state for each key that functions of the user keep, with timers on event time and an expiry.
 
-The states and timers are in Python. The engine has the watermark and the lineage of each key (`core/src/operator/user_state.rs`).
+The states and timers are in Python. The engine has the watermark and the lineage of each key
+(`core/src/operator/user_state.rs`).
 
 Invariants
-- Timers fire in the order of their times, then of their keys, and before any value that is later than the watermark.
-- A call works on a copy of its key's value. If it raises, it has changed no value and no timer, and emits nothing.
-- A timer that has failed stays, and is tried again. The later timers of its key wait for it; other keys and values do not.
-  After a savepoint it is removed instead, because the consumer repeats the whole step.
+- Timers fire in the order of their times, then of their keys,
+  and before any value that is later than the watermark.
+- A call works on a copy of its key's value. If it raises, it has changed no value and no timer,
+  and emits nothing.
+- A timer that has failed stays, and is tried again. The later timers of its key wait for it; other keys and
+  values do not. After a savepoint it is removed instead, because the consumer repeats the whole step.
 - A key with a timer does not expire.
 """
 
@@ -84,7 +87,9 @@ class KeyState(Generic[S]):
         return self._timers
 
     def set_timer(self, time: Instant) -> None:
-        """Have `on_timer` called when the watermark reaches this event time. A key has one timer for each time.
+        """Have `on_timer` called when the watermark reaches this event time.
+
+        A key has one timer for each time.
 
         :raises WiringError: if there is no `on_timer`, or if a timer sets one that is not later than itself
         """
@@ -159,7 +164,10 @@ class Process(Fold):
     def __call__(
         self, key: str | None, value: Any, time: int | None, watermark: int | None
     ) -> tuple[int | None, tuple[_Row, ...]]:
-        """Act on a watermark, and on a value if there is a `time`. Return the watermark to pass on, and the rows."""
+        """Act on a watermark, and on a value if there is a `time`.
+
+        Return the watermark to pass on, and the rows.
+        """
         rows: list[_Row] = []
         if watermark == _END:
             self._end(rows)
@@ -266,7 +274,10 @@ class Process(Fold):
             self._schedule_all()
 
     def _end(self, rows: list[_Row]) -> None:
-        """Fire the timers that are set now. Those that they set or that fail are dropped: they might go on for ever."""
+        """Fire the timers that are set now.
+
+        Those that they set or that fail are dropped: they might go on for ever.
+        """
         timers = [(time, key) for key, (_, _, times) in self._states.items() for time in times]
         for time, key in sorted(timers, key=lambda timer: (timer[0], timer[1] or "")):
             if key in self._states and time in self._states[key][2]:

@@ -1,6 +1,7 @@
 """Layers of a saved state: the first has all of it, and each further one what has changed since.
 
-Each layer follows its length, so one is added by appending its bytes. The engine does the same (`core/src/operator/saved.rs`).
+Each layer follows its length, so one is added by appending its bytes.
+The engine does the same (`core/src/operator/saved.rs`).
 """
 
 from __future__ import annotations

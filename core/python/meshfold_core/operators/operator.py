@@ -98,8 +98,8 @@ class Installed(EdgeNote):
 def install(graph: GraphBase, installed: Installed) -> int:
     """Install an operator from its description and return its number.
 
-    :raises WiringError: if it would close a cycle, a stage has invalid settings, a function is async, or an expression does not
-        fit the type that it reads
+    :raises WiringError: if it would close a cycle, a stage has invalid settings, a function is async, or an
+        expression does not fit the type that it reads
     """
     for run in installed.functions:
         for _, function in run:
@@ -119,7 +119,9 @@ def install(graph: GraphBase, installed: Installed) -> int:
 
 
 class Operator(Edge):
-    """An installed operator. A context manager; closing it removes the operator and all its inputs. Closing is idempotent.
+    """An installed operator.
+
+    A context manager; closing it removes the operator and all its inputs. Closing is idempotent.
 
     >>> operator = graph.pipe(celsius).map(lambda value: value + 0.5).into(mirror, name="adjust")
     >>> event = graph.publish(celsius, 21.0)
@@ -182,8 +184,10 @@ class Operator(Edge):
     def restore(self, state: Sequence[bytes]) -> None:
         """Replace the state of all stages by a checkpoint.
 
-        :raises WiringError: if the operator was closed, or the checkpoint does not fit its stages; the state is unchanged
-        :raises SchemaMismatch: if the schema of an input has changed in a way that needs a mapper; the state is unchanged
+        :raises WiringError: if the operator was closed, or the checkpoint does not fit its stages;
+            the state is unchanged
+        :raises SchemaMismatch: if the schema of an input has changed in a way that needs a mapper;
+            the state is unchanged
         """
         restore_operator(self._graph, self._edge, state)
 

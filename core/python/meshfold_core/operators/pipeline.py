@@ -1,7 +1,8 @@
 """Pipelines: a list of stages that the engine runs as one node of the graph.
 
-A stage is an operator of the engine or a Python function. Consecutive Python functions run as one step. Event times are int
-ns, as in events. A duration is a text such as `"5s"`, or a `timedelta`. On the clock of this machine it may also be a number of seconds.
+A stage is an operator of the engine or a Python function. Consecutive Python functions run as one step. Event
+times are int ns, as in events. A duration is a text such as `"5s"`, or a `timedelta`. On the clock of this
+machine it may also be a number of seconds.
 """
 
 from __future__ import annotations
@@ -51,14 +52,17 @@ _CASES_MAX: Final = 16
 
 
 class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End]):
-    """A list of stages on a route, made by `Graph.pipe`. Nothing runs until `into`, `observe`, `stream` or `install` ends it.
+    """A list of stages on a route, made by `Graph.pipe`.
+
+    Nothing runs until `into`, `observe`, `stream` or `install` ends it.
 
     Immutable: each method returns a new pipeline, so one beginning can be used for several pipelines.
 
-    A stage that has a state keeps one for each key: that of the event, or the one that `key_by` has set. Events without a key
-    share one state.
+    A stage that has a state keeps one for each key: that of the event, or the one that `key_by` has set.
+    Events without a key share one state.
 
-    A pipeline awaits nothing, so it refuses an async function with `WiringError`. Give that to `Graph.observe`.
+    A pipeline awaits nothing, so it refuses an async function with `WiringError`.
+    Give that to `Graph.observe`.
 
     >>> hot = graph.pipe(celsius).filter(lambda value: value > 90.0)
     >>> with hot.stream() as values:
@@ -93,7 +97,8 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
                 # The interpreter is shutting down.
                 return
             get_logger("meshfold.core").warning(
-                "a pipeline on %s has no end, so it never ran; add .into(route), .observe(function) or .stream()",
+                "a pipeline on %s has no end, so it never ran; add .into(route),"
+                " .observe(function) or .stream()",
                 self._source.text,
             )
 
@@ -128,8 +133,8 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
     ) -> Pipeline[Any, End]:
         """Replace each value by the result of a function, an expression or an aggregate.
 
-        An aggregate is computed over the last values with the same partition key. Expressions and aggregates run in the
-        engine, without Python. If `f` raises, the value is discarded and the failure counted.
+        An aggregate is computed over the last values with the same partition key. Expressions and aggregates
+        run in the engine, without Python. If `f` raises, the value is discarded and the failure counted.
 
         >>> operator = graph.pipe(celsius).map(lambda value: value * 1.8 + 32).into(fahrenheit)
         >>> event = graph.publish(celsius, 100.0)
@@ -138,9 +143,9 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
         >>> operator = graph.pipe(celsius).map(mean(3)).into(mirror)
 
 
-        :param keys_max: the number of partition keys for which an aggregate keeps values. None: no limit. A further key evicts
-            the one that had no event for the longest time, counted as `evicted` in `describe()`. If the evicted key returns,
-            its next result is tainted DELIVERY_DROPPED
+        :param keys_max: the number of partition keys for which an aggregate keeps values. None: no limit. A
+            further key evicts the one that had no event for the longest time, counted as `evicted` in
+            `describe()`. If the evicted key returns, its next result is tainted DELIVERY_DROPPED
         :raises WiringError: if `f` cannot be called, or `keys_max` is below 1 or given without an aggregate
         """
         return self.stage(computed("map", f, "map", keys_max))
@@ -206,7 +211,9 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
         return self.stage(Stage("coalesce", {"ns": positive_ns(window, "window")}))
 
     def hysteresis(self, low: float, high: float, *, of: Expr | None = None) -> Pipeline[bool, End]:
-        """Turn numbers into a bool that becomes true at `high` and false at `low`. Emits the first state and each change.
+        """Turn numbers into a bool that becomes true at `high` and false at `low`.
+
+        Emits the first state and each change.
 
         >>> with graph.pipe(celsius).hysteresis(low=80.0, high=90.0).stream() as hot:
         ...     numbers = graph.publish_many(celsius, [95.0, 85.0, 80.0])
@@ -252,8 +259,9 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
     def start_with(self, *values: bool | float | str | bytes) -> Pipeline[T, End]:
         """Emit these values before any other. They have no parents.
 
-        They are emitted with the next event of the graph, when a route is read, or one second after installation, whichever
-        is first. An operator that is restored from a checkpoint before that does not emit them again.
+        They are emitted with the next event of the graph, when a route is read, or one second after
+        installation, whichever is first. An operator that is restored from a checkpoint before that does not
+        emit them again.
 
         >>> with graph.pipe(celsius).start_with(0.0).stream() as values:
         ...     event = graph.publish(celsius, 21.5)
@@ -262,7 +270,8 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
 
 
         :param values: 1 to 1024 bools, numbers, texts or bytes
-        :raises WiringError: for a value of another type; when the pipeline is installed, for no values or more than 1024
+        :raises WiringError: for a value of another type;
+            when the pipeline is installed, for no values or more than 1024
         """
         return self.stage(Stage("start_with", {"values": [literal(value) for value in values]}))
 
@@ -288,8 +297,8 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
     def switch(self, cases: Mapping[Any, Route[U]], *, replay_latest: bool = False) -> Pipeline[U, End]:
         """Select a route by each value, and emit the values of the selected route.
 
-        A value without a case deselects all routes. The event that selected the route is a parent of every emitted event, and
-        its taints are inherited.
+        A value without a case deselects all routes.
+        The event that selected the route is a parent of every emitted event, and its taints are inherited.
 
         >>> operator = graph.pipe(ask).switch({True: celsius, False: offset}).into(mirror)
         >>> events = graph.publish(ask, True), graph.publish(celsius, 21.5), graph.publish(offset, 0.5)
@@ -313,7 +322,9 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
     # Rate
 
     def debounce(self, seconds: Duration) -> Pipeline[T, End]:
-        """Emit the newest value of a key after `seconds` without another one. Values that it replaces are counted as `sampled`.
+        """Emit the newest value of a key after `seconds` without another one.
+
+        Values that it replaces are counted as `sampled`.
 
         >>> clock = ManualClock()
         >>> graph = Graph(name="kiln", clock=clock)
@@ -332,11 +343,12 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
         return self.stage(Stage("debounce", {"ns": positive_ns(seconds, "debounce")}))
 
     def silent_for(self, duration: Duration) -> Pipeline[T, End]:
-        """Emit the last value of a key when the key has had no other for `duration`, by the clock of the graph.
+        """Emit the last value of a key when the key has had no other for `duration`,
+        by the clock of the graph.
 
-        There is one result for each silence. It has the key, and the time at which the duration was over. A key that has never
-        had a value is not known. A key has no state once it is reported. In `Node.pipe` on durable routes, a result also waits
-        until the node has read all that was stored before its time.
+        There is one result for each silence. It has the key, and the time at which the duration was over. A
+        key that has never had a value is not known. A key has no state once it is reported. In `Node.pipe` on
+        durable routes, a result also waits until the node has read all that was stored before its time.
 
         >>> clock = ManualClock()
         >>> graph = Graph(name="kiln", clock=clock)
@@ -355,7 +367,9 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
         return self.stage(Stage("silent_for", {"ns": positive_ns(duration, "silent_for")}))
 
     def throttle(self, seconds: Duration) -> Pipeline[T, End]:
-        """Pass a value, then discard further values of its key for `seconds`. Discarded values are counted as `sampled`.
+        """Pass a value, then discard further values of its key for `seconds`.
+
+        Discarded values are counted as `sampled`.
 
         >>> with graph.pipe(celsius).throttle(60.0).stream() as values:
         ...     numbers = graph.publish_many(celsius, [20.0, 21.0, 22.0])
@@ -370,7 +384,8 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
     def sample(
         self, seconds: Duration | None = None, *, trigger: Route[Any] | None = None
     ) -> Pipeline[T, End]:
-        """Emit the newest value of each key at every multiple of `seconds`, or at each event of `trigger`, but only once.
+        """Emit the newest value of each key at every multiple of `seconds`, or at each event of `trigger`,
+        but only once.
 
         >>> operator = graph.pipe(celsius).sample(trigger=ask).into(mirror)
         >>> events = graph.publish(celsius, 20.0), graph.publish(celsius, 21.0), graph.publish(ask, True)
@@ -402,9 +417,9 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
     ) -> Pipeline[T, End]:
         """Restore the order of event numbers for each producer.
 
-        Where a number is missing, later events wait until `capacity` events are held or `wait` has passed. An event
-        that arrives after that goes to `late` and is counted. The taint ORDER_POSSIBLY_OUT_OF_ORDER is replaced by
-        ORDER_RESEQUENCED.
+        Where a number is missing, later events wait until `capacity` events are held or `wait` has passed. An
+        event that arrives after that goes to `late` and is counted. The taint ORDER_POSSIBLY_OUT_OF_ORDER is
+        replaced by ORDER_RESEQUENCED.
 
         :param wait: None: no time limit
         :param late: the route for late events. None: they are only counted
@@ -423,15 +438,19 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
         by: str,
         using: Callable[[T], Any] | Expr | None = None,
     ) -> Pipeline[Any, End]:
-        """Clear taints of one domain because of a proof. Each repaired event records the proof in its `guards`.
+        """Clear taints of one domain because of a proof.
+
+        Each repaired event records the proof in its `guards`.
 
         :param domain: the domain of the taints, such as `time` or `order`
         :param cleared: the taints to remove
         :param added: the taints to add instead
         :param proof: what justifies the repair
         :param by: the name of whoever vouches for it
-        :param using: a function or expression that computes the repaired value, for instance with corrected times
-        :raises WiringError: when the pipeline is installed, if the proof is empty or it cannot clear these taints
+        :param using: a function or expression that computes the repaired value,
+            for instance with corrected times
+        :raises WiringError: when the pipeline is installed,
+            if the proof is empty or it cannot clear these taints
         """
         names = {"cleared": [str(taint) for taint in cleared], "added": [str(taint) for taint in added]}
         repair = Stage("repair", {"domain": domain, **names, "proof": proof, "by": by})
@@ -440,7 +459,9 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
     # Ends
 
     def into(self, sink: Route[T], *, name: str | None = None, **options: Unpack[ConsumerArguments]) -> End:
-        """Install the pipeline and publish its results on `sink`. Return its handle; closing that removes the pipeline.
+        """Install the pipeline and publish its results on `sink`.
+
+        Return its handle; closing that removes the pipeline.
 
         The handle is an `Operator` in a graph, and a `Consumer` on a node (see `Node.pipe`).
 
@@ -453,9 +474,10 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
 
 
         :param name: the name in listings, and on a node that of the consumer. None: made from the routes
-        :param options: only on a node, with a durable input: `retry`, `since`, `failover`, `partitions`, `by`, `lease`,
-            `state_bytes` and `reset_state`, as for `Node.pipeline`
-        :raises WiringError: if it would close a cycle, a stage has invalid settings, or an option does not apply
+        :param options: only on a node, with a durable input: `retry`, `since`, `failover`, `partitions`,
+            `by`, `lease`, `state_bytes` and `reset_state`, as for `Node.pipeline`
+        :raises WiringError: if it would close a cycle, a stage has invalid settings,
+            or an option does not apply
         """
         label = f"{self._label} {self._source.text} -> {sink.text}"
         return self._publish(self._finish(name, label, sink, None), options)
@@ -478,7 +500,9 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
         )
 
     def install(self, *, name: str | None = None, **options: Unpack[ConsumerArguments]) -> End:
-        """Install the pipeline only for the side outputs of its stages. The results of the last stage are discarded.
+        """Install the pipeline only for the side outputs of its stages.
+
+        The results of the last stage are discarded.
 
         :param name: the name in listings. None: made from the route
         :param options: as for `into`
@@ -495,8 +519,8 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
         [21, 21]
 
 
-        :param capacity: the number of results that wait for the reader. When it is full, a reader of the store waits, and
-            other results replace the oldest, which is counted
+        :param capacity: the number of results that wait for the reader. When it is full, a reader of the
+            store waits, and other results replace the oldest, which is counted
         :raises WiringError: if a stage has invalid settings, or the capacity is below 1
         """
         name = f"{self._label} {self._source.text}"
@@ -514,7 +538,8 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
 
         :param name: the name in listings. None: made from the route
         :param options: as for `into`
-        :raises WiringError: if `state` is not on the plane `state`, or another operator already materializes it
+        :raises WiringError: if `state` is not on the plane `state`,
+            or another operator already materializes it
         :raises SchemaMismatch: if the pipeline has no stages and the schemas differ
         """
         if state.addr.plane != "state":

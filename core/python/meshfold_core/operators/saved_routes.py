@@ -1,8 +1,8 @@
 """The routes of an operator in its saved state. They say which schema each saved value has.
 
-The engine converts the values themselves. It cannot convert what was computed from them, such as sums and keys. That stays right
-if an input has changed in a compatible way, and may be wrong after a mapper. So a state is refused then, unless `Schema.accepts`
-was told to keep it.
+The engine converts the values themselves. It cannot convert what was computed from them, such as sums and
+keys. That stays right if an input has changed in a compatible way, and may be wrong after a mapper. So a
+state is refused then, unless `Schema.accepts` was told to keep it.
 """
 
 from __future__ import annotations
@@ -80,9 +80,11 @@ def _check_input(name: str, route: Route[Any], description: bytes) -> None:
     if not keeps_state_of(route.schema, saved):
         schema = route.schema
         raise SchemaMismatch(
-            f"the saved state of {name} was computed from {route.text} with the schema {saved['name']} v{saved['version']},"
+            f"the saved state of {name} was computed from {route.text} with the schema {saved['name']}"
+            f" v{saved['version']},"
             f" and cannot be converted to {schema.name} v{schema.version}",
-            fix="give the operator another name, so that it starts without state; or, if its sums and keys stay right,"
+            fix="give the operator another name, so that it starts without state; or,"
+            " if its sums and keys stay right,"
             " accept the old schema with keep_state=True",
             reason="compat",
             route=route.text,

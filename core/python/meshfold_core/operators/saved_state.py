@@ -1,6 +1,7 @@
 """Saves the state of a Python function as bytes and restores an equal value with the same types.
 
-The format is MessagePack. Values that MessagePack cannot represent exactly are lists: the name of the type, then its parts.
+The format is MessagePack. Values that MessagePack cannot represent exactly are lists:
+the name of the type, then its parts.
 """
 
 from __future__ import annotations
@@ -96,9 +97,11 @@ def save_state(value: Any, own: type) -> bytes:
 def load_state(data: bytes, own: type) -> Any:
     """Return the value that `save_state` saved.
 
-    A record may have gained fields with defaults, or lost fields, but not both: that is how a renamed field looks.
+    A record may have gained fields with defaults, or lost fields, but not both:
+    that is how a renamed field looks.
 
-    :raises ValueError: if the bytes are not a saved state, or one of its classes no longer exists or has changed otherwise
+    :raises ValueError: if the bytes are not a saved state,
+        or one of its classes no longer exists or has changed otherwise
     """
     if data[:1] != _MARK:
         raise ValueError("the bytes were not saved by a stateful function")
@@ -236,7 +239,10 @@ def _model(kind: Any, fields: dict[str, Any]) -> Any:
 
 
 def _class(name: str, own: type) -> type | None:
-    """Return the class of a record: that of the initial state, or one of an imported module. Never imports a module."""
+    """Return the class of a record: that of the initial state, or one of an imported module.
+
+    Never imports a module.
+    """
     if not name:
         return own
     module, _, path = name.partition(":")

@@ -1,7 +1,8 @@
 """`Savepoints`: lets a graph work in steps, and undoes a step that has failed, in memory.
 
-The engine restores its operators, routes and taps (`core/src/engine/savepoint.rs`), and each `Fold` its keys. Both record only what
-a step changes. Actors that have a queue take no part in a step: their ticks run after it, and their results wait for a later one.
+The engine restores its operators, routes and taps (`core/src/engine/savepoint.rs`), and each `Fold` its keys.
+Both record only what a step changes. Actors that have a queue take no part in a step: their ticks run after
+it, and their results wait for a later one.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ class StepFailure(NamedTuple):
     number: int
     name: str
     why: str
-    #: whether the last event or result that has begun its turn has caused it. Otherwise it is that of a window or a timer
+    #: whether the last event or result that has begun its turn has caused it.
+    #: Otherwise it is that of a window or a timer
     is_blamed: bool
     #: the key and the time of what has failed, if they are known
     result: tuple[str | None, int] | None
@@ -57,7 +59,8 @@ class Savepoints:
     """Those of a graph whose operators are all installed. From now on its timers fire only in steps.
 
     :param exempt: the operators whose failures are only counted
-    :param templates: the operators that also report losses of earlier events, for which the present one is not to blame
+    :param templates: the operators that also report losses of earlier events,
+        for which the present one is not to blame
     """
 
     def __init__(

@@ -32,7 +32,10 @@ _IMMUTABLE: Final = frozenset((type(None), bool, int, float, str, bytes))
 
 @dataclass(frozen=True, slots=True)
 class Port:
-    """A route that feeds one port of a stage. With `replay`, the latest event of the route is an input at installation."""
+    """A route that feeds one port of a stage.
+
+    With `replay`, the latest event of the route is an input at installation.
+    """
 
     number: int
     route: Route[Any]
@@ -115,7 +118,9 @@ class EachKey(Stateful):
 
 
 def working_copy(state: Any) -> Any:
-    """Return a copy of one key's state for a function to change, so that the state is intact if the function raises."""
+    """Return a copy of one key's state for a function to change,
+    so that the state is intact if the function raises.
+    """
     kind: Any = type(state)
     if kind in _IMMUTABLE:
         return state

@@ -1,9 +1,12 @@
-"""What the stages of an operator must have in common with those that have saved a state, so that they can use it.
+"""What the stages of an operator must have in common with those that have saved a state,
+so that they can use it.
 
-A `map` or `filter` has no state, and does not decide where state is kept. So these may be added, removed and changed, whether they are
-expressions or functions. Limits may change, too. Every other stage must stay as it is. What a function does cannot be compared.
+A `map` or `filter` has no state, and does not decide where state is kept. So these may be added, removed and
+changed, whether they are expressions or functions. Limits may change, too. Every other stage must stay as it
+is. What a function does cannot be compared.
 
-An actor is not compared by its stages. It describes its state with an `ActorShape`, and checks a saved one itself.
+An actor is not compared by its stages. It describes its state with an `ActorShape`,
+and checks a saved one itself.
 """
 
 from __future__ import annotations
@@ -24,7 +27,8 @@ _PLAIN: Final = ("map", "filter")
 
 
 def shapes_of(installed: Installed, folds: int) -> tuple[str, ...]:
-    """Return a text for each part of an operator's state: for each stage, and for each of so many functions with a state.
+    """Return a text for each part of an operator's state:
+    for each stage, and for each of so many functions with a state.
 
     It is empty for a stage that does not matter.
     """

@@ -1,10 +1,12 @@
 """`StateChanges`: saves the state of a graph again and again, at a cost that follows what has changed.
 
 Nouns
-- An operator's saved state consists of **layers** (`layers.py`). An **increment** is a layer to append to the state saved before.
+- An operator's saved state consists of **layers** (`layers.py`).
+  An **increment** is a layer to append to the state saved before.
 
 Invariants
-- All layers of a state have the same stages, routes and schemas. If one of those differs, the state is saved whole.
+- All layers of a state have the same stages, routes and schemas.
+  If one of those differs, the state is saved whole.
 - Every result of `capture` must be kept, or the next one must be whole.
 """
 

@@ -54,10 +54,12 @@ class StateMethods(Staged[T, End]):
         expire: EventDuration | None = None,
         keys_max: int | None = None,
     ) -> Pipeline[Any, End]:
-        """Replace each value by a running result of its key: `state = f(state, value)`, or an aggregate over all values so far.
+        """Replace each value by a running result of its key:
+        `state = f(state, value)`, or an aggregate over all values so far.
 
-        Each key begins with a copy of `initial`. `f` gets a deep copy of its key's state, so if it raises, the state stays as it was.
-        The states are part of the operator's checkpoint. Taints of every value that entered a state stay on all its later results.
+        Each key begins with a copy of `initial`. `f` gets a deep copy of its key's state, so if it raises,
+        the state stays as it was. The states are part of the operator's checkpoint. Taints of every value
+        that entered a state stay on all its later results.
 
         >>> with graph.pipe(celsius).scan(max, 0.0).stream() as highest:
         ...     numbers = graph.publish_many(celsius, [21.0, 23.0, 22.0])
@@ -68,8 +70,8 @@ class StateMethods(Staged[T, End]):
         :param with_result: `f` returns the next state and the result to emit
         :param expire: forget the state of a key that has had no value for so much event time. None: never
         :param keys_max: the number of partition keys for which an aggregate keeps state; see `map`
-        :raises WiringError: if `initial` cannot be copied, `keys_max` is below 1 or given without an aggregate, or `expire` or
-            `with_result` is given with one
+        :raises WiringError: if `initial` cannot be copied, `keys_max` is below 1 or given without an
+            aggregate, or `expire` or `with_result` is given with one
         """
         if isinstance(f, Aggregate):
             if with_result or expire is not None:
@@ -97,14 +99,16 @@ class StateMethods(Staged[T, End]):
     ) -> Pipeline[U, End]:
         """Keep a state for each key, with timers on event time. Emit what the functions yield.
 
-        `on_value(state, value)` is called for each value as it arrives, also for a late one. `on_timer(state)` is called when the
-        watermark reaches a time that was given to `state.set_timer`. The watermark is that of `window`. Timers fire in the order of
-        their times. A result has the key and `state.time`, the key's latest event as its parent, and the taints of all its events.
+        `on_value(state, value)` is called for each value as it arrives, also for a late one.
+        `on_timer(state)` is called when the watermark reaches a time that was given to `state.set_timer`. The
+        watermark is that of `window`. Timers fire in the order of their times. A result has the key and
+        `state.time`, the key's latest event as its parent, and the taints of all its events.
 
-        If a function raises, the failure is counted. It emits nothing, and what it has changed does not count: each call gets a deep
-        copy of its key's value, so keep that small. A timer that raises stays, and the later timers of its key wait for it. It is
-        tried again after a restart, and after pauses in event time that double. `Graph.finish` tries it a last time. States and
-        timers are part of the operator's checkpoint.
+        If a function raises, the failure is counted. It emits nothing, and what it has changed does not
+        count: each call gets a deep copy of its key's value, so keep that small. A timer that raises stays,
+        and the later timers of its key wait for it. It is tried again after a restart, and after pauses in
+        event time that double. `Graph.finish` tries it a last time. States and timers are part of the
+        operator's checkpoint.
 
         >>> def heat(state: KeyState[float], value: float) -> None:
         ...     state.value = max(state.value, value)
@@ -120,7 +124,8 @@ class StateMethods(Staged[T, End]):
 
 
         :param initial: each key begins with a copy of it as `state.value`
-        :param expire: forget a key that has no timer, and has had no value for so much event time. None: never
+        :param expire: forget a key that has no timer,
+            and has had no value for so much event time. None: never
         :param event_time: as for `window`, like `disorder` and `idle`
         :raises WiringError: if `initial` cannot be copied, or a function is async
         """
@@ -145,7 +150,8 @@ class StateMethods(Staged[T, End]):
         trigger: Route[Any],
         keys_max: int | None = None,
     ) -> Pipeline[Any, End]:
-        """Compute a running result like `scan`, and emit it when an event of `trigger` arrives, if it has changed.
+        """Compute a running result like `scan`, and emit it when an event of `trigger` arrives,
+        if it has changed.
 
         >>> operator = graph.pipe(celsius).reduce(max_(), trigger=ask).into(mirror)
         >>> numbers = graph.publish_many(celsius, [21.0, 23.0, 22.0])

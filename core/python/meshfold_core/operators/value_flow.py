@@ -4,7 +4,8 @@
 - A function whose results an expression reads gets a view (`views`).
 - A `map` that only selects a field becomes a function, if the engine would lose the type of that field.
 
-Only what the engine receives is changed. Manifests and saved states refer to the description as it was written.
+Only what the engine receives is changed. Manifests and saved states refer to the description as
+it was written.
 """
 
 from __future__ import annotations
@@ -76,7 +77,8 @@ def prepared(
 ) -> tuple[str, Sequence[Sequence[_Call]]]:
     """Return the description and the functions of an operator for the engine.
 
-    :raises WiringError: if an expression reads a field that is not there, or would give another result than Python
+    :raises WiringError: if an expression reads a field that is not there,
+        or would give another result than Python
     """
     spec = json.loads(text)
     if spec.get("label") == "actor":
@@ -180,7 +182,8 @@ class _Flow:
     def add_views(self) -> None:
         stages = self._spec["stages"]
         for number, view in self._views.items():
-            # An object fails in arithmetic with or without a view, so functions that return numbers pay nothing.
+            # An object fails in arithmetic with or without a view,
+            # so functions that return numbers pay nothing.
             if all(not path and {*uses} <= {"arithmetic", "order"} for path, uses in view.uses.items()):
                 continue
             viewed = partial(with_view, view)
@@ -214,6 +217,8 @@ def _each_viewed(
 
 
 def _rows_viewed(viewed: Callable[[Any], Any], result: Any) -> Any:
-    """Add views to what the functions of `Pipeline.process` have given: a watermark, and rows that end with a value."""
+    """Add views to what the functions of `Pipeline.process` have given:
+    a watermark, and rows that end with a value.
+    """
     watermark, rows = result
     return watermark, tuple((*row[:-1], viewed(row[-1])) for row in rows)

@@ -19,7 +19,10 @@ T = TypeVar("T")
 
 
 class ValueFeed(Closing, Generic[T]):
-    """The end of a stream that the graph holds. It does not refer to the stream, so that an abandoned one is noticed."""
+    """The end of a stream that the graph holds.
+
+    It does not refer to the stream, so that an abandoned one is noticed.
+    """
 
     def __init__(self, queue: ValueQueue[T]) -> None:
         self.queue = queue

@@ -1,7 +1,8 @@
 """Views: the parts of a function's result that later expressions read, in the form that the engine needs.
 
-The engine cannot look into a Python object. So the parts are taken from it when the function returns (`core/src/object.rs`). The
-type of such a result is known only then, so a use that the type does not allow is a failure of that event.
+The engine cannot look into a Python object. So the parts are taken from it when the function returns
+(`core/src/object.rs`). The type of such a result is known only then, so a use that the type does not allow is
+a failure of that event.
 """
 
 from __future__ import annotations

@@ -226,18 +226,20 @@ class WindowMethods(Staged[T, End]):
     ) -> Pipeline[Any, End]:
         """Collect values into windows, separately for each partition key.
 
-        Emits the values of a window as a tuple, or their aggregate. On event time, a window with aggregates keeps only running
-        results. It keeps its values for `quantile`, `ema` and a function.
+        Emits the values of a window as a tuple, or their aggregate. On event time, a window with aggregates
+        keeps only running results. It keeps its values for `quantile`, `ema` and a function.
 
         Give exactly one of these:
 
-        - `size`: the last `size` values. Emits a result for each value (with `full_only`: only when there are `size` values),
-          or for each event of `trigger`. With `flush`, the trigger also empties the windows.
-        - `width`: windows of `width` of event time. A window that ends at `e` contains the times later than `e - width`
-          and not later than `e`. Windows end at multiples of `slide` (None: of `width`).
-        - `every`: calendar windows in the time zone `zone`: a number and `d`, `w`, `mo`, `q` or `y`, such as `"1d"`. They
-          begin at midnight and follow the calendar: a day may have 23 or 25 hours. Each ends 1 ns before the next begins.
-        - `gap`: session windows: values that are less than `gap` apart. A session ends `gap` after its last value.
+        - `size`: the last `size` values. Emits a result for each value (with `full_only`: only when there are
+          `size` values), or for each event of `trigger`. With `flush`, the trigger also empties the windows.
+        - `width`: windows of `width` of event time. A window that ends at `e` contains the times later than
+          `e - width` and not later than `e`. Windows end at multiples of `slide` (None: of `width`).
+        - `every`: calendar windows in the time zone `zone`: a number and `d`, `w`, `mo`, `q` or `y`, such as
+          `"1d"`. They begin at midnight and follow the calendar: a day may have 23 or 25 hours. Each ends 1
+          ns before the next begins.
+        - `gap`: session windows: values that are less than `gap` apart.
+          A session ends `gap` after its last value.
 
         >>> with graph.pipe(celsius).window(2, aggregate=mean(), full_only=True).stream() as means:
         ...     numbers = graph.publish_many(celsius, [20.0, 21.0, 22.0])
@@ -245,50 +247,55 @@ class WindowMethods(Staged[T, End]):
         [20.5, 21.5]
 
 
-        **Watermark.** Windows on event time fire when the watermark reaches their end. The watermark is the value or time of
-        the latest event of the route `watermark`. Without that route it is the latest event time, less `disorder` and 1 ns.
-        The producer that is furthest behind holds the watermark back. A named producer that restarts continues where it was.
-        A producer without a name comes back as a new one; the earlier one stops holding the watermark back when the new one
-        has overtaken it, until the earlier one publishes again. Events that a filter before the window drops move the
-        watermark, too. `Graph.finish` closes all windows.
+        **Watermark.** Windows on event time fire when the watermark reaches their end. The watermark is the
+        value or time of the latest event of the route `watermark`. Without that route it is the latest event
+        time, less `disorder` and 1 ns. The producer that is furthest behind holds the watermark back. A named
+        producer that restarts continues where it was. A producer without a name comes back as a new one; the
+        earlier one stops holding the watermark back when the new one has overtaken it, until the earlier one
+        publishes again. Events that a filter before the window drops move the watermark, too. `Graph.finish`
+        closes all windows.
 
-        **Behind a join.** A window takes over the watermark of an `interval_join`, a window or `process` before it, less its own `disorder`. With
-        `event_time`, or a stage between them that delays values, it uses the latest time of the pairs. Behind `join_latest`
-        and `switch`, it does not wait for a silent route once two values of other routes were ahead of it by more than
-        `width` or `gap`, or a minute.
+        **Behind a join.** A window takes over the watermark of an `interval_join`, a window or `process`
+        before it, less its own `disorder`. With `event_time`, or a stage between them that delays values, it
+        uses the latest time of the pairs. Behind `join_latest` and `switch`, it does not wait for a silent
+        route once two values of other routes were ahead of it by more than `width` or `gap`, or a minute.
 
-        **Late events.** A value counts in each of its windows that has not fired. It also corrects windows that fired at most
-        `grace` ago: the corrected result has the same `time` and the next `logical_time`. If no such window is left, the
-        value goes to `late` and is counted as `late`.
+        **Late events.** A value counts in each of its windows that has not fired. It also corrects windows
+        that fired at most `grace` ago: the corrected result has the same `time` and the next `logical_time`.
+        If no such window is left, the value goes to `late` and is counted as `late`.
 
-        **Results.** `time` is the end of the window, and `logical_time` is the number of corrections. A window without values
-        emits nothing. When a late value extends a session or joins two, the earlier result is withdrawn by a correction with
-        the result of an empty window: `()`, 0 for `count` and `sum_`, None for other aggregates.
+        **Results.** `time` is the end of the window, and `logical_time` is the number of corrections. A
+        window without values emits nothing. When a late value extends a session or joins two, the earlier
+        result is withdrawn by a correction with the result of an empty window: `()`, 0 for `count` and
+        `sum_`, None for other aggregates.
 
-        **Clock changes.** If the clock that dates the events is set back by more than a second, open windows fire and event
-        time starts again.
+        **Clock changes.** If the clock that dates the events is set back by more than a second, open windows
+        fire and event time starts again.
 
-        :param aggregate: an aggregate, a tuple or a dict of aggregates, or a function of the tuple of values. None: the
-            tuple itself
+        :param aggregate: an aggregate, a tuple or a dict of aggregates, or a function of the tuple of values.
+            None: the tuple itself
         :param bounds: emit a `WindowResult`, with the start, the end and the key of a window on event time
-        :param closed: which of its bounds a window of `width` contains. With `start`, as in SQL, a result is dated 1 ns before
-            the end
+        :param closed: which of its bounds a window of `width` contains.
+            With `start`, as in SQL, a result is dated 1 ns before the end
         :param partition_by: a function or expression for the partition key. None: the key of the event
-        :param event_time: a function or expression for the event time, a `datetime` or ns. None: the time of the event
+        :param event_time: a function or expression for the event time, a `datetime` or ns. None:
+            the time of the event
         :param disorder: how far an event may be behind the latest one without being late
         :param grace: how long after firing a window still accepts corrections
-        :param ahead_max: a value further than this ahead of the others goes to `late`, is counted as `ahead`, and does
-            not move the watermark. After 100 such values in a row the new time is accepted. A time within `ahead_max` of this
-            machine's clock is always accepted
+        :param ahead_max: a value further than this ahead of the others goes to `late`, is counted as `ahead`,
+            and does not move the watermark. After 100 such values in a row the new time is accepted. A time
+            within `ahead_max` of this machine's clock is always accepted
         :param late: the route for values that are late or too far ahead. None: they are only counted
-        :param idle: the time without a value after which a partition (`size`) is forgotten, or a source no longer holds the
-            watermark back. None: a partition stays, and a source is waited for while others send for five minutes
-        :param items_max: the number of values held one by one. Further values are dropped and counted, and taint the next result
-            DELIVERY_DROPPED
-        :param keys_max: the number of partition keys held. None: no limit. A further key evicts the one that had no value for the longest
-            time: its open windows fire at once, and if it returns, its next result is tainted DELIVERY_DROPPED
-        :raises WiringError: unless exactly one of `size`, `width`, `every` and `gap` is given; when the pipeline is
-            installed, for invalid settings
+        :param idle: the time without a value after which a partition (`size`) is forgotten, or a source no
+            longer holds the watermark back. None: a partition stays, and a source is waited for while others
+            send for five minutes
+        :param items_max: the number of values held one by one.
+            Further values are dropped and counted, and taint the next result DELIVERY_DROPPED
+        :param keys_max: the number of partition keys held. None: no limit. A further key evicts the one that
+            had no value for the longest time: its open windows fire at once, and if it returns, its next
+            result is tainted DELIVERY_DROPPED
+        :raises WiringError: unless exactly one of `size`, `width`, `every` and `gap` is given;
+            when the pipeline is installed, for invalid settings
         """
         if sum(kind is not None for kind in (size, width, every, gap)) != 1:
             raise WiringError(

@@ -31,7 +31,10 @@ class SharedFetch:
 
 
 class FetchCache:
-    """Keeps the values that were used last, up to `max_bytes`. The very last one stays even if it is larger."""
+    """Keeps the values that were used last, up to `max_bytes`.
+
+    The very last one stays even if it is larger.
+    """
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes

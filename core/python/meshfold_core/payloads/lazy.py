@@ -1,9 +1,9 @@
 """Lazy payloads: the data stays at its source until a reader opens it.
 
-An event with a lazy payload has an envelope and a reference. `graph.payloads.open` reads the source. Readers that open the
-same payload at the same time share one fetch. Each fetch is checked against the digest, and the number of parallel fetches is
-limited. How long a payload can be opened is independent of how long its event is retained. A payload that can no longer be
-opened raises `PayloadGone`.
+An event with a lazy payload has an envelope and a reference. `graph.payloads.open` reads the source. Readers
+that open the same payload at the same time share one fetch. Each fetch is checked against the digest, and the
+number of parallel fetches is limited. How long a payload can be opened is independent of how long its event
+is retained. A payload that can no longer be opened raises `PayloadGone`.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ SOURCES_MAX: Final = 4096
 class LazyPayloadSource:
     """The source of a payload.
 
-    :param open: returns the payload, encoded by the schema of the route. Called once for each fetch, on the thread that opens
-        the payload, without locks
+    :param open: returns the payload, encoded by the schema of the route.
+        Called once for each fetch, on the thread that opens the payload, without locks
     :param logical_length_bytes: the size of the payload, if known. It is reserved before the fetch
     :param digest: the SHA-256 hash of the payload, if known. It is checked on every fetch
     """
@@ -65,14 +65,15 @@ class LazyPayloadSource:
 class PayloadPolicy:
     """How the lazy payloads of a route are stored and fetched.
 
-    :param retention: `inline` keeps fetched payloads in memory. `separate_store` keeps them in `store`. `external_store`
-        reads the source each time. `non_replayable` allows each payload to be opened once
+    :param retention: `inline` keeps fetched payloads in memory. `separate_store` keeps them in `store`.
+        `external_store` reads the source each time. `non_replayable` allows each payload to be opened once
     :param max_bytes: bytes of whole payloads in memory, and as many of chunks. The oldest are evicted first
     :param opens: the number of parallel fetches
     :param open_bytes: bytes that may be fetched at the same time. A larger payload can be read only by range
     :param store: the keyspace for `separate_store`
     :param timeout: seconds that a fetch from another node may make no progress
-    :raises WiringError: for an unknown retention, a limit out of range, or a store that is missing or not used
+    :raises WiringError: for an unknown retention, a limit out of range,
+        or a store that is missing or not used
     """
 
     retention: PayloadRetention = "inline"
@@ -99,7 +100,8 @@ class PayloadPolicy:
         ):
             raise WiringError(
                 "a limit of the payload policy is too small",
-                fix="use at least 1 for opens and open_bytes, at least 0 for max_bytes, and a timeout above 0",
+                fix="use at least 1 for opens and open_bytes, at least 0 for max_bytes,"
+                " and a timeout above 0",
                 item="opens",
             )
 
@@ -364,7 +366,8 @@ class PayloadPlane:
             if entry.digest is not None and entry.digest != digest:
                 self._count["damaged"] += 1
                 raise PayloadDamaged(
-                    f"the payload {reference} of {self.route.text} does not match the digest of the published one",
+                    f"the payload {reference} of {self.route.text} does not match the digest of the"
+                    " published one",
                     fix="the source has changed: publish the payload again",
                     route=self.route.text,
                     digest=digest,

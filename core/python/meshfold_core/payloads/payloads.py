@@ -69,7 +69,8 @@ class Payloads:
 
         By default they stay in memory after the first fetch, up to 64 MiB.
 
-        :raises WiringError: if a lazy payload was published or opened on the route already, or it was configured already
+        :raises WiringError: if a lazy payload was published or opened on the route already,
+            or it was configured already
         """
         if r in self._planes:
             raise WiringError(
@@ -89,8 +90,8 @@ class Payloads:
     def publish_file(self, r: Route[T], path: PathLike[str] | str, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish an event whose payload is a file. Readers fetch the ranges that they read.
 
-        The call reads the file once, to hash it. The file must stay and not change, but it may grow. With the retention
-        `separate_store` it is copied to the store instead, and can be opened after a restart, too.
+        The call reads the file once, to hash it. The file must stay and not change, but it may grow. With the
+        retention `separate_store` it is copied to the store instead, and can be opened after a restart, too.
 
         :raises PayloadGone: if the file cannot be read
         :raises TooLarge: if it has more than 256 GiB
@@ -103,7 +104,9 @@ class Payloads:
         return plane.publish_chunks(self._graph, source, source.index.root.hex(), envelope, copy=copy)
 
     def forward(self, event: Event[T], sink: Route[T]) -> Event[T]:
-        """Publish the payload of an event on another route, without fetching it. The new event has the first as its parent.
+        """Publish the payload of an event on another route, without fetching it.
+
+        The new event has the first as its parent.
 
         When a reader of `sink` opens the payload, this graph fetches it and passes it on.
 
@@ -130,10 +133,11 @@ class Payloads:
     def open(self, event: Event[T] | Route[T], *, wait: bool = True) -> OpenedPayload[T]:
         """Fetch the payload of an event, or of the newest event of a route.
 
-        Calls for the same payload at the same time share one fetch. A file, or the payload of another node, is fetched
-        like with `reader`: this always waits, and can raise the errors of `reader`.
+        Calls for the same payload at the same time share one fetch. A file, or the payload of another node,
+        is fetched like with `reader`: this always waits, and can raise the errors of `reader`.
 
-        :param wait: whether to wait while too many payloads are being fetched. False raises WouldBlock instead
+        :param wait: whether to wait while too many payloads are being fetched.
+            False raises WouldBlock instead
         :raises PayloadGone: if the payload was evicted, or may be opened only once
         :raises TooLarge: if it is larger than `open_bytes` of the policy; use `reader` then
         :raises PayloadDamaged: if the payload does not match its digest
@@ -153,7 +157,8 @@ class Payloads:
     def reader(self, event: Event[T] | Route[T]) -> PayloadReader:
         """Open the payload of an event, or of the newest event of a route, as a seekable binary file.
 
-        It is fetched in chunks of 512 KiB as it is read. Each chunk is verified, and cached for all readers of this graph.
+        It is fetched in chunks of 512 KiB as it is read.
+        Each chunk is verified, and cached for all readers of this graph.
 
         :raises PayloadGone: if the payload is no longer available
         :raises PayloadDamaged: if a chunk does not match its hash
@@ -221,7 +226,10 @@ class Payloads:
         return fetch
 
     async def aopen(self, event: Event[T] | Route[T]) -> OpenedPayload[T]:
-        """Open a payload like `open`, on another thread. If the call is cancelled, the fetch continues for other readers."""
+        """Open a payload like `open`, on another thread.
+
+        If the call is cancelled, the fetch continues for other readers.
+        """
         import asyncio
 
         return await asyncio.to_thread(self.open, event)

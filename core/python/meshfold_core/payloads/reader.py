@@ -56,7 +56,10 @@ class PayloadReader(io.RawIOBase):
         return position
 
     def readinto(self, buffer: WriteableBuffer, /) -> int:
-        """Fill a buffer and return the number of bytes. They are fewer than fit only at the end of the payload."""
+        """Fill a buffer and return the number of bytes.
+
+        They are fewer than fit only at the end of the payload.
+        """
         view = memoryview(buffer).cast("B")
         wanted = min(len(view), self.size - self._position)
         done = 0
@@ -75,8 +78,8 @@ class PayloadReader(io.RawIOBase):
     def save(self, path: os.PathLike[str] | str, progress: Callable[[int], object] | None = None) -> None:
         """Write the whole payload to a file. When this returns, the file is complete and on the disk.
 
-        Until then the data is in a file whose name ends in `.part`. After an error or a crash, call this again: chunks that
-        this file has already are verified and not fetched.
+        Until then the data is in a file whose name ends in `.part`. After an error or a crash, call this
+        again: chunks that this file has already are verified and not fetched.
 
         :param progress: called after each chunk with the number of bytes that are done
         :raises OSError: if the file cannot be written

@@ -27,7 +27,10 @@ class Reason(IntEnum):
 
 @dataclass(frozen=True)
 class Decision:
-    """The answer to a request for access, with its reason. `because` is text for people; programs use `reason` and `allowed`."""
+    """The answer to a request for access, with its reason.
+
+    `because` is text for people; programs use `reason` and `allowed`.
+    """
 
     reason: Reason
     #: the grant and rule that decided, as text

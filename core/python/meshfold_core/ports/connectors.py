@@ -33,8 +33,8 @@ class Reading:
     :param key: the key of the event, such as a tag or a topic
     :param time: when the device has measured it. None: now
     :param id: a reading is dropped if a recent one had the same key and id
-    :param quality: `uncertain` and `bad` are about a tag, and go to the quality route. `refused` is a message that cannot be
-        used, and goes to the route of refused records
+    :param quality: `uncertain` and `bad` are about a tag, and go to the quality route.
+        `refused` is a message that cannot be used, and goes to the route of refused records
     :param reason: why it is not good
     :param raw: the message as it has arrived. It is kept if the reading is refused
     """
@@ -77,12 +77,16 @@ class Setup:
     route: Route[Any]
     #: of a source: the last one that was saved
     position: bytes | None = None
-    #: True for `meshfold network probe`. The source must leave no session, offset or acknowledgement at its peer
+    #: True for `meshfold network probe`. The source must leave no session,
+    #: offset or acknowledgement at its peer
     is_probe: bool = False
     _secrets: set[str] = field(default_factory=set[str], repr=False)
 
     def reveal(self, secret: Secret) -> str:
-        """Return the text of a secret. The node removes it from the errors that it shows. Raises what its function raises."""
+        """Return the text of a secret.
+
+        The node removes it from the errors that it shows. Raises what its function raises.
+        """
         text = secret if isinstance(secret, str) else secret()
         if text:
             self._secrets.update((text, repr(text)[1:-1], repr(text.encode())[2:-1]))
@@ -112,13 +116,16 @@ def _is_bare_timeout(error: BaseException) -> bool:
 class Source(Protocol):
     """Brings readings of another system into a route. Give one to `Node.source`.
 
-    The node calls `open`, and then `read` and `ack` in turns. After any error or timeout it calls `close`, and after a pause `open`
-    again, for ever. The calls run in the node's event loop, so they must not block.
+    The node calls `open`, and then `read` and `ack` in turns. After any error or timeout it calls `close`,
+    and after a pause `open` again, for ever. The calls run in the node's event loop, so they must not block.
     """
 
     @property
     def replays(self) -> bool:
-        """Whether the peer keeps readings while the source is away. If not, such a time shows as bad quality."""
+        """Whether the peer keeps readings while the source is away.
+
+        If not, such a time shows as bad quality.
+        """
         ...
 
     async def open(self, setup: Setup) -> None:
@@ -126,11 +133,16 @@ class Source(Protocol):
         ...
 
     async def read(self) -> Readings:
-        """Wait for readings, and return those that are there, up to a few thousand. Raise if the peer is gone."""
+        """Wait for readings, and return those that are there, up to a few thousand.
+
+        Raise if the peer is gone.
+        """
         ...
 
     async def ack(self) -> None:
-        """Tell the peer that all readings of the last `read` are on this node's disk, or were dropped as repeats."""
+        """Tell the peer that all readings of the last `read` are on this node's disk,
+        or were dropped as repeats.
+        """
         ...
 
     async def close(self) -> None:
@@ -143,7 +155,9 @@ class TakesSetpoints(Protocol):
     """A source whose device can be written."""
 
     async def write(self, key: str, value: Any) -> Any:
-        """Write a value to a tag, at most once, and return the value that it has then. A `read` may wait meanwhile.
+        """Write a value to a tag, at most once, and return the value that it has then.
+
+        A `read` may wait meanwhile.
 
         :raises Rejected: if nothing was written. After any other error, that is not known
         """
@@ -154,25 +168,31 @@ class TakesSetpoints(Protocol):
 class Sink(Protocol):
     """Writes the events of a route to another system. Give one to `Node.sink`.
 
-    The node calls `open`, and then `write` for one list after the other. After any error but `Rejected`, or a timeout, it calls
-    `close`, and after a pause `open` again, for ever. The calls run in the node's event loop, so they must not block.
+    The node calls `open`, and then `write` for one list after the other. After any error but `Rejected`, or a
+    timeout, it calls `close`, and after a pause `open` again, for ever. The calls run in the node's event
+    loop, so they must not block.
     """
 
     async def open(self, setup: Setup) -> bytes | None:
-        """Connect, and return the position that the peer has stored with its last events. The node continues behind that.
+        """Connect, and return the position that the peer has stored with its last events.
 
-        Return empty bytes if the peer has no events, and None if it keeps no position. Then the node's own position counts, and
-        events can come twice after a failure.
+        The node continues behind that.
+
+        Return empty bytes if the peer has no events, and None if it keeps no position.
+        Then the node's own position counts, and events can come twice after a failure.
         """
         ...
 
     async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
-        """Return when the peer has the events for good. Storing the position in the same transaction makes that exactly once.
+        """Return when the peer has the events for good.
 
-        With failover, a node that has lost its lease may still make a call. So fail if the peer has another position than the last one.
+        Storing the position in the same transaction makes that exactly once.
 
-        :raises Rejected: if an event can never be written. The node tries the list again in halves, and makes a dead letter of
-            each event that is rejected alone
+        With failover, a node that has lost its lease may still make a call.
+        So fail if the peer has another position than the last one.
+
+        :raises Rejected: if an event can never be written. The node tries the list again in halves, and makes
+            a dead letter of each event that is rejected alone
         """
         ...
 

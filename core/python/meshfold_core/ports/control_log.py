@@ -62,7 +62,10 @@ class ControlLog(Protocol):
         ...
 
     async def delete(self, key: str) -> int:
-        """Delete a key and return the log index. Deleting an absent key is not an error. Raises the same errors as `put`."""
+        """Delete a key and return the log index.
+
+        Deleting an absent key is not an error. Raises the same errors as `put`.
+        """
         ...
 
     async def compare_and_set(self, key: str, value: bytes, version: int) -> int | None:

@@ -12,10 +12,12 @@ __all__ = ("GraphHost", "new_graph_host")
 
 
 class GraphHost(Clock, Protocol):
-    """Gives one graph its time, and does its waiting, in place of the operating system. It runs one thread at a time.
+    """Gives one graph its time, and does its waiting, in place of the operating system.
 
-    The engine calls the system directly, so replacing `time` and `threading` does not reach it. A graph with a clock of its
-    own keeps that clock, and sets no alarm.
+    It runs one thread at a time.
+
+    The engine calls the system directly, so replacing `time` and `threading` does not reach it.
+    A graph with a clock of its own keeps that clock, and sets no alarm.
     """
 
     def begin(self, advance: Callable[[], None]) -> None:

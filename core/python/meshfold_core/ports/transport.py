@@ -21,8 +21,9 @@ class Message(NamedTuple):
     headers_bytes: int = 0
 
 
-#: Called in the transport's event loop, in the order of arrival for each subscription. It must not block. If it raises, the
-#: transport counts the exception and emits the event `handler_error`; the subscription continues.
+#: Called in the transport's event loop, in the order of arrival for each subscription. It must not
+#: block. If it raises, the transport counts the exception and emits the event `handler_error`; the
+#: subscription continues.
 MessageHandler = Callable[[Message], None]
 
 
@@ -52,10 +53,11 @@ class Subscribed(Protocol):
         ...
 
     def behind(self, call: Callable[[], None]) -> None:
-        """Call `call` in the transport's event loop after all messages that have arrived on this subscription were handled.
+        """Call `call` in the transport's event loop after all messages that have arrived on this
+        subscription were handled.
 
-        Messages of several subscriptions arrive in the order of the connection, but may be handled in another order. `call`
-        is not called if the subscription is overloaded or closed first.
+        Messages of several subscriptions arrive in the order of the connection, but may be handled in another
+        order. `call` is not called if the subscription is overloaded or closed first.
         """
         ...
 
@@ -65,7 +67,9 @@ class Subscribed(Protocol):
 
 
 class Transport(Protocol):
-    """Carries bytes between nodes. Messages may be lost. Those of one publisher arrive in order at each subscriber.
+    """Carries bytes between nodes.
+
+    Messages may be lost. Those of one publisher arrive in order at each subscriber.
 
     `meshfold_mesh.transport.nats` implements it.
     """
@@ -131,7 +135,9 @@ class Transport(Protocol):
         ...
 
     def counters(self) -> Mapping[str, int]:
-        """Return the counters since the start, such as sent, received, bytes_sent, malformed, dropped_slow and reconnects."""
+        """Return the counters since the start, such as sent, received, bytes_sent, malformed,
+        dropped_slow and reconnects.
+        """
         ...
 
     async def close(self, *, drain: bool = True) -> None:

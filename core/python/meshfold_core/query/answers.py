@@ -1,7 +1,7 @@
 """Answers the commands of the query plane.
 
-The rows of an answer are sorted by key, so that the next page can continue after the last key. Answers contain only what the
-reader may see: a route without META_READ does not exist for the reader.
+The rows of an answer are sorted by key, so that the next page can continue after the last key.
+Answers contain only what the reader may see: a route without META_READ does not exist for the reader.
 """
 
 from __future__ import annotations
@@ -105,7 +105,9 @@ def _route_rows(features: Features, routes: Iterable[Route[Any]]) -> Iterator[sa
 
 
 def _writes(features: Features) -> Iterator[tuple[str, str, Route[Any]]]:
-    """Yield (name, kind, route) for every operator, connection, mailbox and control loop that writes a route."""
+    """Yield (name, kind, route) for every operator, connection,
+    mailbox and control loop that writes a route.
+    """
     for info in operators(features.kernel):
         if info.sink is not None:
             yield info.name, info.label, info.sink

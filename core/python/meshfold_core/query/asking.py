@@ -28,7 +28,10 @@ def ask(
     after: str,
     fields: dict[str, Any],
 ) -> say.Answer:
-    """Answer one query; see `Graph.query`. `watch` blocks until its deadline, so do not call it inside an observer."""
+    """Answer one query; see `Graph.query`.
+
+    `watch` blocks until its deadline, so do not call it inside an observer.
+    """
     request = _request(command, limit, after, fields)
     if isinstance(request.command, asked.Watch):
         return _watch(features, sight, request.command, request)

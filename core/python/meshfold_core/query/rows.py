@@ -157,7 +157,8 @@ class GapRow(_Base, frozen=True):
 class TraceRow(_Base, frozen=True):
     """One cause of an event.
 
-    `depth` is its distance from the event. `known` is False if the cause is no longer retained, or the reader may not see it.
+    `depth` is its distance from the event. `known` is False if the cause is no longer retained,
+    or the reader may not see it.
     """
 
     event: str
@@ -277,8 +278,8 @@ Row: TypeAlias = (
 class Answer(msgspec.Struct, frozen=True):
     """A page of rows.
 
-    `next` is the `after` of the following page; None on the last page. If the query failed, `error` is the code of the error
-    and `message` its text.
+    `next` is the `after` of the following page; None on the last page.
+    If the query failed, `error` is the code of the error and `message` its text.
     """
 
     rows: list[Row] = []

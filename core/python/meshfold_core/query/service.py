@@ -46,7 +46,8 @@ def query_routes(owner: str) -> tuple[Route[ask.Request], Route[say.Answer]]:
 def _deadline(features: Features, event: Event[ask.Request]) -> int:
     """Return when a request expires, in ns of the graph's monotonic clock.
 
-    The deadline counts from the time the request was sent, or from its arrival if the clock of the sender is ahead.
+    The deadline counts from the time the request was sent,
+    or from its arrival if the clock of the sender is ahead.
     """
     sent = event.time - (wall_ns(features.kernel) - now_ns(features.kernel))
     return min(sent, event.ingest_time) + event.value.deadline_ms * 1_000_000
@@ -61,10 +62,12 @@ class _Watch:
 
 
 class QueryService(Closing):
-    """Answers the requests on its request route in order, with the given rights. Made by `Graph.serve_queries`.
+    """Answers the requests on its request route in order, with the given rights.
 
-    An answer has the request as its parent, and its correlation id, or else the id of the request. A `watch` is answered with
-    several pages; the last one has no `next`.
+    Made by `Graph.serve_queries`.
+
+    An answer has the request as its parent, and its correlation id, or else the id of the request.
+    A `watch` is answered with several pages; the last one has no `next`.
     """
 
     def __init__(self, features: Features, owner: str, sight: Sight) -> None:

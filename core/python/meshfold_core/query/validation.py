@@ -23,7 +23,9 @@ class Problem:
 
 
 def wiring_problems(features: Features) -> list[Problem]:
-    """Return request routes without a write binding, and cycles in which every queue makes its producers wait."""
+    """Return request routes without a write binding,
+    and cycles in which every queue makes its producers wait.
+    """
     bound = {shadow.binding.request for shadow in features.writes.shadows()}
     problems = [
         Problem("no write binding reads these requests", r.text, "install one with graph.writes.bind")

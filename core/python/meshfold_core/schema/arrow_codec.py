@@ -1,8 +1,8 @@
 """Arrow record batches: one IPC message for each batch, without the schema, which the route declares.
 
-Values may come from any library with the Arrow PyCapsule interface; pyarrow reads and validates them. Invariant:
-`meshfold_core.schema.arrow_message` checks each received message before a library parses it, and pyarrow validates it
-completely afterwards.
+Values may come from any library with the Arrow PyCapsule interface; pyarrow reads and validates them.
+Invariant: `meshfold_core.schema.arrow_message` checks each received message before a library parses it, and
+pyarrow validates it completely afterwards.
 """
 
 from __future__ import annotations
@@ -114,7 +114,10 @@ def _texts(value: Any) -> Any:
 
 
 def from_shape(shape: dict[str, Any]) -> ArrowCodec:
-    """Return the codec that `shape` describes. Raises SchemaMismatch or an error of `UNFIT` if it describes none."""
+    """Return the codec that `shape` describes.
+
+    Raises SchemaMismatch or an error of `UNFIT` if it describes none.
+    """
     return ArrowCodec(pa.schema([field_of(row) for row in shape["fields"]]))
 
 
@@ -148,7 +151,10 @@ def _laid_out(column: Any, field: Any) -> Any:
 
 
 def _equal_but_nullable(have: Any, want: Any) -> bool:
-    """Return whether two nested types differ only in which parts may be null. `_refuse_nulls` checks the data."""
+    """Return whether two nested types differ only in which parts may be null.
+
+    `_refuse_nulls` checks the data.
+    """
 
     def loose(node: Any) -> Any:
         if isinstance(node, dict):

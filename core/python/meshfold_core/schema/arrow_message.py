@@ -1,7 +1,8 @@
 """Checks that a received Arrow message is not compressed, before a library reads it.
 
-A compressed message states its uncompressed size, and a reader would allocate that size first. Routes carry uncompressed
-messages; the mesh compresses frames with its own limit. The message is a flatbuffer: tables with a vtable of 16-bit slots.
+A compressed message states its uncompressed size, and a reader would allocate that size first. Routes carry
+uncompressed messages; the mesh compresses frames with its own limit. The message is a flatbuffer: tables with
+a vtable of 16-bit slots.
 """
 
 from __future__ import annotations

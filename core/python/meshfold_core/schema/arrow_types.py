@@ -1,4 +1,6 @@
-"""Converts Arrow types to plain JSON and back. This is the part of an Arrow schema that belongs to a route's identity.
+"""Converts Arrow types to plain JSON and back.
+
+This is the part of an Arrow schema that belongs to a route's identity.
 
 Types whose values need more than the batch itself are not supported: dictionaries, unions and extensions.
 """

@@ -1,7 +1,7 @@
 """`Schema`: how the values of a route are encoded, with an identity that readers compare.
 
-The identity is the hash of the schema's descriptor, so two processes that declare the same type agree without a registry.
-Decoding never runs code from the data: there is no pickle, YAML or marshal codec.
+The identity is the hash of the schema's descriptor, so two processes that declare the same type agree without
+a registry. Decoding never runs code from the data: there is no pickle, YAML or marshal codec.
 """
 
 from __future__ import annotations
@@ -68,13 +68,15 @@ class Schema(Generic[T]):
 
 
     :param kind: bytes, float, int, bool, str, json, protobuf, numpy, tensor or arrow
-    :param name: a name for listings and messages. For a scalar it also says what the values mean, so readers compare it
+    :param name: a name for listings and messages.
+        For a scalar it also says what the values mean, so readers compare it
     :param unit: the unit of the values, such as `°C`. Part of the identity
     :param version: the version of the type, from 1. Raise it for a change that is not compatible. Readers
         reject events of other versions, except those registered with `accepts`
     :param codec: encodes and decodes values. None for scalars, which the engine encodes itself
     :param merge: see `merged`
-    :raises SchemaMismatch: if the version is not an int from 1 to 2^31 - 1, or the merge rule does not fit the type
+    :raises SchemaMismatch: if the version is not an int from 1 to 2^31 - 1,
+        or the merge rule does not fit the type
     """
 
     def __init__(
@@ -156,7 +158,9 @@ class Schema(Generic[T]):
 
     @classmethod
     def json(cls, of: type[Value], *, name: Text | None = None, version: Integer = 1) -> Schema[Value]:
-        """JSON of a dataclass, `msgspec.Struct`, `TypedDict` or pydantic model. Writers and readers validate it.
+        """JSON of a dataclass, `msgspec.Struct`, `TypedDict` or pydantic model.
+
+        Writers and readers validate it.
 
         Only the fields of the declared type are written, not those that a subclass adds.
 
@@ -172,7 +176,8 @@ class Schema(Generic[T]):
         :param of: the type. `typing.Any` accepts any JSON
         :param name: the name of the schema. None: the name of the type
         :param version: the version of the type, from 1
-        :raises SchemaMismatch: if the type has no JSON form, or pydantic does not write all its fields, such as secrets
+        :raises SchemaMismatch: if the type has no JSON form, or pydantic does not write all its fields,
+            such as secrets
         """
         from meshfold_core.schema.json_codec import json_codec
 
@@ -200,9 +205,12 @@ class Schema(Generic[T]):
         name: Text | None = None,
         version: Integer = 1,
     ) -> Schema[numpy.ndarray[Any, Any]]:
-        """NumPy arrays of one dtype and shape: C order, little-endian, no padding. Decoded arrays are read-only views.
+        """NumPy arrays of one dtype and shape: C order, little-endian, no padding.
 
-        :param dtype: anything `numpy.dtype` accepts, including structured dtypes; not Python objects or big-endian dtypes
+        Decoded arrays are read-only views.
+
+        :param dtype: anything `numpy.dtype` accepts, including structured dtypes;
+            not Python objects or big-endian dtypes
         :param shape: the length of each axis. None for the first axis: any length
         :raises SchemaMismatch: if the dtype or shape has no fixed layout, or NumPy is not installed
         """
@@ -221,9 +229,12 @@ class Schema(Generic[T]):
         name: Text | None = None,
         version: Integer = 1,
     ) -> Schema[NDArray[Any]]:
-        """Arrays of numbers, each with its own shape. Publishing copies one once, and readers get read-only views.
+        """Arrays of numbers, each with its own shape.
 
-        Annotate the fields of a dataclass or `msgspec.Struct` with it, to send tensors together with plain fields:
+        Publishing copies one once, and readers get read-only views.
+
+        Annotate the fields of a dataclass or `msgspec.Struct` with it,
+        to send tensors together with plain fields:
 
         >>> from dataclasses import dataclass
         >>> from typing import Annotated
@@ -238,7 +249,8 @@ class Schema(Generic[T]):
 
 
         :param dtype: a NumPy dtype of bools, ints, floats or complex numbers
-        :param rank: the number of axes, up to 16. Or the length of each, with None for any length, such as `(None, 3)`
+        :param rank: the number of axes, up to 16.
+            Or the length of each, with None for any length, such as `(None, 3)`
         :param unit: the unit of the numbers. Part of the identity, except in a record
         :raises SchemaMismatch: if the dtype or the rank is not valid, or NumPy is not installed
         """
@@ -251,8 +263,8 @@ class Schema(Generic[T]):
     def empty_tensor(shape: Sequence[Integer], dtype: Any) -> NDArray[Any]:
         """Return an array to fill, like `numpy.empty`. An event takes over its memory, instead of copying it.
 
-        That holds for the only tensor of a value, from 64 KiB. The array is read-only once it is published. Do not write to it
-        through a view that you made earlier, because that would change the event.
+        That holds for the only tensor of a value, from 64 KiB. The array is read-only once it is published.
+        Do not write to it through a view that you made earlier, because that would change the event.
 
         >>> frames = route("gate", "camera", "frames", schema=Schema.tensor("uint8", 3))
         >>> pixels = Schema.empty_tensor((480, 640, 3), "uint8")
@@ -274,9 +286,10 @@ class Schema(Generic[T]):
     def arrow(cls, schema: Any, *, name: Text = "arrow", version: Integer = 1) -> Schema[Any]:
         """Record batches of one Arrow schema. Each event is one batch, decoded as a `pyarrow.RecordBatch`.
 
-        :param schema: a schema of any library that supports the Arrow PyCapsule interface. Values may come from any such
-            library, too
-        :raises SchemaMismatch: if the schema contains a type without a fixed layout, or pyarrow is not installed
+        :param schema: a schema of any library that supports the Arrow PyCapsule interface.
+            Values may come from any such library, too
+        :raises SchemaMismatch: if the schema contains a type without a fixed layout,
+            or pyarrow is not installed
         """
         from meshfold_core.schema.arrow_codec import ArrowCodec
 
@@ -290,8 +303,9 @@ class Schema(Generic[T]):
         ('float', 'json')
 
 
-        :param of: bytes, float, int, bool, str, a dataclass, `msgspec.Struct`, `TypedDict`, pydantic model or protobuf
-            message, or a list, dict or union of records. A dataclass or struct may have fields of `Schema.tensor`
+        :param of: bytes, float, int, bool, str, a dataclass, `msgspec.Struct`, `TypedDict`, pydantic model or
+            protobuf message, or a list, dict or union of records. A dataclass or struct may have fields of
+            `Schema.tensor`
         :raises SchemaMismatch: if the type is not supported
         """
         kind = SCALARS.get(of)
@@ -312,8 +326,8 @@ class Schema(Generic[T]):
     def from_descriptor(cls, descriptor: dict[Text, Any]) -> Schema[Any]:
         """Return the schema that another process described with `descriptor()`. It has the same identity.
 
-        JSON values are decoded as dicts, because the Python type is not known. If the library of the schema's kind is not
-        installed, the schema has its name and identity but rejects all values.
+        JSON values are decoded as dicts, because the Python type is not known. If the library of the schema's
+        kind is not installed, the schema has its name and identity but rejects all values.
 
         :raises SchemaMismatch: if `descriptor` is not a valid descriptor
         """
@@ -338,8 +352,8 @@ class Schema(Generic[T]):
     def converter(self, description: Bytes) -> Convert:
         """Return the function that converts encoded values of another schema to this one.
 
-        The other schema must be compatible with this one, or with one that it `accepts`. The function raises `DecodeError` for a
-        value that it cannot convert.
+        The other schema must be compatible with this one, or with one that it `accepts`.
+        The function raises `DecodeError` for a value that it cannot convert.
 
         >>> convert = Schema.float().converter(Schema.int().description)
         >>> Schema.float().decode(convert(Schema.int().encode(3)))
@@ -347,7 +361,8 @@ class Schema(Generic[T]):
 
 
         :param description: the `description` of the schema that wrote the values
-        :raises SchemaMismatch: if its values cannot be converted. The field `newer` says whether it has a higher version
+        :raises SchemaMismatch: if its values cannot be converted.
+            The field `newer` says whether it has a higher version
         """
         if description == self.description:
             return bytes
@@ -363,7 +378,9 @@ class Schema(Generic[T]):
         return convert
 
     def adapt(self, writer: Schema[Any], data: Bytes) -> Bytes:
-        """Return a value of a schema with a compatible shape in this one. Use `converter`, which checks that first.
+        """Return a value of a schema with a compatible shape in this one.
+
+        Use `converter`, which checks that first.
 
         :raises DecodeError: if the bytes are not valid, or this schema does not have the value
         """
@@ -388,9 +405,10 @@ class Schema(Generic[T]):
     ) -> Schema[T]:
         """Return a copy of this schema that also accepts events of another version.
 
-        They are converted when they enter a graph. The identity of the schema stays the same. Versions that `older` accepts
-        are accepted, too. Without a mapper, fields are matched by name: those that are added or removed need defaults, and
-        types may only widen. Between nodes, a compatible schema of the same version needs no `accepts`.
+        They are converted when they enter a graph. The identity of the schema stays the same. Versions that
+        `older` accepts are accepted, too. Without a mapper, fields are matched by name: those that are added
+        or removed need defaults, and types may only widen. Between nodes, a compatible schema of the same
+        version needs no `accepts`.
 
         >>> from dataclasses import dataclass
         >>> @dataclass
@@ -405,12 +423,13 @@ class Schema(Generic[T]):
 
 
         :param older: the schema of the events, or its type
-        :param mapper: converts a value of `older` to a value of this schema. If it raises, the event is rejected
-        :param keep_state: let operators go on with a state that was saved with `older`. The mapper converts the values that wait in
-            windows and joins. Sums, keys and the states of functions stay as they are, so they must still be right. By default
-            such a state is refused. Not for scalars
-        :raises SchemaMismatch: with reason `compat` if the versions are not compatible without a mapper, or `older` is
-            registered already
+        :param mapper: converts a value of `older` to a value of this schema.
+            If it raises, the event is rejected
+        :param keep_state: let operators go on with a state that was saved with `older`. The mapper converts
+            the values that wait in windows and joins. Sums, keys and the states of functions stay as they
+            are, so they must still be right. By default such a state is refused. Not for scalars
+        :raises SchemaMismatch: with reason `compat` if the versions are not compatible without a mapper, or
+            `older` is registered already
         """
         require_plain("a schema", mapper)
         from meshfold_core.schema.contract import register
@@ -429,8 +448,8 @@ class Schema(Generic[T]):
         'counter'
 
 
-        :param rule: `last_writer` by the hybrid clock, the `max` of numbers, the `union` of lists or sets, or `counter`: the sum of
-            the sites' numbers
+        :param rule: `last_writer` by the hybrid clock, the `max` of numbers, the `union` of lists or sets, or
+            `counter`: the sum of the sites' numbers
         :raises SchemaMismatch: if the rule is unknown, or does not fit the type
         """
         combined: Schema[T] = Schema(
@@ -463,7 +482,10 @@ class Schema(Generic[T]):
         return way.upcast(self, data)
 
     def descriptor(self) -> dict[Text, Any]:
-        """Return the kind, name, version, unit, merge rule and shape as plain JSON data. The identity is made from it."""
+        """Return the kind, name, version, unit, merge rule and shape as plain JSON data.
+
+        The identity is made from it.
+        """
         described: dict[Text, Any] = {"kind": self.kind, "name": self.name, "version": self.version}
         if self.unit is not None:
             described["unit"] = self.unit
@@ -492,14 +514,20 @@ class Schema(Generic[T]):
         return data
 
     def encode_parts(self, value: T, where: Text) -> object:
-        """Encode a value with tensors as buffers that the engine joins or takes over. Raises the errors of `encode`."""
+        """Encode a value with tensors as buffers that the engine joins or takes over.
+
+        Raises the errors of `encode`.
+        """
         codec: Any = self.codec
         return self._guard(codec.encode_parts, value, where)
 
     def rows(self, values: Any, where: Text = "") -> Rows | None:
-        """Encode many values as one buffer, with a row width or offsets. None if they have to be encoded one by one.
+        """Encode many values as one buffer, with a row width or offsets.
 
-        NumPy arrays and objects with the Arrow PyCapsule interface are encoded without a Python object for each value.
+        None if they have to be encoded one by one.
+
+        NumPy arrays and objects with the Arrow PyCapsule interface are encoded without a Python object
+        for each value.
 
         :param where: the route, for error messages
         :raises EncodeError: if one of the values does not fit
@@ -552,7 +580,10 @@ class Schema(Generic[T]):
             ) from None
 
     def plain(self, value: T) -> Any:
-        """Return a value as plain JSON data for display and logs. Bytes are hex text; NaN and infinities are their names."""
+        """Return a value as plain JSON data for display and logs.
+
+        Bytes are hex text; NaN and infinities are their names.
+        """
         return finite(value) if self.codec is None else self.codec.plain(value)
 
     def __repr__(self) -> Text:

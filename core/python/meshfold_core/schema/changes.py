@@ -1,7 +1,10 @@
-"""`Changes`: how the schema that reads differs from the one that wrote. It compares descriptors, so it needs no library.
+"""`Changes`: how the schema that reads differs from the one that wrote.
 
-A schema reads another one by itself if every value of that one means the same in it: fields with defaults were added or removed,
-but not both, and numbers, enums, unions and limits only widen. Descriptors may come from other nodes, so the work is bounded.
+It compares descriptors, so it needs no library.
+
+A schema reads another one by itself if every value of that one means the same in it: fields with defaults
+were added or removed, but not both, and numbers, enums, unions and limits only widen. Descriptors may come
+from other nodes, so the work is bounded.
 """
 
 from __future__ import annotations
@@ -18,12 +21,14 @@ from meshfold_core.schema.json_shape import LOWER_LIMITS, UPPER_LIMITS, Shape, a
 
 __all__ = ("Changes", "StepBudget", "compare")
 
-#: The work of one comparison. A field or a value of an enum takes one step, and a pair of JSON types takes `PAIR_STEPS`.
+#: The work of one comparison. A field or a value of an enum takes one step,
+#: and a pair of JSON types takes `PAIR_STEPS`.
 STEPS_MAX: Final = 200_000
 PAIR_STEPS: Final = 10
 #: Differences of one sort that are kept.
 LISTED_MAX: Final = 8
-#: The numbers of protobuf's types: written, and read with the same bytes. int32 and uint32 to 64 bits, and sint32 to sint64.
+#: The numbers of protobuf's types: written, and read with the same bytes.
+#: int32 and uint32 to 64 bits, and sint32 to sint64.
 _PROTOBUF_WIDER: Final = ((5, 3), (13, 4), (13, 3), (17, 18))
 #: The floats of Arrow and of tensors.
 _FLOATS: Final = {"halffloat": "<f2", "float": "<f4", "double": "<f8"} | {
@@ -32,7 +37,10 @@ _FLOATS: Final = {"halffloat": "<f2", "float": "<f4", "double": "<f8"} | {
 
 
 class StepBudget:
-    """Limits the work of one comparison, or of several together. Each loop over a part of a descriptor is charged before it runs."""
+    """Limits the work of one comparison, or of several together.
+
+    Each loop over a part of a descriptor is charged before it runs.
+    """
 
     def __init__(self) -> None:
         self._left = STEPS_MAX
@@ -101,7 +109,9 @@ def _retyped() -> Changes:
 
 
 def compare(reader: dict[str, Any], writer: dict[str, Any], budget: StepBudget | None = None) -> Changes:
-    """Return the changes between two descriptors. A shape that is not valid, or exceeds the budget, is a breaking change.
+    """Return the changes between two descriptors.
+
+    A shape that is not valid, or exceeds the budget, is a breaking change.
 
     :param budget: None gives this comparison its own
     """
@@ -138,7 +148,8 @@ class _JsonComparison:
         self._reader = reader
         self._writer = writer
         self._budget = budget
-        #: by the identities of both parts. A pair that is being compared has no changes, which ends a recursion
+        #: by the identities of both parts. A pair that is being compared has no changes,
+        #: which ends a recursion
         self._known: dict[tuple[int, int], Changes] = {}
         #: by the identity of a part, because any number of references can lead to it
         self._enums: dict[int, dict[str, Any]] = {}
@@ -295,7 +306,10 @@ def _same_protobuf_field(reader: Shape, writer: Shape) -> bool:
 
 
 def _holds(reader: Any, writer: Any) -> bool:
-    """Return whether a type has every value of another one exactly. Numbers are spelled as in NumPy, such as `<f8`."""
+    """Return whether a type has every value of another one exactly.
+
+    Numbers are spelled as in NumPy, such as `<f8`.
+    """
     ours, theirs = (re.fullmatch(r"[<|]([iuf])(\d+)", str(spelling)) for spelling in (reader, writer))
     if ours is None or theirs is None or reader == writer:
         return bool(reader == writer)

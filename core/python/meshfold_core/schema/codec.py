@@ -1,4 +1,6 @@
-"""The interface between `Schema` and the codecs of its kinds: encode, decode, and a shape for the identity."""
+"""The interface between `Schema` and the codecs of its kinds:
+encode, decode, and a shape for the identity.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,8 @@ __all__ = (
 #: One buffer of bytes, and the bytes of one row or the n + 1 offsets (64-bit) of n rows.
 Rows: TypeAlias = tuple[Any, Any]
 
-#: The exceptions that a codec may raise for an invalid value, bytes or shape. Arrow's own errors are subclasses of these.
+#: The exceptions that a codec may raise for an invalid value, bytes or shape.
+#: Arrow's own errors are subclasses of these.
 UNFIT: Final[tuple[type[BaseException], ...]] = (
     TypeError,
     ValueError,
@@ -49,8 +52,8 @@ VALUE_BYTES_MAX: Final = 64 * 1024 * 1024
 class Codec(Protocol):
     """Encodes and decodes the values of one schema.
 
-    `encode` and `decode` raise TypeError, ValueError or another exception of `UNFIT` for invalid input. `Schema` converts it
-    to a typed error.
+    `encode` and `decode` raise TypeError, ValueError or another exception of `UNFIT` for invalid input.
+    `Schema` converts it to a typed error.
     """
 
     #: plain JSON data that is equal for equal codecs; part of the schema's identity
@@ -83,7 +86,10 @@ def canonical(descriptor: dict[str, Any]) -> bytes:
 
 
 def identity_of(descriptor: dict[str, Any]) -> bytes:
-    """Return the identity of a schema. The name of a record is usually that of a class, and is no part of it."""
+    """Return the identity of a schema.
+
+    The name of a record is usually that of a class, and is no part of it.
+    """
     if descriptor["kind"] in ("json", "tensor"):
         descriptor = {key: part for key, part in descriptor.items() if key != "name"}
     return hashlib.sha256(canonical(descriptor)).digest()[:8]

@@ -1,7 +1,8 @@
 """Conversions between versions of a schema: which events a reader accepts in addition to its own version.
 
-Rules: events are converted when they enter the reader's graph, so everything behind that sees one schema. A compatible schema is
-converted by itself (`meshfold_core.schema.changes`). Any other one must be registered, or be compatible with one that is.
+Rules: events are converted when they enter the reader's graph, so everything behind that sees one schema. A
+compatible schema is converted by itself (`meshfold_core.schema.changes`). Any other one must be registered,
+or be compatible with one that is.
 """
 
 from __future__ import annotations
@@ -63,7 +64,8 @@ class Upcaster:
     def upcast(self, to: Version, data: bytes) -> bytes:
         """Return the bytes of the converted value.
 
-        :raises DecodeError: if the bytes are not valid for the older schema, or the mapper does not return a valid value
+        :raises DecodeError: if the bytes are not valid for the older schema,
+            or the mapper does not return a valid value
         """
         value = self.schema.decode(data)
         try:
@@ -72,7 +74,8 @@ class Upcaster:
             # The mapper is application code and may raise anything. The event cannot be read then.
             what = error.what if isinstance(error, MeshfoldError) else said(error)
             raise DecodeError(
-                f"cannot convert {self.schema.name} v{self.schema.version} to {to.name} v{to.version}: {what}",
+                f"cannot convert {self.schema.name} v{self.schema.version} to {to.name} v{to.version}:"
+                f" {what}",
                 reason="schema",
                 schema=to.name,
             ) from error
@@ -88,8 +91,8 @@ def register(
 ) -> dict[bytes, Upcaster]:
     """Return `known` with one more schema, and with the schemas that it accepts itself.
 
-    :raises SchemaMismatch: if `older` is the schema itself or registered already, if there are too many, or if it is not
-        compatible without a mapper
+    :raises SchemaMismatch: if `older` is the schema itself or registered already, if there are too many, or
+        if it is not compatible without a mapper
     """
     if older.id == to.id:
         raise _refused(to, older, "it is the schema itself", "give the newer one a higher version")
@@ -195,9 +198,11 @@ def check_successor(
         if old["version"] == new["version"] and (obstacles := compare(new, old, budget).obstacles):
             version = max(descriptor["version"] for descriptor in known.values()) + 1
             raise SchemaMismatch(
-                f"{route} was shared with a schema that {said(new['name'])} v{new['version']} is not compatible with:"
+                f"{route} was shared with a schema that {said(new['name'])} v{new['version']} is not"
+                " compatible with:"
                 f" {said('; '.join(obstacles))}",
-                fix=f"undo the change, or declare the schema with version={version} and let its readers accept the old one",
+                fix=f"undo the change, or declare the schema with version={version} and let its readers"
+                " accept the old one",
                 reason="compat",
                 route=route,
                 expected=said(old["name"]),
@@ -206,7 +211,8 @@ def check_successor(
 
 
 def rewrite_payloads(section: bytes, upcast: Callable[[bytes], bytes | None]) -> bytes:
-    """Return the payload section of a batch with every payload converted. docs/reference/batch-format.md describes the section.
+    """Return the payload section of a batch with every payload converted.
+    docs/reference/batch-format.md describes the section.
 
     :param upcast: converts a payload. None removes it
     :raises DecodeError: with reason `batch` if the section is not valid, or as `upcast` raises

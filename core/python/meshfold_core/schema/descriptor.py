@@ -91,7 +91,10 @@ def _codec(kind: str, name: str, shape: dict[str, Any]) -> Codec:
 
 
 class _Absent:
-    """The codec of a schema whose library is not installed. It has a name and identity, and refuses all values."""
+    """The codec of a schema whose library is not installed.
+
+    It has a name and identity, and refuses all values.
+    """
 
     def __init__(self, name: str, shape: dict[str, Any], why: SchemaMismatch) -> None:
         self.shape = shape

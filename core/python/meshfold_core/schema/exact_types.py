@@ -1,7 +1,8 @@
 """Describes a type for `native/src/records.rs`, which checks that a value has exactly that type.
 
-Invariant: msgspec writes such a value as JSON that passes `check_json`, and that it reads as an equal value. A type for which that
-does not always hold has no description: one with constraints, with `__post_init__`, or with parts that may be anything.
+Invariant: msgspec writes such a value as JSON that passes `check_json`, and that it reads as an equal value.
+A type for which that does not always hold has no description: one with constraints, with `__post_init__`, or
+with parts that may be anything.
 """
 
 from __future__ import annotations

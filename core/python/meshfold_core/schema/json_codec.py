@@ -1,9 +1,9 @@
 """JSON of dataclasses, msgspec structs, typed dicts and pydantic models.
 
-Invariant: writers and readers apply the same strict check before a library parses the bytes (`check_json`, native): UTF-8, no
-duplicate keys, depth at most 128, ints within 64 bits, finite numbers. Values that JSON would silently change, such as NaN to
-null, are refused when they are published. Published JSON has exactly the fields of the declared type, even if the value has a
-subclass.
+Invariant: writers and readers apply the same strict check before a library parses the bytes (`check_json`,
+native): UTF-8, no duplicate keys, depth at most 128, ints within 64 bits, finite numbers. Values that JSON
+would silently change, such as NaN to null, are refused when they are published. Published JSON has exactly
+the fields of the declared type, even if the value has a subclass.
 """
 
 from __future__ import annotations
@@ -78,7 +78,8 @@ class JsonCodec:
             _refuse_nonfinite(self._builtins(value))
         data = self._write(value)
         check_json(data)
-        # Decoding and encoding again refuses values that a reader could not decode, and removes fields of subclasses.
+        # Decoding and encoding again refuses values that a reader could not decode,
+        # and removes fields of subclasses.
         return self._write(self._read(data))
 
     def decode(self, data: bytes) -> Any:
@@ -102,7 +103,8 @@ class JsonCodec:
 
 
 def json_codec(of: Any) -> Codec:
-    """Make the codec of a type. pydantic encodes the types that have one of its models, and msgspec all other types.
+    """Make the codec of a type. pydantic encodes the types that have one of its models,
+    and msgspec all other types.
 
     :raises SchemaMismatch: if the type has no JSON form, or one that lacks a field
     """
@@ -129,7 +131,9 @@ def json_codec(of: Any) -> Codec:
 
 
 def _omitted_defaults(part: object, seen: set[int]) -> Iterator[str]:
-    """Yield the fields with a default other than None that `omit_defaults` leaves out, in a part of a `type_info`."""
+    """Yield the fields with a default other than None that `omit_defaults` leaves out,
+    in a part of a `type_info`.
+    """
     if id(part) in seen:
         return
     seen.add(id(part))
@@ -276,7 +280,9 @@ def _known_fields(value: Any, shape: Shape, root: Shape) -> Any:
 
 
 def _likeness(value: dict[str, Any], record: Shape) -> tuple[bool, int]:
-    """Rank a member of a union: whether the value has its tags and required fields, and how many of its fields."""
+    """Rank a member of a union: whether the value has its tags and required fields,
+    and how many of its fields.
+    """
     fields = record.get("properties", {})
     shared = value.keys() & fields.keys()
     has_tags = all(value[name] in fields[name]["enum"] for name in shared if "enum" in fields[name])

@@ -1,7 +1,9 @@
-"""The normal form of a JSON type: the part of JSON Schema that says which values there are, written in one way only.
+"""The normal form of a JSON type: the part of JSON Schema that says which values there are,
+written in one way only.
 
-Libraries and their versions describe one type in different words. The normal form has no documentation, no names of classes and no
-values of defaults, so none of that is part of a schema's identity. docs/reference/schemas.md lists its keywords.
+Libraries and their versions describe one type in different words. The normal form has no documentation, no
+names of classes and no values of defaults, so none of that is part of a schema's identity.
+docs/reference/schemas.md lists its keywords.
 """
 
 from __future__ import annotations
@@ -43,7 +45,10 @@ def _text(shape: Any) -> str:
 
 
 class _Normaliser:
-    """Records are numbered in the order in which a walk through the sorted fields meets them. The outermost one is `#`."""
+    """Records are numbered in the order in which a walk through the sorted fields meets them.
+
+    The outermost one is `#`.
+    """
 
     def __init__(self, schema: Shape) -> None:
         self._schema = schema

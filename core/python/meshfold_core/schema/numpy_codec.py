@@ -1,7 +1,8 @@
 """NumPy arrays of one dtype and shape: the bytes of the array in C order, little-endian.
 
-Invariants: the bytes contain only the values, without objects, padding (which could leak old memory) or big-endian numbers.
-Decoding refuses values that would make NumPy fail later: bools other than 0 and 1, and text beyond Unicode.
+Invariants: the bytes contain only the values, without objects, padding (which could leak old memory) or
+big-endian numbers. Decoding refuses values that would make NumPy fail later: bools other than 0 and 1, and
+text beyond Unicode.
 """
 
 from __future__ import annotations
@@ -116,7 +117,9 @@ class NumpyCodec:
             check(part)
 
     def rows(self, values: Any) -> Rows | None:
-        """Return the rows of an array with one further axis in front, or of an Arrow batch for a structured dtype."""
+        """Return the rows of an array with one further axis in front,
+        or of an Arrow batch for a structured dtype.
+        """
         if isinstance(values, numpy.ndarray) and not self._free:
             array = self._fits(values, 1)
             self._check(array)
@@ -216,7 +219,10 @@ def _described(dtype: Any) -> Any:
 
 
 def from_shape(shape: dict[str, Any]) -> NumpyCodec:
-    """Return the codec that `shape` describes. Raises SchemaMismatch or an error of `UNFIT` if it describes none."""
+    """Return the codec that `shape` describes.
+
+    Raises SchemaMismatch or an error of `UNFIT` if it describes none.
+    """
 
     def dtype(node: Any) -> Any:
         if isinstance(node, str):
@@ -249,7 +255,10 @@ def _check_text(array: Any) -> None:
 
 
 def scalar_rows(kind: str, values: Any) -> Rows | None:
-    """Return the rows of a one-dimensional array for a scalar schema. None if the values have to be encoded one by one."""
+    """Return the rows of a one-dimensional array for a scalar schema.
+
+    None if the values have to be encoded one by one.
+    """
     if not isinstance(values, numpy.ndarray):
         return None
     if isinstance(values, numpy.ma.MaskedArray):

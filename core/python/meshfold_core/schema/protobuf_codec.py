@@ -1,7 +1,8 @@
-"""Protobuf messages: deterministic encoding, and a descriptor from which another process can rebuild the class.
+"""Protobuf messages: deterministic encoding, and a descriptor from which another process can
+rebuild the class.
 
-Invariants: the identity covers the numbers, names, types and labels of all reachable fields, but no options. Bytes with
-unknown fields are refused, because equal identities mean equal fields.
+Invariants: the identity covers the numbers, names, types and labels of all reachable fields, but no options.
+Bytes with unknown fields are refused, because equal identities mean equal fields.
 """
 
 from __future__ import annotations
@@ -118,7 +119,10 @@ def _shape(root: Descriptor) -> dict[str, Any]:
 
 
 def from_shape(shape: dict[str, Any]) -> ProtobufCodec:
-    """Return the codec that `shape` describes. Raises SchemaMismatch or an error of `UNFIT` if it describes none."""
+    """Return the codec that `shape` describes.
+
+    Raises SchemaMismatch or an error of `UNFIT` if it describes none.
+    """
     pool = descriptor_pool.DescriptorPool()
     pool.Add(_file(shape))
     return ProtobufCodec(message_factory.GetMessageClass(pool.FindMessageTypeByName(shape["message"])))
@@ -127,8 +131,8 @@ def from_shape(shape: dict[str, Any]) -> ProtobufCodec:
 def _file(shape: dict[str, Any]) -> Any:
     """Return a protobuf file with all types of a descriptor.
 
-    A full name does not show which parts are packages and which are messages. So every part becomes a message, which is empty
-    if the descriptor does not contain it.
+    A full name does not show which parts are packages and which are messages.
+    So every part becomes a message, which is empty if the descriptor does not contain it.
     """
     file = descriptor_pb2.FileDescriptorProto(name="shape.proto", syntax=_syntax(shape))
     made: dict[str, Any] = {}
@@ -183,7 +187,8 @@ def _add_field(message: Any, row: dict[str, Any], proto3: bool) -> None:
 def _syntax(shape: dict[str, Any]) -> str:
     """Return the protobuf syntax of a descriptor.
 
-    proto2 if scalars are required or have explicit presence, else proto3. Other differences do not affect the encoding.
+    proto2 if scalars are required or have explicit presence, else proto3.
+    Other differences do not affect the encoding.
     """
     rows = [row for node in shape["types"].values() for row in node.get("fields", ())]
     return "proto2" if any(row.get("presence") or row.get("required") for row in rows) else "proto3"

@@ -1,4 +1,7 @@
-"""The JSON Schema of a type with pydantic models, and the fields that it does not write. Both are found when the schema is made."""
+"""The JSON Schema of a type with pydantic models, and the fields that it does not write.
+
+Both are found when the schema is made.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,9 @@ def adapter_of(kind: Any) -> TypeAdapter[Any]:
 
 
 def json_schema(adapter: TypeAdapter[Any]) -> dict[str, Any]:
-    """Return the JSON Schema of a type by the names of its fields, because a model may read another alias than it writes."""
+    """Return the JSON Schema of a type by the names of its fields,
+    because a model may read another alias than it writes.
+    """
     return adapter.json_schema(by_alias=False, schema_generator=_Generator)
 
 
@@ -86,7 +91,10 @@ def _inside(kind: Any, path: str, seen: set[Any]) -> Iterator[str]:
 
 
 def _is_masked(kind: Any) -> bool:
-    """Return whether it is a class of secrets. A subclass that tells pydantic itself how it is written is none."""
+    """Return whether it is a class of secrets.
+
+    A subclass that tells pydantic itself how it is written is none.
+    """
     for base in getattr(kind, "__mro__", ()):
         if base in (Secret, SecretStr, SecretBytes):
             return True

@@ -1,9 +1,9 @@
 """Tensors, and records of tensors and plain fields. Each value has its own shapes.
 
-A value is the length of its header (4 bytes, little-endian), the header, and the numbers of each tensor in C order. The header is
-MessagePack: a list of the shapes, and a map of the plain fields. Tensors are ordered by their names. Zeros before each tensor
-align it to 16 bytes. In a value with 64 KiB of numbers or more, the first is aligned to 256, so that `empty_tensor` can leave room
-for the header before it is known.
+A value is the length of its header (4 bytes, little-endian), the header, and the numbers of each tensor in C
+order. The header is MessagePack: a list of the shapes, and a map of the plain fields. Tensors are ordered by
+their names. Zeros before each tensor align it to 16 bytes. In a value with 64 KiB of numbers or more, the
+first is aligned to 256, so that `empty_tensor` can leave room for the header before it is known.
 """
 
 from __future__ import annotations
@@ -137,7 +137,10 @@ class TensorCodec:
         return b"".join(self._parts(*self._split(value)))
 
     def encode_parts(self, value: Any) -> object:
-        """Return buffers that the engine joins. Or return the payload in which the only tensor already lies."""
+        """Return buffers that the engine joins.
+
+        Or return the payload in which the only tensor already lies.
+        """
         header, arrays = self._split(value)
         array = arrays[0]
         # Only the array that was made of a payload has it as its base. A part of it has that array.
@@ -214,7 +217,9 @@ class TensorCodec:
         return fields if self.declared is None else self.declared(**fields)
 
     def adapt(self, data: bytes, writer: Codec) -> bytes:
-        """Add the defaults of new fields, leave out those that this type does not have, and widen the numbers."""
+        """Add the defaults of new fields, leave out those that this type does not have,
+        and widen the numbers.
+        """
         fields = fields_of(writer.decode(data))
         for name, layout in self.tensors.items():
             fields[name] = fields[name].astype(layout.dtype, copy=False)
@@ -225,7 +230,10 @@ class TensorCodec:
         return self.encode(fields if self.declared is None else self.declared(**fields))
 
     def from_lists(self, lists: list[Any]) -> Any:
-        """Return nested lists as a tensor that is in no record. Numbers that its dtype would cut off are refused."""
+        """Return nested lists as a tensor that is in no record.
+
+        Numbers that its dtype would cut off are refused.
+        """
         dtype, axes = self.tensors[_BARE]
         tensor = numpy.array(lists, dtype, ndmin=len(axes))
         if dtype.kind in "biu" and not numpy.array_equal(tensor.ravel(), numpy.ravel(lists)):
@@ -332,7 +340,10 @@ def record_codec(of: Any) -> TensorCodec | None:
 
 
 def from_shape(shape: dict[str, Any]) -> TensorCodec:
-    """Return the codec that `shape` describes. Raises SchemaMismatch or an error of `UNFIT` if it describes none."""
+    """Return the codec that `shape` describes.
+
+    Raises SchemaMismatch or an error of `UNFIT` if it describes none.
+    """
     tensors = {name: layout_of(row["dtype"], row["shape"]) for name, row in shape["tensors"].items()}
     if not tensors or (_BARE in tensors and len(tensors) > 1):
         raise ValueError("expected one tensor without a name, or tensors with names")

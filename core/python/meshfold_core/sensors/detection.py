@@ -18,9 +18,12 @@ U = TypeVar("U")
 
 
 class DetectionNode(Closing, Generic[T, U]):
-    """Calls `detect` with each sample of `source`, and publishes its result on `sink`. None means no detection.
+    """Calls `detect` with each sample of `source`, and publishes its result on `sink`.
 
-    A detection has the sample as its parent. If `detect` raises, the failure is counted and the node continues.
+    None means no detection.
+
+    A detection has the sample as its parent. If `detect` raises,
+    the failure is counted and the node continues.
     """
 
     def __init__(

@@ -1,4 +1,7 @@
-"""Filters with state, for `graph.pipe(route).filter(...)` or direct calls. Each operator has its own state."""
+"""Filters with state, for `graph.pipe(route).filter(...)` or direct calls.
+
+Each operator has its own state.
+"""
 
 from __future__ import annotations
 

@@ -19,8 +19,9 @@ Health = Literal["waiting", "ok", "stale"]
 class SensorHealthWatchdog:
     """Publishes the state of a sensor on a text route whenever it changes. Thread-safe.
 
-    The state is `waiting` before the first sample, `ok`, or `stale`. Call `check` regularly to detect a silent sensor, for
-    instance with `ManagedRunLoop(watchdog.check, ...)`. `beat` sets the state to `ok` at once.
+    The state is `waiting` before the first sample, `ok`, or `stale`. Call `check` regularly to
+    detect a silent sensor, for instance with `ManagedRunLoop(watchdog.check, ...)`. `beat` sets the
+    state to `ok` at once.
 
     :param stale_after: the time without a sample, by the monotonic clock, after which the sensor is stale
     :raises WiringError: if `stale_after` is not above 0

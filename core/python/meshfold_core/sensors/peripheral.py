@@ -30,12 +30,14 @@ STOP_S = 10.0
 class PeripheralAdapter(Closing, Generic[T]):
     """Reads messages from a file descriptor on its own thread, and publishes their decoded values.
 
-    Closing the adapter does not close the descriptor. The event `ended` is set when the device closes the connection.
+    Closing the adapter does not close the descriptor.
+    The event `ended` is set when the device closes the connection.
 
     :param fd: the file descriptor
     :param source: publishes the values
     :param framer: splits the bytes into messages, such as `DelimitedMessageBuffer` or `FrameAssembler`
-    :param decode: converts a message to a value. None discards the message; an exception is counted in `failures`
+    :param decode: converts a message to a value. None discards the message;
+        an exception is counted in `failures`
     """
 
     def __init__(
@@ -103,10 +105,11 @@ class PeripheralAdapter(Closing, Generic[T]):
 
 
 class DuplexPeripheralAdapter(PeripheralAdapter[T], Generic[T, C]):
-    """A device that also receives commands: every event of `commands` is encoded and written to the descriptor.
+    """A device that also receives commands: every event of `commands` is encoded and written to
+    the descriptor.
 
-    Commands are written in order, on their own thread. Up to `capacity` commands wait. Beyond that, the oldest is dropped and
-    counted as `overflow_oldest`.
+    Commands are written in order, on their own thread. Up to `capacity` commands wait.
+    Beyond that, the oldest is dropped and counted as `overflow_oldest`.
 
     :param encode: converts a command to bytes, including framing
     """

@@ -1,7 +1,7 @@
 """Device profiles: measure whether a device keeps the limits of its class.
 
-Sizes, rate, order, timestamps and retention are measured on the route of the running device. The device declares nothing
-itself.
+Sizes, rate, order, timestamps and retention are measured on the route of the running device.
+The device declares nothing itself.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ class EmbeddedDeviceProfile:
     :param inline_bytes_max: the largest payload inside an event, in bytes
     :param rate_hz_max: events per second, by device time
     :param retained_bytes_max: payload bytes that the route retains in memory
-    :param bulk: whether the device produces large payloads. They belong on the bulk layer and are opened on demand
+    :param bulk: whether the device produces large payloads.
+        They belong on the bulk layer and are opened on demand
     """
 
     name: str
@@ -62,7 +63,10 @@ class EmbeddedDeviceProfile:
 
     @classmethod
     def bulk_sensor(cls, name: str = "bulk sensor", *, rate_hz_max: float = 20.0) -> Self:
-        """Return the profile of a camera or scanner. Its events describe a payload, which readers open on demand."""
+        """Return the profile of a camera or scanner.
+
+        Its events describe a payload, which readers open on demand.
+        """
         return cls(name, inline_bytes_max=256, rate_hz_max=rate_hz_max, retained_bytes_max=4096, bulk=True)
 
     def inspect(self, graph: Graph, route: Route[Any], run: Callable[[], object]) -> tuple[Finding, ...]:

@@ -188,7 +188,8 @@ class JoinPlan:
     def install(self, combine: Callable[..., Any] | Expr | None, sink: Route[Any]) -> list[Operator]:
         """Run the join and publish its results on `sink`. Return its operators.
 
-        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None: the tuple of both
+        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None:
+            the tuple of both
         :raises WiringError: if a join with this name is running, or it would close a cycle
         """
         if self._operators or self._joins.runs(self.name):
@@ -255,7 +256,8 @@ def _carried(left: JoinInput, right: JoinInput) -> None:
 
     :raises WiringError: naming the missing capability
     """
-    # A state must be complete, including events from before this reader attached. A new partitioning needs backpressure.
+    # A state must be complete, including events from before this reader attached.
+    # A new partitioning needs backpressure.
     if right.materialized or right.mirrored:
         needed = [(right, "replayable")]
     else:

@@ -1,6 +1,7 @@
 """`graph.shapes`: patterns that distribute, merge and replicate the events of several routes.
 
-They work on routes. If the mesh carries one of the routes to another node, the pattern extends over both nodes.
+They work on routes. If the mesh carries one of the routes to another node,
+the pattern extends over both nodes.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ BUDGET_EVENTS = 4096
 
 
 class Shapes:
-    """Patterns that distribute, merge, replicate and count the events of several routes. Available as `graph.shapes`."""
+    """Patterns that distribute, merge, replicate and count the events of several routes.
+
+    Available as `graph.shapes`.
+    """
 
     def __init__(self, graph: Kernel, settings: FlowSettings, joins: Joins) -> None:
         self._graph = graph
@@ -44,11 +48,13 @@ class Shapes:
         self._joins = joins
 
     def broadcast(self, source: Route[T], sinks: Sequence[Route[T]]) -> list[Edge]:
-        """Copy each event of `source` to every sink without loss. The order is kept for each sink, but not between sinks.
+        """Copy each event of `source` to every sink without loss.
+
+        The order is kept for each sink, but not between sinks.
 
         :raises SchemaMismatch: if a sink has another schema
-        :raises WiringError: without a sink, for a sink that is given twice, or if it would close a cycle; nothing was
-            installed
+        :raises WiringError: without a sink, for a sink that is given twice, or if it would close a cycle;
+            nothing was installed
         """
         _some(sinks, "sinks")
         with ExitStack() as undo:
@@ -84,17 +90,20 @@ class Shapes:
     ) -> Operator:
         """Merge several routes into one, in the given order.
 
-        - `timestamp`: by device time. An event waits until every source has reached its time or was silent for `wait`. An
-          event that arrives after that goes to `late` and is counted as `late`.
+        - `timestamp`: by device time. An event waits until every source has reached its time or was silent
+          for `wait`. An event that arrives after that goes to `late` and is counted as `late`.
         - `priority`: among events within `wait` of each other, those of earlier sources go first.
-        - `partition`: a partition key belongs to the source that it first came from. Events with this key from another source
-          are refused and counted. Of more than 65,536 keys, the one without an event for the longest time is forgotten.
+        - `partition`: a partition key belongs to the source that it first came from. Events with this key
+          from another source are refused and counted. Of more than 65,536 keys, the one without an event for
+          the longest time is forgotten.
         - `unsafe`: in the order of arrival, tainted ORDER_POSSIBLY_OUT_OF_ORDER.
 
-        :param budget: the number of events that may wait. Beyond that, the first in order is emitted early, with a taint
+        :param budget: the number of events that may wait.
+            Beyond that, the first in order is emitted early, with a taint
         :param late: the route for late events. None: they are only counted
         :raises SchemaMismatch: if a source has another schema than the sink
-        :raises WiringError: for an unknown order, for no sources or more than 64, or if it would close a cycle
+        :raises WiringError: for an unknown order, for no sources or more than 64,
+            or if it would close a cycle
         """
         wait = to_seconds(wait, "wait")
         _some(sources, "sources")
@@ -135,9 +144,10 @@ class Shapes:
     ) -> Operator:
         """Publish each event on exactly one of the sinks.
 
-        :param by: how to choose the sink. `key` and `value` use a stable hash of the partition key or the value, so a key
-            stays with its sink after restarts and on every host; an event without a key is refused and counted as a failure.
-            `turns` uses the sinks in rotation. A function returns the index of the sink
+        :param by: how to choose the sink. `key` and `value` use a stable hash of the partition key or the
+            value, so a key stays with its sink after restarts and on every host; an event without a key is
+            refused and counted as a failure. `turns` uses the sinks in rotation. A function returns the
+            index of the sink
         :raises SchemaMismatch: if a sink has another schema
         :raises WiringError: for an unknown `by`, for no sinks or more than 64, or if it would close a cycle
         """
@@ -170,14 +180,15 @@ class Shapes:
     ) -> Operator:
         """Publish the last vote when enough members have voted for the same proposal.
 
-        A vote is an event on the route of a member. Its correlation id (or key) identifies the proposal. Each proposal ends
-        once: with the result, which has all votes as parents, or with the number of its votes on `timed_out`. Second votes of
-        a member and votes after the end have no effect.
+        A vote is an event on the route of a member. Its correlation id (or key) identifies the proposal. Each
+        proposal ends once: with the result, which has all votes as parents, or with the number of its votes
+        on `timed_out`. Second votes of a member and votes after the end have no effect.
 
         :param threshold: the required number of different members
         :param timeout: seconds after the first vote
         :raises SchemaMismatch: if a member has another schema than `result`
-        :raises WiringError: for no members or more than 64, for a threshold above their number, or if it would close a cycle
+        :raises WiringError: for no members or more than 64, for a threshold above their number,
+            or if it would close a cycle
         """
         timeout = to_seconds(timeout, "timeout")
         _some(members, "members")
@@ -205,7 +216,8 @@ class Shapes:
     ) -> list[Edge]:
         """Copy each event to every replica, and publish on `done` when enough replicas have acknowledged it.
 
-        An acknowledgement is an event on the replica's route in `acks`, with the correlation id of the acknowledged event.
+        An acknowledgement is an event on the replica's route in `acks`,
+        with the correlation id of the acknowledged event.
 
         :param policy: `all`, `quorum` (more than half), or a number of replicas
         :param timeout: seconds after the first acknowledgement
@@ -244,12 +256,14 @@ class Shapes:
         - a mirror of the smaller side,
         - a new partitioning of both sides.
 
-        `plan.install(combine, sink)` runs the join. `plan.explain()` returns the choice, its reason and the distribution of
-        the keys.
+        `plan.install(combine, sink)` runs the join.
+        `plan.explain()` returns the choice, its reason and the distribution of the keys.
 
-        :param within: how far in event time matching values may be apart. None: join the latest values of both sides
+        :param within: how far in event time matching values may be apart. None:
+            join the latest values of both sides
         :param partitions: the number of partitions of a new partitioning
-        :raises WiringError: if the clock domains differ, both sides are unbounded, or their keys cannot be aligned
+        :raises WiringError: if the clock domains differ, both sides are unbounded,
+            or their keys cannot be aligned
         """
         plan = JoinPlan(self._graph, self._joins, name, left, right, within=within, partitions=partitions)
         if not self._joins.runs(name):

@@ -1,7 +1,8 @@
 """`Keyspace`: a durable key-value store in one file.
 
-Invariants: keys are sorted by their parts, ints numerically; a transaction is applied completely or not at all; every write
-gets a new version, so a compare-and-set also notices a value that was changed and changed back.
+Invariants: keys are sorted by their parts, ints numerically; a transaction is applied completely or
+not at all; every write gets a new version, so a compare-and-set also notices a value that was changed
+and changed back.
 """
 
 from __future__ import annotations
@@ -166,7 +167,8 @@ class Keyspace(Closing):
 class Transaction:
     """Changes that are applied together at the end of a `with` block. Reads do not see them before that.
 
-    :raises VersionConflict: at the end of the block, if a key has another version than expected; nothing was changed
+    :raises VersionConflict: at the end of the block, if a key has another version than expected;
+        nothing was changed
     """
 
     def __init__(self, store: Keyspace) -> None:

@@ -1,8 +1,9 @@
 """`EventLog`: a durable, append-only log of events in files.
 
-A writer holds a lease that ends with its process, and a fencing token that is never reused. Records contain a length,
-checksums, the schema, the time and the lineage of their event. Opening a log distinguishes an unfinished last write, which is
-cut off and reported, from damage, which is an error (`core/stores/src/segment.rs` describes the rule).
+A writer holds a lease that ends with its process, and a fencing token that is never reused. Records contain a
+length, checksums, the schema, the time and the lineage of their event. Opening a log distinguishes an
+unfinished last write, which is cut off and reported, from damage, which is an error
+(`core/stores/src/segment.rs` describes the rule).
 """
 
 from __future__ import annotations
@@ -60,7 +61,10 @@ class LogReplay:
 
 
 def _check_format(folder: Path) -> None:
-    """Refuse a newer log before the engine takes it over, or calls it damaged. Other faults are left to the engine."""
+    """Refuse a newer log before the engine takes it over, or calls it damaged.
+
+    Other faults are left to the engine.
+    """
     with contextlib.suppress(OSError, ValueError):
         for path in sorted(folder.glob("*.log"))[-1:]:
             with path.open("rb") as file:
@@ -74,8 +78,10 @@ class EventLog(EventLogBase, Closing, Generic[T]):
 
     :param path: the directory; a writer creates it if it does not exist
     :param route: the route whose events it contains
-    :param mode: `read` sees the records that existed when the log was opened. `write` fails if another writer is running
-    :param take_over: write even if another writer is running. That writer is fenced: it cannot append any more
+    :param mode: `read` sees the records that existed when the log was opened.
+        `write` fails if another writer is running
+    :param take_over: write even if another writer is running. That writer is fenced:
+        it cannot append any more
     :param segment_bytes: the size of one file
     :raises StoreUnavailable: if another writer has it open, or the system refuses access
     :raises StoreDamaged: if acknowledged records are damaged or missing
@@ -122,11 +128,13 @@ class EventLog(EventLogBase, Closing, Generic[T]):
         return self.state()[3]
 
     def append(self, *events: Event[T]) -> int:
-        """Append all events or none, and return the number of the first. They are on the disk (fsync) when this returns.
+        """Append all events or none, and return the number of the first.
+
+        They are on the disk (fsync) when this returns.
 
         :raises Fenced: if there is a newer writer; nothing was appended
-        :raises StoreUnavailable: with `because` `full`: nothing was appended, try again later; `unsure`: close the log and
-            open it again
+        :raises StoreUnavailable: with `because` `full`: nothing was appended, try again later; `unsure`:
+            close the log and open it again
         :raises SchemaMismatch: if an event has another schema
         """
         for event in events:
@@ -152,8 +160,9 @@ class EventLog(EventLogBase, Closing, Generic[T]):
     ) -> LogReplay:
         """Publish the records from number `start` to before `stop` as new events, in order.
 
-        Each new event has the recorded event as parent, and its key, correlation and device time. It is tainted
-        DELIVERY_DUPLICATED, and its `operator` is `replay`. Requested records that were removed are reported as `missing`.
+        Each new event has the recorded event as parent, and its key, correlation and device time. It is
+        tainted DELIVERY_DUPLICATED, and its `operator` is `replay`. Requested records that were removed are
+        reported as `missing`.
 
         :param sink: the route to publish on. None: the route of the log
         """
@@ -180,11 +189,12 @@ class EventLog(EventLogBase, Closing, Generic[T]):
     ) -> Appender[T]:
         """Append every further event of `source` to the log. Close the returned object to stop.
 
-        Events that wait together share one fsync. If the disk is full, writing is retried in order and each attempt is
-        counted as a failure. A fenced writer stops.
+        Events that wait together share one fsync. If the disk is full, writing is retried in order and each
+        attempt is counted as a failure. A fenced writer stops.
 
         :param source: the route to read. None: the route of the log
-        :param committed: a route that receives each event after it is on the disk, with the source event as parent
+        :param committed: a route that receives each event after it is on the disk,
+            with the source event as parent
         :raises SchemaMismatch: if a route has another schema than the log
         """
         origin = source or self.route

@@ -1,8 +1,8 @@
 """`Memory`: restores the latest events of a graph after a restart.
 
-Invariants: restored events keep their producer, incarnation and number, which identify them. After an orderly close, a graph
-can continue with the same incarnation and numbers. After a crash it cannot know which numbers were already seen by others, so
-it begins a new incarnation.
+Invariants: restored events keep their producer, incarnation and number, which identify them. After an orderly
+close, a graph can continue with the same incarnation and numbers. After a crash it cannot know which numbers
+were already seen by others, so it begins a new incarnation.
 """
 
 from __future__ import annotations
@@ -59,8 +59,8 @@ class Memory(Closing):
 
         If the graph was made with the producer and incarnation in `life`, its event numbers continue.
 
-        :raises WiringError: if the graph has already published on a route, or it continues an incarnation that ended with a
-            crash
+        :raises WiringError: if the graph has already published on a route, or it continues an incarnation
+            that ended with a crash
         :raises SchemaMismatch: if the events of a route were stored with another schema
         """
         life = graph.producer + graph.incarnation
@@ -93,7 +93,9 @@ class Memory(Closing):
         return count
 
     def remember(self, graph: Kernel, *routes: Route[Any], history: int = HISTORY) -> None:
-        """Store the events of these routes from now on, on another thread. `flush` waits until they are on the disk.
+        """Store the events of these routes from now on, on another thread.
+
+        `flush` waits until they are on the disk.
 
         :param history: the number of events stored for each route
         :raises WiringError: if this memory stores another graph, or `history` is below 1
@@ -124,7 +126,10 @@ class Memory(Closing):
             room.flush()
 
     def close(self) -> None:
-        """Write the waiting events, mark the orderly end, and close the file. Idempotent. Raises the same errors as `flush`."""
+        """Write the waiting events, mark the orderly end, and close the file.
+
+        Idempotent. Raises the same errors as `flush`.
+        """
         try:
             for room in self._rooms:
                 room.close()

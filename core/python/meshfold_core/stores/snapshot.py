@@ -75,7 +75,8 @@ class SnapshotStore(Generic[T]):
 
         Return the new version, or None otherwise.
 
-        The value is on the disk when this returns. Of two writers with the same `expected`, at most one succeeds.
+        The value is on the disk when this returns.
+        Of two writers with the same `expected`, at most one succeeds.
 
         :raises EncodeError: if the value does not fit the schema
         :raises StoreUnavailable: if it cannot be written; nothing was changed

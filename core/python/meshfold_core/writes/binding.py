@@ -3,9 +3,9 @@
     request --> desired      what was requested
     reported --> effective   what the device reports, and the value that is therefore in effect
 
-The id of a request identifies the write. A report or acknowledgement has the request as its (last) parent. So a device may
-report another value than the requested one, for instance because it clamps it, and a late answer to an older request is
-recognized.
+The id of a request identifies the write. A report or acknowledgement has the request as its (last) parent. So
+a device may report another value than the requested one, for instance because it clamps it, and a late answer
+to an older request is recognized.
 """
 
 from __future__ import annotations
@@ -37,7 +37,9 @@ O = TypeVar("O")
 
 @dataclass(frozen=True)
 class WriteBinding(Generic[I, O]):
-    """The routes of one device parameter. Make one with `WriteBinding.logical`, and install it with `graph.writes.bind`.
+    """The routes of one device parameter.
+
+    Make one with `WriteBinding.logical`, and install it with `graph.writes.bind`.
 
     >>> setpoint = WriteBinding.logical("kiln-7", "thermal", "setpoint", schema=Schema.float())
     >>> shadow = graph.writes.bind(setpoint)
@@ -48,11 +50,13 @@ class WriteBinding(Generic[I, O]):
 
 
     :param reconcile: converts a reported value to the schema of requests. Required if the schemas differ
-    :param write_ids: whether the device names the request that it answers. If not, answers are recognized by equal values
+    :param write_ids: whether the device names the request that it answers.
+        If not, answers are recognized by equal values
     :param fire_and_forget: the device never reports. The desired value counts as effective and stays tainted
         COHERENCE_WRITE_PENDING
     :param report_within: seconds after a request without a report until the reported value counts as stale
-    :raises WiringError: if the routes do not belong together, or the schemas differ and there is no `reconcile`
+    :raises WiringError: if the routes do not belong together,
+        or the schemas differ and there is no `reconcile`
     """
 
     request: Route[I]
@@ -101,7 +105,8 @@ class WriteBinding(Generic[I, O]):
         acknowledged: bool = True,
         **options: Any,
     ) -> WriteBinding[I, Any]:
-        """Return a binding with the usual routes: the request on the logical layer, the others on the shadow layer.
+        """Return a binding with the usual routes:
+        the request on the logical layer, the others on the shadow layer.
 
         :param schema: the schema of requested values
         :param observation_schema: the schema of reported values. None: the same
@@ -128,8 +133,8 @@ class WriteBinding(Generic[I, O]):
 class ShadowState(Generic[I, O]):
     """The state of a device parameter at one moment.
 
-    `write` is the id of the newest request. `coherence` contains the taints that describe disagreements. `by` is how answers
-    are recognized.
+    `write` is the id of the newest request. `coherence` contains the taints that describe disagreements.
+    `by` is how answers are recognized.
     """
 
     write: str | None
@@ -163,7 +168,9 @@ class Shadow(Operator, Generic[I, O]):
         return owned if b.ack is None else [*owned, b.ack]
 
     def request(self, value: I, **envelope: Any) -> Event[I]:
-        """Request a value. The route `desired` has it when this returns. The id of the returned event identifies the write.
+        """Request a value.
+
+        The route `desired` has it when this returns. The id of the returned event identifies the write.
 
         :raises EncodeError: if the value does not fit the schema; nothing was requested
         """
@@ -198,7 +205,10 @@ class Shadow(Operator, Generic[I, O]):
         return publish_owned(self._graph, self.binding.override, value, parents=list(parents))
 
     def accept(self) -> Event[I] | None:
-        """Make the newest report the effective value, whatever caused it. Return None if there is no report."""
+        """Make the newest report the effective value, whatever caused it.
+
+        Return None if there is no report.
+        """
         reported = self._graph.latest(self.binding.reported)
         if reported is None:
             return None

@@ -1,8 +1,9 @@
-"""Guarded writes: published when their guards hold, retried until they are acknowledged, dropped when they expire.
+"""Guarded writes: published when their guards hold, retried until they are acknowledged,
+dropped when they expire.
 
-The scheduler runs in epochs, which only move forward. An epoch is run by a call, or by an epoch route that the scheduler
-follows. A write that ends without success is reported on the debug plane with the reason, and published on its dead-letter
-route if it has one.
+The scheduler runs in epochs, which only move forward. An epoch is run by a call, or by an epoch route that
+the scheduler follows. A write that ends without success is reported on the debug plane with the reason, and
+published on its dead-letter route if it has one.
 """
 
 from __future__ import annotations
@@ -35,7 +36,9 @@ Outcome = Literal["sent", "acknowledged", "expired", "exhausted"]
 
 @dataclass(frozen=True, slots=True)
 class SchedulerRun:
-    """The result of one epoch: its number, the published events, and the number of ended writes by outcome."""
+    """The result of one epoch: its number, the published events,
+    and the number of ended writes by outcome.
+    """
 
     epoch: int
     sent: tuple[Event[Any], ...]
@@ -46,8 +49,8 @@ class SchedulerRun:
 class SchedulerSnapshot:
     """The present state of the scheduler.
 
-    Each row of `pending` has the number of the write, its target, the guards that do not hold, its attempts, and the earliest
-    epoch of the next attempt.
+    Each row of `pending` has the number of the write, its target, the guards that do not hold, its attempts,
+    and the earliest epoch of the next attempt.
     """
 
     epoch: int

@@ -19,7 +19,10 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class GuardedWrite(Generic[T]):
-    """A waiting write. `baseline` is the newest acknowledgement when the write was made; only newer ones count."""
+    """A waiting write.
+
+    `baseline` is the newest acknowledgement when the write was made; only newer ones count.
+    """
 
     number: int
     target: Route[T]
@@ -50,7 +53,10 @@ class GuardedWrite(Generic[T]):
 
 
 def epoch_after(last: int, wanted: int | None) -> int:
-    """Return `wanted`, or the epoch after `last` if it is None. Raises WiringError unless it is after `last`."""
+    """Return `wanted`, or the epoch after `last` if it is None.
+
+    Raises WiringError unless it is after `last`.
+    """
     if wanted is not None and wanted <= last:
         raise WiringError(
             f"epoch {wanted} is not after {last}", fix=f"use a number above {last}", item="epoch"

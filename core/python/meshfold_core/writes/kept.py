@@ -1,7 +1,8 @@
 """Stores guarded writes on disk, so that they continue after a restart.
 
-A write is on the disk when the call that made it returns. Before it is published, it is marked as `sending`. A write with
-this mark after a crash is published again, tainted DELIVERY_DUPLICATED, because it may have been published before.
+A write is on the disk when the call that made it returns. Before it is published, it is marked as `sending`.
+A write with this mark after a crash is published again, tainted DELIVERY_DUPLICATED, because it may have been
+published before.
 """
 
 from __future__ import annotations
@@ -67,7 +68,9 @@ class KeptWrites:
         return int.from_bytes(self._store.get("epoch") or b"", "big")
 
     def note(self, writes: Iterable[tuple[GuardedWrite[Any], bool]], gone: Iterable[int], epoch: int) -> None:
-        """Store and remove writes, and store the epoch, in one transaction. It is on the disk when this returns.
+        """Store and remove writes, and store the epoch, in one transaction.
+
+        It is on the disk when this returns.
 
         :param writes: the writes to store, each with whether it is being sent
         :param gone: the numbers of the writes to remove

@@ -1,7 +1,7 @@
 """Lifecycles: a supervisor that sends requests until a device has reached a target state.
 
-Requested and reported values may have different schemas. `matches` decides whether a report fulfils the target, and `plan`
-returns the next request on the way there.
+Requested and reported values may have different schemas.
+`matches` decides whether a report fulfils the target, and `plan` returns the next request on the way there.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ Phase = Literal["idle", "converged", "converging", "failed"]
 
 @dataclass(frozen=True, slots=True)
 class LifecycleStatus(Generic[I, O]):
-    """The present state of a supervisor: its target, the newest report, and the attempts of the current step."""
+    """The present state of a supervisor: its target, the newest report,
+    and the attempts of the current step.
+    """
 
     phase: Phase
     target: I | None
@@ -42,13 +44,15 @@ class LifecycleStatus(Generic[I, O]):
 
 
 class Lifecycle(Generic[I, O]):
-    """Sends requests to a device until it reports the target. Retries by a policy, and fails when the attempts are used up.
+    """Sends requests to a device until it reports the target.
+
+    Retries by a policy, and fails when the attempts are used up.
 
     :param matches: whether a reported value fulfils the target
-    :param plan: returns the next request, given the target and the reported value (None before the first report). None:
-        always request the target
-    :param retry: how often the request of a step is repeated, in the first epoch after each pause. None: `Retry(7, backoff=1.0)`.
-        A new report that does not fulfil the target begins the next step
+    :param plan: returns the next request, given the target and the reported value (None before the first
+        report). None: always request the target
+    :param retry: how often the request of a step is repeated, in the first epoch after each pause. None:
+        `Retry(7, backoff=1.0)`. A new report that does not fulfil the target begins the next step
     """
 
     def __init__(

@@ -54,8 +54,8 @@ class Frame(Mapping[Route[Any], Any]):
 class LoopRun:
     """The result of one epoch of a control loop.
 
-    `missing` contains the routes without a value, or those that were too old. `busy` means that the previous epoch was still
-    running.
+    `missing` contains the routes without a value, or those that were too old.
+    `busy` means that the previous epoch was still running.
     """
 
     epoch: int
@@ -81,12 +81,14 @@ class LoopStatus:
 class ControlLoop(Closing):
     """A function that runs once in each epoch. Made by `graph.writes.control_loop`.
 
-    In epoch n the loop freezes its inputs, calls `step`, and publishes the results, tagged with n. The loop itself reads them
-    in epoch n + 1 at the earliest.
+    In epoch n the loop freezes its inputs, calls `step`, and publishes the results, tagged with n.
+    The loop itself reads them in epoch n + 1 at the earliest.
 
-    :param step: a function of a `Frame` that returns the values to write, by route. It must depend only on the frame
-    :param missing: what happens if an input has no value. `skip`: the epoch does not run. `hold`: it runs with the last known
-        value, if there was one. `expire`: as `skip`, and inputs older than `max_age` count as missing
+    :param step: a function of a `Frame` that returns the values to write, by route.
+        It must depend only on the frame
+    :param missing: what happens if an input has no value. `skip`: the epoch does not run. `hold`: it runs
+        with the last known value, if there was one. `expire`: as `skip`, and inputs older than `max_age`
+        count as missing
     :param max_age: seconds after which an input is too old, for `expire`
     """
 
@@ -109,7 +111,8 @@ class ControlLoop(Closing):
     def run(self, epoch: int | None = None) -> LoopRun:
         """Run one epoch.
 
-        Epochs never run at the same time. If another epoch is running, this one is skipped and counted as `busy`.
+        Epochs never run at the same time. If another epoch is running,
+        this one is skipped and counted as `busy`.
 
         :param epoch: the number of the epoch. None: the next one
         :raises WiringError: if the number is not greater than the last one, or the loop was closed
@@ -208,8 +211,8 @@ class ControlLoop(Closing):
 class ReadThenWriteNextEpochStep(Generic[T, U]):
     """Reads a route in one epoch and publishes the transformed values in the next.
 
-    All observers of `output` see the same events in the same order. Each has the epoch of its input plus one, and is
-    published when `epochs` reaches that epoch.
+    All observers of `output` see the same events in the same order.
+    Each has the epoch of its input plus one, and is published when `epochs` reaches that epoch.
     """
 
     name: str

@@ -52,7 +52,8 @@ class Writes:
     def bind(self, binding: WriteBinding[I, O]) -> Shadow[I, O]:
         """Install a write binding. A retained request that was not processed yet is processed now.
 
-        :raises WiringError: if the request route is bound already, or it would close a cycle without a mailbox or epoch step
+        :raises WiringError: if the request route is bound already, or it would close a cycle without a
+            mailbox or epoch step
         """
         shadow = install(self._graph, binding)
         self._state.shadows[binding.request] = shadow
@@ -82,15 +83,16 @@ class Writes:
         :param effective: the value that is in effect
         :param ack: whether the device accepted the request
         :param cause: the request that the device answers. None: the newest request
-        :raises WiringError: if the binding is not installed; with `ack`, if it has no acknowledgement route or there is no
-            request
+        :raises WiringError: if the binding is not installed;
+            with `ack`, if it has no acknowledgement route or there is no request
         :raises EncodeError: if a value does not fit its schema
         """
         shadow = self._shadow(binding.request)
         request = cause if cause is not None else self._graph.latest(binding.request)
         if ack is not None and (binding.ack is None or request is None):
             raise WiringError(
-                f"{binding.request.text} has no {'acknowledgement route' if binding.ack is None else 'request'}",
+                f"{binding.request.text} has no"
+                f" {'acknowledgement route' if binding.ack is None else 'request'}",
                 fix="leave ack out",
                 item="ack",
             )
@@ -125,8 +127,8 @@ class Writes:
     ) -> Event[I] | GuardedWrite[I]:
         """Request a value from a device.
 
-        Without guards, the route `desired` has the value when this returns. With guards, the request waits for them like
-        `publish`, and uses the acknowledgement route of the binding if it has one.
+        Without guards, the route `desired` has the value when this returns. With guards, the request waits
+        for them like `publish`, and uses the acknowledgement route of the binding if it has one.
 
         :param target: a binding, its shadow or its request route
         :param guards: keyword arguments of `Writes.publish`, or of `Graph.publish`
@@ -170,13 +172,14 @@ class Writes:
         :param needs_credit: wait until the route has room
         :param expires_at_epoch: the last epoch in which the value may be published
         :param ack_route: the route of acknowledgements. Only events that arrive after this call count
-        :param retry: how often the value is published again until it is acknowledged: in the first epoch after each pause.
-            The last attempt gets a pause, too, before the write is given up
+        :param retry: how often the value is published again until it is acknowledged: in the first epoch
+            after each pause. The last attempt gets a pause, too, before the write is given up
         :param dead_letter: receives the value if it expires or is never acknowledged
         :param parents: the events that caused the write
         :raises EncodeError: if the value does not fit the schema
         :raises QueueFull: if 2048 writes are waiting
-        :raises WiringError: if `retry` allows several attempts and there is no `ack_route`, or if it has a `then`
+        :raises WiringError: if `retry` allows several attempts and there is no `ack_route`,
+            or if it has a `then`
         """
         return self.scheduler().put(
             target,
@@ -194,10 +197,13 @@ class Writes:
         )
 
     def keep(self, store: Keyspace, *routes: Route[Any]) -> int:
-        """Store guarded writes durably from now on, and continue with those in the store. Return the number of the latter.
+        """Store guarded writes durably from now on, and continue with those in the store.
 
-        From now on, a write is on the disk when `publish` returns, and a graph of the same name continues it after a restart.
-        A write that may have been sent before a crash is sent again, tainted DELIVERY_DUPLICATED. The epoch is stored, too.
+        Return the number of the latter.
+
+        From now on, a write is on the disk when `publish` returns, and a graph of the same name continues it
+        after a restart. A write that may have been sent before a crash is sent again, tainted
+        DELIVERY_DUPLICATED. The epoch is stored, too.
 
         :param routes: the routes of stored writes that the graph does not know yet
         :raises WiringError: if writes are waiting already, or a stored write uses an unknown route
@@ -264,10 +270,12 @@ class Writes:
         waiting_max: int = 1,
         name: str | None = None,
     ) -> Operator:
-        """Request the values of `source` one at a time. The next request waits for the acknowledgement of the previous one.
+        """Request the values of `source` one at a time.
 
-        :param waiting_max: the number of values that may wait. A further value replaces the newest one, counted as
-            `coalesced`
+        The next request waits for the acknowledgement of the previous one.
+
+        :param waiting_max: the number of values that may wait.
+            A further value replaces the newest one, counted as `coalesced`
         :raises WiringError: if the binding has no acknowledgement route
         """
         if binding.ack is None:

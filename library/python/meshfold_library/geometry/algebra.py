@@ -85,9 +85,9 @@ def _unit(a: Array) -> Array:
 class Vector(_Calculating):
     """Calculates with vectors, of the shape (n, 3). A single one goes with each of the others.
 
-    `add`, `subtract`, `cross`, `lerp` (at `t`, from 0 for a to 1 for b) and `reflect` (a, at the plane with the normal b) give vectors.
-    `dot` and `distance` give numbers, of the shape (n,). `length`, `normalize` and `scale` (by `t`) need only a.
-    With the parameter `b`, there is no such input.
+    `add`, `subtract`, `cross`, `lerp` (at `t`, from 0 for a to 1 for b) and `reflect` (a, at the plane with
+    the normal b) give vectors. `dot` and `distance` give numbers, of the shape (n,). `length`, `normalize`
+    and `scale` (by `t`) need only a. With the parameter `b`, there is no such input.
     """
 
     example: ClassVar[dict[str, Any]] = {"do": "cross", "b": [0, 0, 1]}
@@ -130,11 +130,13 @@ def _slerp(config: Any, a: Array, b: Array) -> Array:
 
 
 class Rotate(_Calculating):
-    """Calculates with rotations: quaternions as (x, y, z, w), of the shape (n, 4). A single one goes with each of the others.
+    """Calculates with rotations: quaternions as (x, y, z, w), of the shape (n, 4).
+    A single one goes with each of the others.
 
-    `from_euler` and `to_euler` convert from and to angles of the shape (n, 3), about the `axes`: lower case for fixed axes, and upper
-    case for those that turn along. They are in radians, or in `degrees`. `multiply` gives b and then a. `slerp` gives the rotation
-    at `t` between a and b. `invert` needs only a. `apply` rotates the vectors b. With the parameter `b`, there is no such input.
+    `from_euler` and `to_euler` convert from and to angles of the shape (n, 3), about the `axes`: lower case
+    for fixed axes, and upper case for those that turn along. They are in radians, or in `degrees`. `multiply`
+    gives b and then a. `slerp` gives the rotation at `t` between a and b. `invert` needs only a. `apply`
+    rotates the vectors b. With the parameter `b`, there is no such input.
     """
 
     example: ClassVar[dict[str, Any]] = {"do": "from_euler", "degrees": True}
@@ -183,10 +185,12 @@ def _apply(_: object, a: Array, b: Array) -> Array:
 
 
 class Matrix(_Calculating):
-    """Calculates with homogeneous matrices, of the shape (n, 4, 4). A single one goes with each of the others.
+    """Calculates with homogeneous matrices, of the shape (n, 4, 4).
+    A single one goes with each of the others.
 
-    `translation` and `scaling` make them of vectors, and `rotation` of quaternions. `multiply` gives b and then a. `invert` needs
-    only a. `apply` transforms the points b. With the parameter `b`, there is no such input.
+    `translation` and `scaling` make them of vectors, and `rotation` of quaternions. `multiply` gives b
+    and then a. `invert` needs only a. `apply` transforms the points b. With the parameter `b`, there is
+    no such input.
     """
 
     example: ClassVar[dict[str, Any]] = {"do": "apply", "b": [1, 0, 0]}

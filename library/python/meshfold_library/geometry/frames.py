@@ -47,13 +47,16 @@ class Waiting(msgspec.Struct, frozen=True):
 
 
 class Frames(Actor):
-    """Keeps a tree of frames of reference, and transforms `points` into the frame `target`, each by the pose at its time.
+    """Keeps a tree of frames of reference, and transforms `points` into the frame `target`,
+    each by the pose at its time.
 
-    `poses` takes the poses of any frame in its parent. The last `history` of each are kept, and those that are at most `gap` apart
-    are interpolated. Nothing is extrapolated. `{frame, time}` on `question` gives the pose of that frame in the target, on `pose`.
+    `poses` takes the poses of any frame in its parent. The last `history` of each are kept, and those that
+    are at most `gap` apart are interpolated. Nothing is extrapolated. `{frame, time}` on `question` gives the
+    pose of that frame in the target, on `pose`.
 
-    Up to 64 events wait for their poses. Those that have waited for `timeout` go to `unplaced` with the reason, at the next event.
-    The poses that were used are parents of a result. All keys share one tree, so give the frames of each robot their own names.
+    Up to 64 events wait for their poses. Those that have waited for `timeout` go to `unplaced` with the
+    reason, at the next event. The poses that were used are parents of a result. All keys share one tree, so
+    give the frames of each robot their own names.
     """
 
     optional_inputs = ("points", "question")

@@ -27,13 +27,16 @@ _SETTLING: Final = 20
 
 
 class FuseImu(OnSignal):
-    """Fuses a gyroscope and an accelerometer into the orientation of `frame` in `parent`, with one pose for each sample.
+    """Fuses a gyroscope and an accelerometer into the orientation of `frame` in `parent`,
+    with one pose for each sample.
 
-    The channels are x, y and z of the gyroscope in its `unit`, then those of the accelerometer, and with `magnetometer` those of
-    that, in any unit. In the parent, z points up. `gain` says how fast the other sensors correct the gyroscope. Positions are zero.
+    The channels are x, y and z of the gyroscope in its `unit`, then those of the accelerometer, and with
+    `magnetometer` those of that, in any unit. In the parent, z points up. `gain` says how fast the other
+    sensors correct the gyroscope. Positions are zero.
 
-    With a magnetometer, x points north. Without one, the heading begins at 0 and is never corrected, so a taint stays until the next
-    gap. After a gap the heading begins at 0 again, and all poses have the taint DELIVERY_DROPPED.
+    With a magnetometer, x points north. Without one, the heading begins at 0 and is never corrected, so a
+    taint stays until the next gap. After a gap the heading begins at 0 again, and all poses have the taint
+    DELIVERY_DROPPED.
     """
 
     out = Out(Poses)
@@ -83,7 +86,9 @@ class FuseImu(OnSignal):
 
 
 def _at_rest(readings: Array) -> Array:
-    """Return the orientation in which the accelerometer points up and the magnetometer north, as (w, x, y, z)."""
+    """Return the orientation in which the accelerometer points up and the magnetometer north,
+    as (w, x, y, z).
+    """
     _, up, *north = readings.astype("float64")
     if not up.any():
         raise ValueError("the accelerometer reads zero, so there is no first orientation")

@@ -1,4 +1,6 @@
-"""A tree of frames of reference, with the recent poses of each. It has no clock and no newest time, so a wrong time harms no other."""
+"""A tree of frames of reference, with the recent poses of each.
+It has no clock and no newest time, so a wrong time harms no other.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +67,9 @@ class Tree:
         self._gap_ns = gap_ns
 
     def add(self, block: Received, count_max: int) -> None:
-        """Add poses, and forget those that came first. Raises `ValueError` if they are not valid, or close a cycle."""
+        """Add poses, and forget those that came first.
+        Raises `ValueError` if they are not valid, or close a cycle.
+        """
         poses: Poses = block.value
         squares = numpy.vecdot(poses.rotations, poses.rotations)
         if not (abs(squares - 1) < 0.1).all() or not numpy.isfinite(poses.positions).all():

@@ -28,10 +28,12 @@ Rank: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=8)]
 
 
 class ToTensor(Actor):
-    """Makes the input of a model of an image: a batch of one, in the `format` and with the axes in the `order` that it wants.
+    """Makes the input of a model of an image: a batch of one, in the `format` and with the axes in the
+    `order` that it wants.
 
-    For `float32`, each channel becomes `(pixel / 255 - mean) / deviation`. `uint8` keeps the pixels. An image that is not `width` by
-    `height` is a failure. Give these, and a model that wants another size is refused when the network is checked.
+    For `float32`, each channel becomes `(pixel / 255 - mean) / deviation`. `uint8` keeps the pixels. An image
+    that is not `width` by `height` is a failure. Give these, and a model that wants another size is refused
+    when the network is checked.
     """
 
     in_ = In(Image)
@@ -117,7 +119,8 @@ class _OnOutput(Actor, ABC):
 
 
 class FindClasses(_OnOutput):
-    """Emits `{label, score, scores}` for the output of a classifier, of the shape (1, classes). `scores` has the `top` best.
+    """Emits `{label, score, scores}` for the output of a classifier, of the shape (1, classes).
+    `scores` has the `top` best.
 
     Without `labels`, a label is the number of the class. `softmax` turns logits into probabilities.
     """
@@ -157,7 +160,8 @@ def _time_of(tick: Tick[None]) -> tuple[Image, int]:
 
 
 class FindBoxes(_OnOutput):
-    """Emits the boxes in the output of a detector. `image` takes the image that the model has seen, for its origin and time.
+    """Emits the boxes in the output of a detector.
+    `image` takes the image that the model has seen, for its origin and time.
 
     The `layout` is one of these, with coordinates in pixels, or with `relative` from 0 to 1:
 
@@ -165,8 +169,8 @@ class FindBoxes(_OnOutput):
     - `yolov5`: (1, boxes, 5 + classes), the same with a score for the box before those of the classes;
     - `corners`: (1, boxes, 6), with left, top, right, bottom, score and the number of the class.
 
-    Boxes below `score` are left out. So is one that overlaps a better one of its class by more than `overlap`, as intersection
-    over union. The best `most` remain.
+    Boxes below `score` are left out. So is one that overlaps a better one of its class by more than
+    `overlap`, as intersection over union. The best `most` remain.
     """
 
     wait = "zip"
@@ -221,10 +225,11 @@ class FindBoxes(_OnOutput):
 
 
 class FindLandmarks(_OnOutput):
-    """Emits the landmarks in the output of a model, as the `points` of one box around them. `image` is as in `inference.boxes`.
+    """Emits the landmarks in the output of a model, as the `points` of one box around them.
+    `image` is as in `inference.boxes`.
 
-    The tensor has `rank` axes, and `values` numbers for each landmark. The first two are x and y, in pixels, or with `relative`
-    from 0 to 1.
+    The tensor has `rank` axes, and `values` numbers for each landmark.
+    The first two are x and y, in pixels, or with `relative` from 0 to 1.
     """
 
     wait = "zip"

@@ -50,9 +50,11 @@ def _overlaps(old: Sequence[Box], new: Sequence[Box]) -> Array:
 
 
 class Track(_OnBoxes):
-    """Gives each box a `track`: the number of the box with its label that it overlaps by at least `overlap`, or else a new box.
+    """Gives each box a `track`: the number of the box with its label that it overlaps by at least `overlap`,
+    or else a new box.
 
-    The pairs with the largest total overlap are chosen. A track ends when it was not seen for `lost`. No number is used twice.
+    The pairs with the largest total overlap are chosen. A track ends when it was not seen for `lost`.
+    No number is used twice.
     """
 
     example: ClassVar[dict[str, Any]] = {"lost": "2s"}
@@ -99,8 +101,8 @@ class Track(_OnBoxes):
 class Smooth(_OnBoxes):
     """Steadies the corners and landmarks of boxes, with an exponential mean of the time constant `seconds`.
 
-    A box continues the one of the frame before that has its track. Without tracks, it is the one with its label and its place in
-    the list. After more than `gap` without a frame, it begins anew.
+    A box continues the one of the frame before that has its track. Without tracks, it is the one with its
+    label and its place in the list. After more than `gap` without a frame, it begins anew.
     """
 
     example: ClassVar[dict[str, Any]] = {"seconds": 0.2}

@@ -71,7 +71,9 @@ class Model:
         return results
 
     def run_in_batch(self, tensors: Sequence[Array]) -> Sequence[Array]:
-        """Like `run`, but together with the calls of other threads that wait for the model at the same time."""
+        """Like `run`, but together with the calls of other threads that wait for the model at
+        the same time.
+        """
         job = _Job(tensors)
         self._waiting.append(job)
         with self._running:

@@ -29,17 +29,21 @@ _CAPACITY: Final = 32
 
 
 class Onnx(Actor):
-    """Runs an ONNX model on tensors. Each result has the label `model:sha256:…`, which everything made of it keeps.
+    """Runs an ONNX model on tensors. Each result has the label `model:sha256:…`,
+    which everything made of it keeps.
 
-    The model is the `file` within `Effects.files`. With `hub`, it is that file of a repository on the Hugging Face Hub, whose server
-    must be in `Effects.http`. It is cached, and `revision` pins it. Weights in further files are not read.
+    The model is the `file` within `Effects.files`. With `hub`, it is that file of a repository on the Hugging
+    Face Hub, whose server must be in `Effects.http`. It is cached, and `revision` pins it. Weights in further
+    files are not read.
 
-    The ports have the types of the model. A single input is `in`, and a single output `out`. Several have the model's names, and
-    the inputs are taken in pairs. With `batch`, and `workers=8` in `Network.add`, up to 8 ticks run as one batch along the first axis.
+    The ports have the types of the model. A single input is `in`, and a single output `out`. Several have the
+    model's names, and the inputs are taken in pairs. With `batch`, and `workers=8` in `Network.add`, up to 8
+    ticks run as one batch along the first axis.
 
-    With `replaceable`, the input `model` takes the bytes of another model, also as a lazy payload. That event is then a parent of
-    each result. A model that does not load, has other ports or fails a trial is a problem, and the last one goes on.
-    If the first model comes that way too, describe `input` and `output` as (dtype, shape). Ticks fail until it is there.
+    With `replaceable`, the input `model` takes the bytes of another model, also as a lazy payload. That event
+    is then a parent of each result. A model that does not load, has other ports or fails a trial is a
+    problem, and the last one goes on. If the first model comes that way too, describe `input` and `output` as
+    (dtype, shape). Ticks fail until it is there.
     """
 
     runs = "thread"

@@ -27,7 +27,9 @@ class OnSignal(Stateful, ABC):
     in_ = In(Signal)
 
     def run(self, tick: Tick[None]) -> None:
-        """Process a block. One with NaN or an infinity fails, so it never enters the memory, and leaves a gap."""
+        """Process a block. One with NaN or an infinity fails, so it never enters the memory,
+        and leaves a gap.
+        """
         event = tick.event(self.in_)
         signal = event.value
         count, channels = signal.samples.shape
@@ -61,7 +63,9 @@ def channel_of(signal: Signal, channel: int) -> Array:
 
 
 def windows_of(samples: Array, rest: Array | None, size: int, hop: int) -> tuple[Array, Array, int]:
-    """Return the complete windows as (windows, channels, size), the samples to keep, and how many the old `rest` had."""
+    """Return the complete windows as (windows, channels, size), the samples to keep,
+    and how many the old `rest` had.
+    """
     before = 0 if rest is None else len(rest)
     joined = (
         numpy.concatenate((rest, samples))

@@ -27,8 +27,8 @@ _BEHIND_MAX: Final = 64
 class Generate(Actor):
     """Emits a wave of `hz` or Gaussian noise, in blocks of `size` samples, as the graph's clock goes.
 
-    For noise, `amplitude` is the standard deviation, and the same `seed` gives the same blocks. After a stop it goes on at the
-    present time, so its readers see a gap.
+    For noise, `amplitude` is the standard deviation, and the same `seed` gives the same blocks.
+    After a stop it goes on at the present time, so its readers see a gap.
     """
 
     out = Out(Signal)
@@ -123,7 +123,8 @@ class DecodeWav(Actor):
 
 
 class EncodeWav(OnSignal):
-    """Emits a WAV file for each `duration` of a signal. It emits a shorter one before a gap, and when the network drains.
+    """Emits a WAV file for each `duration` of a signal.
+    It emits a shorter one before a gap, and when the network drains.
 
     `int16` clips the samples to the range from -1 to 1. The rate must be a whole number.
     """

@@ -33,7 +33,9 @@ _FACTOR_MAX: Final = 4096
 
 
 class _Design(NamedTuple):
-    """Second-order sections, their state for a constant input of 1, and the samples until their past has decayed."""
+    """Second-order sections, their state for a constant input of 1,
+    and the samples until their past has decayed.
+    """
 
     sections: Array
     steady: Array
@@ -59,9 +61,10 @@ def _filtered(design: _Design, samples: Array, past: Past) -> Array:
 class Filter(OnSignal):
     """Filters each channel with a recursive filter. It begins as if the first sample had always been there.
 
-    `lowpass` and `highpass` need one frequency in `hz`, and `bandpass` and `bandstop` two. They are of the `design` and `order`.
-    A highpass of a low frequency removes an offset. `notch` removes the frequency `hz`, and `peak` keeps only that one, with a
-    width of `hz / q`. The kind `sections` takes any filter as `sections`, the second-order sections of SciPy.
+    `lowpass` and `highpass` need one frequency in `hz`, and `bandpass` and `bandstop` two. They are of the
+    `design` and `order`. A highpass of a low frequency removes an offset. `notch` removes the frequency `hz`,
+    and `peak` keeps only that one, with a width of `hz / q`. The kind `sections` takes any filter as
+    `sections`, the second-order sections of SciPy.
     """
 
     out = Out(Signal)
@@ -112,7 +115,9 @@ def _design(config: Filter.Config, rate: float) -> _Design:
 
 
 class Envelope(OnSignal):
-    """Follows the amplitude of each channel: its absolute value, through a lowpass at `hz`. A sine of 1 gives 2/π."""
+    """Follows the amplitude of each channel: its absolute value, through a lowpass at `hz`.
+    A sine of 1 gives 2/π.
+    """
 
     out = Out(Signal)
     example: ClassVar[dict[str, Any]] = {"hz": 20}
@@ -136,7 +141,9 @@ class Envelope(OnSignal):
 
 
 class Convolve(OnSignal):
-    """Convolves each channel with `taps`, an impulse response or a moving average. Before the first sample there are zeros."""
+    """Convolves each channel with `taps`, an impulse response or a moving average.
+    Before the first sample there are zeros.
+    """
 
     out = Out(Signal)
     example: ClassVar[dict[str, Any]] = {"taps": [0.25, 0.5, 0.25]}
@@ -212,7 +219,8 @@ class Resample(OnSignal):
 
     def process(self, tick: Tick[Any], signal: Signal, past: Past) -> None:
         up, down, taps, delay = _polyphase(signal.rate, self.config.rate)
-        # Positions count from `origin`. `kept` begins at a multiple of `down`, where a result falls on a sample.
+        # Positions count from `origin`. `kept` begins at a multiple of `down`,
+        # where a result falls on a sample.
         origin, kept, done = past.memory or (signal.index, signal.samples[:0], delay)
         joined = numpy.concatenate((kept, signal.samples))
         check_size(joined.nbytes * up // down)
@@ -230,7 +238,9 @@ class Resample(OnSignal):
 
 
 class Gain(Actor):
-    """Multiplies the samples by `factor` and by `db` decibels, and adds `offset`. Then it clips them to ±`limit`."""
+    """Multiplies the samples by `factor` and by `db` decibels, and adds `offset`.
+    Then it clips them to ±`limit`.
+    """
 
     in_ = In(Signal)
     out = Out(Signal)

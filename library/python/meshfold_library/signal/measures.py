@@ -32,8 +32,9 @@ class Level(msgspec.Struct):
 class Levels(OnSignal):
     """Emits `{time, mean, rms, peak, crest, kurtosis}` for each `size` samples of one `channel`.
 
-    `time` is that of the first sample, `peak` the largest absolute value, and `crest` the peak divided by the RMS. The kurtosis is
-    Pearson's: 3 for Gaussian noise. It is null for a constant window, as is the crest factor for zeros.
+    `time` is that of the first sample, `peak` the largest absolute value, and `crest` the peak divided by the
+    RMS. The kurtosis is Pearson's: 3 for Gaussian noise. It is null for a constant window, as is the crest
+    factor for zeros.
     """
 
     out = Out(Level)
@@ -74,9 +75,11 @@ class Peak(msgspec.Struct):
 
 
 class Peaks(OnSignal):
-    """Emits `{time, index, height}` for each sample of one `channel` that reaches `height`, and is the highest around it.
+    """Emits `{time, index, height}` for each sample of one `channel` that reaches `height`,
+    and is the highest around it.
 
-    It must be higher than the `distance` samples before it, and not lower than as many after it. It is emitted when those are there.
+    It must be higher than the `distance` samples before it, and not lower than as many after it.
+    It is emitted when those are there.
     """
 
     out = Out(Peak)
@@ -123,8 +126,8 @@ class Correlation(msgspec.Struct):
 class Correlate(OnSignal):
     """Emits `{time, lag, coefficient}` for each `size` samples of two `channels`: where they match best.
 
-    `lag` is the time by which the second follows the first, in seconds. The coefficient is from -1 to 1. If a channel is constant,
-    it is 0 and the lag is null.
+    `lag` is the time by which the second follows the first, in seconds. The coefficient is from -1 to 1.
+    If a channel is constant, it is 0 and the lag is null.
     """
 
     out = Out(Correlation)
@@ -163,9 +166,11 @@ class Quiet(msgspec.Struct):
 
 
 class Silence(OnSignal):
-    """Emits `{time, silent}` when all channels have stayed below `level` for `duration`, and when one reaches it again.
+    """Emits `{time, silent}` when all channels have stayed below `level` for `duration`,
+    and when one reaches it again.
 
-    It also emits what it finds first, at the start and after a gap. `time` is that of the sample that decided.
+    It also emits what it finds first, at the start and after a gap.
+    `time` is that of the sample that decided.
     """
 
     out = Out(Quiet)

@@ -78,7 +78,9 @@ def _synthesis_taper(name: str, size: int, hop: int) -> Array:
 
 
 class InverseSpectrum(Stateful):
-    """Makes a signal of spectra again, by adding up their windows. The first `size - hop` samples are left out."""
+    """Makes a signal of spectra again, by adding up their windows.
+    The first `size - hop` samples are left out.
+    """
 
     in_ = In(Spectrum)
     out = Out(Signal)
@@ -130,8 +132,8 @@ def _band_weights(bands: tuple[tuple[float, float], ...], rate: float, size: int
 class BandPower(Actor):
     """Emits the power of one `channel` in each of the `bands`, for each window of a spectrum.
 
-    A band is a name with two frequencies in Hz. The upper one does not belong to it. A power is a mean square, in the square of
-    the signal's unit: a sine with the amplitude 2 has the power 2.
+    A band is a name with two frequencies in Hz. The upper one does not belong to it.
+    A power is a mean square, in the square of the signal's unit: a sine with the amplitude 2 has the power 2.
     """
 
     in_ = In(Spectrum)

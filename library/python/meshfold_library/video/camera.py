@@ -38,14 +38,16 @@ class Progress(msgspec.Struct):
 class Camera(Actor):
     """Emits the frames of a `source`: a file, a device such as `/dev/video0`, or `rtsp://host:port/path`.
 
-    A live camera is opened again when it fails or is silent for `timeout`. Meanwhile it is a problem of the node. If readers are slow,
-    they get the newest frame, with the taint DELIVERY_SAMPLED. The frame after a failure has DELIVERY_DROPPED. `progress` gets
-    `{frames, skipped, ended}` each time. Redirects are not followed. A device is asked for `size` and `rate`.
+    A live camera is opened again when it fails or is silent for `timeout`. Meanwhile it is a problem of the
+    node. If readers are slow, they get the newest frame, with the taint DELIVERY_SAMPLED. The frame after a
+    failure has DELIVERY_DROPPED. `progress` gets `{frames, skipped, ended}` each time. Redirects are not
+    followed. A device is asked for `size` and `rate`.
 
-    A file loses no frame. It plays at its own speed, or with `pace=False` as fast as it is read, and continues after a restart. Its
-    frames have the time since its start. `progress` tells when it has ended.
+    A file loses no frame. It plays at its own speed, or with `pace=False` as fast as it is read, and
+    continues after a restart. Its frames have the time since its start. `progress` tells when it has ended.
 
-    It needs the file in `Effects.files`, the device in `devices`, or the server in `connect`. A `password` is in `secrets`.
+    It needs the file in `Effects.files`, the device in `devices`, or the server in `connect`.
+    A `password` is in `secrets`.
     """
 
     out = Out(Image)
@@ -192,7 +194,9 @@ class Camera(Actor):
 
 
 def _frames_after(container: Any, position: int) -> Iterator[tuple[Any, int]]:
-    """Yield the frames of a file that are later than a position, with their times in ns. A damaged one is None."""
+    """Yield the frames of a file that are later than a position, with their times in ns.
+    A damaged one is None.
+    """
     stream = container.streams.video[0]
     if position > 0 and stream.duration:
         container.seek(int(position / stream.time_base) // 10**9, stream=stream)

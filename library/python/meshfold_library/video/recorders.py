@@ -101,10 +101,11 @@ class _Recorder(Actor):
 
 
 class Write(_Recorder):
-    """Records frames as MP4 files in `folder`, one for each key and `duration`. It emits `{path, frames, start, end}` of each.
+    """Records frames as MP4 files in `folder`, one for each key and `duration`.
+    It emits `{path, frames, start, end}` of each.
 
-    A file also ends when the size changes, the time goes back, no frame comes for 10 s, or the network drains. After a crash it can
-    be played, except for its last seconds. Files are never replaced or removed.
+    A file also ends when the size changes, the time goes back, no frame comes for 10 s, or the network
+    drains. After a crash it can be played, except for its last seconds. Files are never replaced or removed.
     """
 
     example: ClassVar[dict[str, Any]] = {"folder": "/data/video", "duration": "10m"}
@@ -125,11 +126,13 @@ class Write(_Recorder):
 
 
 class Clip(_Recorder):
-    """Records the frames from `before` an event on `trigger` until `after` it, in files like those of `video.write`.
+    """Records the frames from `before` an event on `trigger` until `after` it,
+    in files like those of `video.write`.
 
-    The time of a trigger is its field `time`, or else that of the newest frame with its key. Further triggers extend the clip, and
-    are its parents. Earlier frames wait in memory, at most `bytes_max` for each key, and do not survive a restart. A clip that
-    lacks its beginning or its end has the taint DELIVERY_DROPPED. A trigger that gets no frame at all is a warning of the node.
+    The time of a trigger is its field `time`, or else that of the newest frame with its key. Further triggers
+    extend the clip, and are its parents. Earlier frames wait in memory, at most `bytes_max` for each key, and
+    do not survive a restart. A clip that lacks its beginning or its end has the taint DELIVERY_DROPPED. A
+    trigger that gets no frame at all is a warning of the node.
     """
 
     trigger = In[Any](Var("trigger"))
@@ -148,7 +151,8 @@ class Clip(_Recorder):
     def __init__(self) -> None:
         super().__init__()
         self._recent: dict[str | None, deque[Event[Image]]] = {}
-        #: for each key, the time up to which frames are not in memory, and that of the last frame of the current clip
+        #: for each key, the time up to which frames are not in memory,
+        #: and that of the last frame of the current clip
         self._evicted: dict[str | None, int] = {}
         self._written: dict[str | None, int] = {}
         #: the times that are to be recorded, and the triggers that no file names yet

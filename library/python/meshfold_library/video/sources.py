@@ -27,7 +27,9 @@ _LOCATION: Final = re.compile(rb"\r*".join(bytes([letter]) for letter in b"locat
 
 
 def server_of(url: str) -> tuple[str, int]:
-    """Return the host and the port of an RTSP URL. Raises `ValueError` if it is not valid, or contains a login."""
+    """Return the host and the port of an RTSP URL.
+    Raises `ValueError` if it is not valid, or contains a login.
+    """
     parts = urlsplit(url)
     if parts.scheme != "rtsp" or not parts.hostname or "@" in parts.netloc or re.search(r"[\s\x00]", url):
         raise ValueError("write rtsp://host:port/path, and put the login in user and password")

@@ -70,8 +70,9 @@ class _OnImage(Actor, ABC):
 class Resize(_OnImage):
     """Scales an image to `width` by `height`.
 
-    `letterbox` keeps its proportions, and fills the rest with the gray `fill`. `cover` keeps them, and cuts off the edges.
-    `stretch` does not keep them. The result knows its `origin`, so boxes that are found in it refer to the first picture.
+    `letterbox` keeps its proportions, and fills the rest with the gray `fill`. `cover` keeps them, and cuts
+    off the edges. `stretch` does not keep them. The result knows its `origin`, so boxes that are found in it
+    refer to the first picture.
     """
 
     example: ClassVar[dict[str, Any]] = {"width": 224, "height": 224, "fit": "cover"}
@@ -118,7 +119,9 @@ def _middle(pixels: Array, width: int, height: int) -> tuple[Array, int, int]:
 
 
 class Crop(_OnImage):
-    """Cuts out `width` by `height` pixels, from `left` and `top`. An image that does not contain them all is a failure."""
+    """Cuts out `width` by `height` pixels, from `left` and `top`.
+    An image that does not contain them all is a failure.
+    """
 
     example: ClassVar[dict[str, Any]] = {"left": 10, "top": 20, "width": 64, "height": 48}
 
@@ -143,7 +146,8 @@ class Crop(_OnImage):
 
 
 class Colour(_OnImage):
-    """Converts an image to a `format`. Then it multiplies the distance from the middle gray by `contrast`, and adds `brightness`.
+    """Converts an image to a `format`. Then it multiplies the distance from the middle gray by `contrast`,
+    and adds `brightness`.
 
     Values go from 0 to 255, and are clipped to that. Transparency stays as it is.
     """
@@ -171,7 +175,9 @@ class Colour(_OnImage):
 
 
 class Blur(_OnImage):
-    """Blurs an image. `radius` is in pixels: the standard deviation for `gaussian`, and half the width for `box` and `median`."""
+    """Blurs an image. `radius` is in pixels: the standard deviation for `gaussian`,
+    and half the width for `box` and `median`.
+    """
 
     example: ClassVar[dict[str, Any]] = {"radius": 2}
 

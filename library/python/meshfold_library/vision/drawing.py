@@ -46,11 +46,13 @@ class Shape(Settings, frozen=True):
 
 
 class Draw(Actor):
-    """Draws `shapes` on each image. With `boxes`, it waits for the boxes of each image, and draws them with labels and landmarks.
+    """Draws `shapes` on each image. With `boxes`, it waits for the boxes of each image, and draws them with
+    labels and landmarks.
 
-    A shape is `{kind, points, colour, filled, size, text}`, with points as (x, y) in pixels. A `line` and a `polygon` have two or
-    more, and a `rectangle` two corners. A `circle` has its middle, and the radius `size`. A `text` has its lower left corner, and
-    the height `size`. `{time}` in it is replaced by the time of the image, in UTC. Colours are (red, green, blue).
+    A shape is `{kind, points, colour, filled, size, text}`, with points as (x, y) in pixels. A `line` and a
+    `polygon` have two or more, and a `rectangle` two corners. A `circle` has its middle, and the radius
+    `size`. A `text` has its lower left corner, and the height `size`. `{time}` in it is replaced by the time
+    of the image, in UTC. Colours are (red, green, blue).
     """
 
     wait = "zip"

@@ -34,8 +34,8 @@ _MODES: Final = {"rgb": "RGB", "bgr": "RGB", "rgba": "RGBA", "gray": "L"}
 class Decode(Actor):
     """Makes an image of a JPEG, PNG, WebP or BMP file, turned upright as its EXIF data say.
 
-    A file that is cut off is a failure. So is one with more than `pixels_max` pixels, before it is unpacked. JPEG has no
-    checksum, so other damage may only show in the picture.
+    A file that is cut off is a failure. So is one with more than `pixels_max` pixels, before it is unpacked.
+    JPEG has no checksum, so other damage may only show in the picture.
     """
 
     in_ = In(bytes)
@@ -70,7 +70,9 @@ class Decode(Actor):
 
 
 class Encode(Actor):
-    """Makes a file of an image. `quality` is for JPEG and WebP. JPEG has no transparency, so `rgba` is a failure there."""
+    """Makes a file of an image. `quality` is for JPEG and WebP.
+    JPEG has no transparency, so `rgba` is a failure there.
+    """
 
     in_ = In(Image)
     out = Out(bytes)

@@ -17,10 +17,12 @@ __all__ = ("FindMotion",)
 
 
 class FindMotion(Stateful):
-    """Compares each frame with the one before, and emits `{moving, share, time, box}`. Frames with motion also go to `moving`.
+    """Compares each frame with the one before, and emits `{moving, share, time, box}`.
+    Frames with motion also go to `moving`.
 
-    Both are made gray, and scaled to at most `width` pixels. A pixel has changed if it differs by more than `threshold`, of 255.
-    There is motion if more than `share` of the pixels have. The first frame has none, nor has one after more than `gap`.
+    Both are made gray, and scaled to at most `width` pixels. A pixel has changed if it differs by more than
+    `threshold`, of 255. There is motion if more than `share` of the pixels have. The first frame has none,
+    nor has one after more than `gap`.
     """
 
     in_ = In(Image)

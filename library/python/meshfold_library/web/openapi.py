@@ -34,21 +34,24 @@ _REPEATABLE: Final = ("GET", "HEAD", "PUT", "DELETE", "OPTIONS")
 
 
 class OpenApi(Actor):
-    """Calls an `operation` of an OpenAPI 3 `document` for each event, and emits the response `{status, headers, body}`.
+    """Calls an `operation` of an OpenAPI 3 `document` for each event, and emits the response
+    `{status, headers, body}`.
 
-    The document is a JSON or YAML file within `Effects.files`. The operation is an `operationId`, or a text such as `GET /orders`.
-    An event is an object with its parameters by name, and its `body`. Values are quoted, so they cannot change the path or add a
-    parameter. The `server`, by default that of the document, must be in `Effects.http`. Redirects are not followed.
+    The document is a JSON or YAML file within `Effects.files`. The operation is an `operationId`, or a text
+    such as `GET /orders`. An event is an object with its parameters by name, and its `body`. Values are
+    quoted, so they cannot change the path or add a parameter. The `server`, by default that of the document,
+    must be in `Effects.http`. Redirects are not followed.
 
-    `secret`, within `Effects.secrets`, is read for each request. It is sent as the document says: as a key, as a bearer token, or
-    as `user:password`. Where a response repeats it, it becomes `***`. At most `rate` requests begin each second. `parallel=8` in
-    `Network.add` runs eight at once.
+    `secret`, within `Effects.secrets`, is read for each request. It is sent as the document says: as a key,
+    as a bearer token, or as `user:password`. Where a response repeats it, it becomes `***`. At most `rate`
+    requests begin each second. `parallel=8` in `Network.add` runs eight at once.
 
-    A request is repeated up to `retries` times after the status 429, and if its method allows that, after 502 to 504 or no response.
-    All requests wait as long as `Retry-After` says. `error` gets the reason if there was no complete response within `timeout`.
+    A request is repeated up to `retries` times after the status 429, and if its method allows that, after 502
+    to 504 or no response. All requests wait as long as `Retry-After` says. `error` gets the reason if there
+    was no complete response within `timeout`.
 
-    If `error` is neither connected nor exposed, the tick fails instead, so `on_failure` applies. The same holds for `out` and a
-    status from 300.
+    If `error` is neither connected nor exposed, the tick fails instead, so `on_failure` applies.
+    The same holds for `out` and a status from 300.
     """
 
     in_ = In[Any](Var("in", ("json",)))

@@ -43,7 +43,8 @@ def _text(value: object) -> str:
 class Operation:
     """The operation with an `operationId`, or with a name such as `GET /orders/{id}`.
 
-    :raises LookupError: if there is none. It may also raise `TypeError`, `ValueError` or `AttributeError` for a wrong document
+    :raises LookupError: if there is none. It may also raise `TypeError`,
+        `ValueError` or `AttributeError` for a wrong document
     """
 
     def __init__(self, document: dict[str, Any], name: str) -> None:
@@ -99,7 +100,9 @@ class Operation:
         raise ValueError("its references form a cycle")
 
     def request(self, values: Mapping[str, Any], secret: str | None) -> Request:
-        """Return the request for the parameters and the `body`. Raises `ValueError` or `TypeError` if they do not fit."""
+        """Return the request for the parameters and the `body`.
+        Raises `ValueError` or `TypeError` if they do not fit.
+        """
         known = {*self._parameters, *(["body"] if self._body else [])}
         required = [
             name for name, entry in self._parameters.items() if entry.get("required") or entry["in"] == "path"
@@ -163,7 +166,9 @@ def _put(request: Request, parameter: Mapping[str, Any], value: Any) -> None:
 
 
 def without_secret(data: bytes, secret: str | None) -> bytes:
-    """Return what a server has sent, with `***` for the secret: as it is, or as a URL, JSON or a login has it."""
+    """Return what a server has sent, with `***` for the secret:
+    as it is, or as a URL, JSON or a login has it.
+    """
     if not secret:
         return data
     in_json = msgspec.json.encode(secret).decode()[1:-1]

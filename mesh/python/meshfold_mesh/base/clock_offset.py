@@ -16,7 +16,8 @@ FAIL_MS: Final = CLOCK_MS_MAX // 2
 def ahead_ms(begun_ms: int, theirs_ms: int, ended_ms: int) -> int:
     """Return how far our clock is ahead of another one; negative if it is behind.
 
-    The other clock was read at an unknown time between `begun_ms` and `ended_ms`. The result is the smallest possible offset.
+    The other clock was read at an unknown time between `begun_ms` and `ended_ms`.
+    The result is the smallest possible offset.
     """
     return max(begun_ms - theirs_ms, 0) + min(ended_ms - theirs_ms, 0)
 

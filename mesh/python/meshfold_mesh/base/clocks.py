@@ -1,9 +1,9 @@
 """The hybrid logical clock that stamps frames.
 
-HLC: 48 bits of wall milliseconds, 16 bits of counter (Kulkarni et al., "Logical Physical Clocks", 2014, section 4). Each
-stamp is greater than the last, and follows the stamps of peers, but never leads this machine's clock by more than
-`LEAD_MS_MAX`. So no peer can push it beyond what others accept, and it goes back when the machine's clock is set back.
-Nothing of it is kept on disk.
+HLC: 48 bits of wall milliseconds, 16 bits of counter (Kulkarni et al., "Logical Physical Clocks", 2014,
+section 4). Each stamp is greater than the last, and follows the stamps of peers, but never leads this
+machine's clock by more than `LEAD_MS_MAX`. So no peer can push it beyond what others accept, and it goes back
+when the machine's clock is set back. Nothing of it is kept on disk.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ from meshfold_core.ports.clock import Clock
 
 __all__ = ("HybridClock",)
 
-#: Far below `CLOCK_MS_MAX`: a node whose clock is behind still accepts the stamps of one that leads by this much.
+#: Far below `CLOCK_MS_MAX`: a node whose clock is behind still accepts the stamps of one that
+#: leads by this much.
 LEAD_MS_MAX: Final = 1_000
 
 
@@ -39,7 +40,9 @@ class HybridClock:
         return self.physical.now()[1]
 
     def stamp(self) -> int:
-        """Return the next timestamp (u64): greater than the last, unless this machine's clock was set back."""
+        """Return the next timestamp (u64): greater than the last,
+        unless this machine's clock was set back.
+        """
         now = self.now_ms() << 16
         after = self._last + 1
         self._last = after if now < after <= now + (LEAD_MS_MAX << 16) else now

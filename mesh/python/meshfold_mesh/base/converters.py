@@ -1,4 +1,6 @@
-"""`Converters`: how one route reads the schemas of other nodes, which name a schema by its id and may add its description."""
+"""`Converters`: how one route reads the schemas of other nodes,
+which name a schema by its id and may add its description.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,8 @@ from meshfold_core.schema.descriptor import NAME_CHARACTERS_MAX, parse_descripti
 
 __all__ = ("DESCRIPTION_BYTES_MAX", "Converters", "outline_of", "sent_description")
 
-#: A larger description is not sent to other nodes. They read such a schema only if they have it, or accept it.
+#: A larger description is not sent to other nodes.
+#: They read such a schema only if they have it, or accept it.
 DESCRIPTION_BYTES_MAX: Final = 16 * 1024
 #: Other schemas that are remembered for one route.
 SCHEMAS_MAX: Final = 64

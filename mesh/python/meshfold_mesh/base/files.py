@@ -33,7 +33,10 @@ def as_config_error(action: str) -> Generator[None]:
 
 
 def leads_outside(path: Path, folder: Path) -> bool:
-    """Return whether a path is outside a folder once all symbolic links are followed. It does not have to exist."""
+    """Return whether a path is outside a folder once all symbolic links are followed.
+
+    It does not have to exist.
+    """
     return not Path(os.path.realpath(path)).is_relative_to(os.path.realpath(folder))
 
 
@@ -96,7 +99,8 @@ def write_private(path: Path, data: bytes) -> None:
 class FileWriter:
     """Changes files in a thread of its own, so that a slow disk blocks nobody.
 
-    If several changes of one path are waiting, only the newest is done. A failed change is repeated every `RETRY_S` until `close`.
+    If several changes of one path are waiting, only the newest is done.
+    A failed change is repeated every `RETRY_S` until `close`.
 
     :param on_done: called in the thread after each attempt, with the error or None
     """

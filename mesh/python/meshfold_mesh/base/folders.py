@@ -30,12 +30,13 @@ CONTEXTS: Final = "contexts"
 
 
 def state_folder(path: Path, option: str = "--dir") -> Path:
-    """Return the absolute path of a state folder: one that does not exist yet, is empty, or has state already.
+    """Return the absolute path of a state folder:
+    one that does not exist yet, is empty, or has state already.
 
     The folder and its entries must belong to this user or root. Write permission for everybody is removed.
 
-    :raises ConfigError: if it has other files, cannot be read, belongs to another user, has a symbolic link that leads out of it,
-        or the path has characters that the shell should have replaced
+    :raises ConfigError: if it has other files, cannot be read, belongs to another user, has a symbolic link
+        that leads out of it, or the path has characters that the shell should have replaced
     :raises NewerFormat: if a newer version has written it
     """
     text = str(path)
@@ -70,7 +71,9 @@ def state_folder(path: Path, option: str = "--dir") -> Path:
 
 
 def check_links(folder: Path) -> None:
-    """Return if no symbolic link leads out of a state folder. Meshfold chooses the names in it, and would write through such a link.
+    """Return if no symbolic link leads out of a state folder.
+
+    Meshfold chooses the names in it, and would write through such a link.
 
     :raises ConfigError: if one does, or a folder of this user in it cannot be listed
     """
@@ -89,7 +92,9 @@ def check_links(folder: Path) -> None:
 
 
 def _entries(folder: Path) -> list[os.DirEntry[str]]:
-    """Return the entries of a folder; none if it is gone, or another user keeps it closed, as root does with `lost+found`."""
+    """Return the entries of a folder; none if it is gone, or another user keeps it closed,
+    as root does with `lost+found`.
+    """
     try:
         return list(os.scandir(folder))
     except OSError as error:
@@ -104,7 +109,10 @@ def _entries(folder: Path) -> list[os.DirEntry[str]]:
 
 
 def user_folder(variable: str, below_home: str, environ: Mapping[str, str] | None = None) -> Path | None:
-    """Return a folder of the user: from the XDG variable, else below the home directory. None for a user without one."""
+    """Return a folder of the user: from the XDG variable, else below the home directory.
+
+    None for a user without one.
+    """
     chosen = (os.environ if environ is None else environ).get(variable)
     if chosen:
         return Path(chosen)
@@ -120,7 +128,9 @@ def is_trusted(status: os.stat_result) -> bool:
 
 
 def _check_owners(folder: Path, entries: list[os.DirEntry[str]], option: str) -> None:
-    """Return if the folder and its entries belong to this user or root. Remove write permission for everybody.
+    """Return if the folder and its entries belong to this user or root.
+
+    Remove write permission for everybody.
 
     :raises ConfigError: if another user did
     """
@@ -229,7 +239,9 @@ class FolderLock:
 
 @contextlib.contextmanager
 def taking_turns(folder: Path) -> Generator[None]:
-    """Wait until no other process or thread is in such a block for this folder. The folder is created if it is missing.
+    """Wait until no other process or thread is in such a block for this folder.
+
+    The folder is created if it is missing.
 
     :raises OSError: if the folder cannot be opened
     """

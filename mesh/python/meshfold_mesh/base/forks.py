@@ -1,6 +1,8 @@
-"""What happens to nodes in a forked child: it has a copy of every object, and none of the threads that run them.
+"""What happens to nodes in a forked child: it has a copy of every object,
+and none of the threads that run them.
 
-Objects that hold a socket or a lock release it in the child. Otherwise it would stay open after the parent has ended.
+Objects that hold a socket or a lock release it in the child.
+Otherwise it would stay open after the parent has ended.
 """
 
 from __future__ import annotations

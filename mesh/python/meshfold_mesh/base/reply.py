@@ -24,7 +24,9 @@ def is_inside(loop: asyncio.AbstractEventLoop) -> bool:
 
 
 class Reply(Generic[T]):
-    """The result of a call that is already running: `await reply`, or `reply.result(timeout)` outside the node's event loop."""
+    """The result of a call that is already running:
+    `await reply`, or `reply.result(timeout)` outside the node's event loop.
+    """
 
     def __init__(
         self, work: Coroutine[Any, Any, T] | asyncio.Future[T], loop: asyncio.AbstractEventLoop

@@ -1,4 +1,7 @@
-"""`Supervised`: what a bridge and a consumer have in common. It starts, becomes ready, may fail alone, and is closed."""
+"""`Supervised`: what a bridge and a consumer have in common.
+
+It starts, becomes ready, may fail alone, and is closed.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,9 @@ State = Literal["starting", "ready", "failed", "closed"]
 
 
 class Supervised:
-    """Supervises a scope, so that a failure in it ends only this part. The failure is a problem until it is closed.
+    """Supervises a scope, so that a failure in it ends only this part.
+
+    The failure is a problem until it is closed.
 
     :param parent: the scope that closes it, unless its user does
     :param what: its name in messages, such as `the bridge of ROUTE`

@@ -1,7 +1,7 @@
 """Imports a module that the user has named, such as an app.
 
-The working directory is searched only for a module that is not installed. Otherwise a folder that somebody sent could replace it, or
-supply what it imports.
+The working directory is searched only for a module that is not installed.
+Otherwise a folder that somebody sent could replace it, or supply what it imports.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ def import_user_module(name: str, item: str) -> ModuleType:
         if PathFinder.find_spec(package, [here]) is not None:
             if os.stat(here).st_mode & stat.S_IWOTH:
                 raise ConfigError(
-                    f"{package} is not imported from the working directory, because every user may put modules there",
+                    f"{package} is not imported from the working directory,"
+                    " because every user may put modules there",
                     fix="move it to a folder of your own, or name its folder in PYTHONPATH",
                     item=item,
                 )

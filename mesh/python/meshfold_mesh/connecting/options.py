@@ -85,7 +85,10 @@ class SourceOptions:
         return cls(name, into, failover, linger_s, silent_s, ahead_ns, ids_max, setpoints, tag_keys)
 
     def require_own_tags(self, others: Iterable[SourceOptions]) -> None:
-        """Raise `WiringError` if another source has one of its tags on its route. No reader could tell their values apart."""
+        """Raise `WiringError` if another source has one of its tags on its route.
+
+        No reader could tell their values apart.
+        """
         for other in others:
             if other.route.address == self.route.address and (shared := other.tag_keys & self.tag_keys):
                 raise WiringError(

@@ -1,4 +1,7 @@
-"""`RecentIds`: the ids of a source's last readings. Each transaction saves only those that it has added, as one chunk."""
+"""`RecentIds`: the ids of a source's last readings.
+
+Each transaction saves only those that it has added, as one chunk.
+"""
 
 from __future__ import annotations
 

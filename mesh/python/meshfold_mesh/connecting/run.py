@@ -2,7 +2,8 @@
 
 Invariants
 - Each `open` of the connector is followed by one `close`.
-- Whatever the connector raises is a problem, without its secrets, until it works again. It never ends the node.
+- Whatever the connector raises is a problem, without its secrets, until it works again.
+  It never ends the node.
 """
 
 from __future__ import annotations
@@ -35,7 +36,9 @@ LEASE_S: Final = 5.0
 
 
 class ConnectorRun(Bridge):
-    """Runs one connector until it is closed. It is ready while it is connected, or while another node runs it.
+    """Runs one connector until it is closed.
+
+    It is ready while it is connected, or while another node runs it.
 
     :param election: None without failover
     """
@@ -148,7 +151,10 @@ class ConnectorRun(Bridge):
 
 
 def client_name(node: str, connector: str, *, failover: bool) -> str:
-    """Return the name under which a connector connects to its peer. With failover it is the same on all nodes."""
+    """Return the name under which a connector connects to its peer.
+
+    With failover it is the same on all nodes.
+    """
     return f"meshfold-{connector}" if failover else f"meshfold-{node}-{connector}"
 
 

@@ -68,7 +68,8 @@ class ConnectorRuns:
         """Start a source. Raises as `Node.source`."""
         if self._me.context.temporary_state:
             raise WiringError(
-                f"the source {options.name} would lose its position and acknowledged readings with the temporary folder of {self._me.name}",
+                f"the source {options.name} would lose its position and acknowledged readings with the"
+                f" temporary folder of {self._me.name}",
                 fix="give the node a persistent folder",
                 item=options.name,
             )

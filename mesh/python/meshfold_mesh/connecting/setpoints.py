@@ -1,6 +1,7 @@
 """`Setpoints`: passes write requests on to the device of a source.
 
-Invariant: a request is written within `DUE_S` of its arrival, while its asker waits, on the connection that was open then, or never.
+Invariant: a request is written within `DUE_S` of its arrival, while its asker waits, on the connection that
+was open then, or never.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ _log = get_logger("meshfold.mesh")
 class Setpoints:
     """Takes the requests of a binding until the scope closes. The key of a request names the tag.
 
-    :param tally: gets `setpoints_written`, `setpoints_refused`, and `setpoints_unknown` for those without an answer
+    :param tally: gets `setpoints_written`, `setpoints_refused`,
+        and `setpoints_unknown` for those without an answer
     :raises GrantDenied: if the node may not share the request route
     """
 
@@ -75,7 +77,10 @@ class Setpoints:
             self._waiting.put_nowait((request, due_s))
 
     async def serve(self, setup: Setup) -> None:
-        """Write requests while a connection lasts. Raise if one has an unknown outcome, so that the connection is closed."""
+        """Write requests while a connection lasts.
+
+        Raise if one has an unknown outcome, so that the connection is closed.
+        """
         waiting = self._waiting = asyncio.Queue(WAITING_MAX)
         try:
             while True:

@@ -17,7 +17,10 @@ SIDE_BYTES: Final = 16 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Quality:
-    """The quality of a tag from the time of its event on. The key of the event is the tag, or None for the whole source."""
+    """The quality of a tag from the time of its event on.
+
+    The key of the event is the tag, or None for the whole source.
+    """
 
     source: str
     quality: Literal["good", "uncertain", "bad"]

@@ -1,9 +1,14 @@
-"""`SinkRunner`: a handler whose function writes to a peer. The peer may store the offset with the events, and then says where to begin.
+"""`SinkRunner`: a handler whose function writes to a peer.
+
+The peer may store the offset with the events, and then says where to begin.
 
 Invariants
-- An offset that the peer gets has passed only events that are written, are in the same call, or are dead letters in a checkpoint.
-- It also names the dead letters that the call redrives. The next call waits until a checkpoint has their removal.
-- The offset of the peer wins, unless the checkpoint knows it and is newer. That includes an earlier one, as after the restore of a backup.
+- An offset that the peer gets has passed only events that are written, are in the same call, or are dead
+  letters in a checkpoint.
+- It also names the dead letters that the call redrives.
+  The next call waits until a checkpoint has their removal.
+- The offset of the peer wins, unless the checkpoint knows it and is newer.
+  That includes an earlier one, as after the restore of a backup.
 - A failed write is an attempt only if the peer can be connected right after it, and does not have the events.
 - Each `open` of the sink is followed by one `close`. No message has its secrets.
 """
@@ -85,7 +90,8 @@ class SinkDefinition(HandlerDefinition):
     def _create_runner(
         self, context: RunContext, scope: Scope, checkpoints: Checkpoints, *, has_survived: bool
     ) -> HandlerRunner:
-        # A sink spends most of its time waiting for its peer, so a crash says nothing about the event that it has.
+        # A sink spends most of its time waiting for its peer,
+        # so a crash says nothing about the event that it has.
         return SinkRunner(context, scope, self, checkpoints)
 
     def local_counters(self) -> dict[str, Any]:
@@ -116,7 +122,10 @@ class _SinkConnection:
         return Setup(self._task.name.work, self._client, self._task.route)
 
     async def connect(self) -> tuple[bytes | None, bool]:
-        """Try until the peer is connected. Return the offset that it has stored, and whether the first attempt has succeeded."""
+        """Try until the peer is connected.
+
+        Return the offset that it has stored, and whether the first attempt has succeeded.
+        """
         is_first = True
         while True:
             if self._is_open:

@@ -27,7 +27,8 @@ __all__ = ("SourceRun",)
 BACKLOG_READINGS: Final = 500
 #: Seconds between two looks at silent tags.
 LOOK_S: Final = 1.0
-#: Seconds after which the connection to a device counts as working, although it has given nothing. Its first poll may still fail.
+#: Seconds after which the connection to a device counts as working, although it has given nothing.
+#: Its first poll may still fail.
 QUIET_S: Final = 30.0
 #: Tags that a problem names.
 NAMED_MAX: Final = 3
@@ -141,7 +142,10 @@ class SourceRun(ConnectorRun):
         if refused := self._tally["refused"]:
             self._problems.report(
                 "refused",
-                f"records that it has refused since its start: {refused}; the last: {self._store.last_refusal}",
+                (
+                    f"records that it has refused since its start: {refused}; the last:"
+                    f" {self._store.last_refusal}"
+                ),
                 fix=f"they are on the route {refused_route(self.route).text}",
                 severity="warning",
             )

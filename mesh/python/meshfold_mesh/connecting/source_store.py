@@ -1,7 +1,7 @@
 """`SourceStore`: publishes the readings of one source, and saves its position with them.
 
-Invariant: one transaction has the events of some readings on all three routes, their position, and the ids that were seen. None of
-those events is sent before it.
+Invariant: one transaction has the events of some readings on all three routes, their position, and the ids
+that were seen. None of those events is sent before it.
 """
 
 from __future__ import annotations
@@ -113,7 +113,10 @@ class SourceStore:
             await self._submit(None, changes)
 
     async def _submit(self, readings: Readings | None, changes: Sequence[QualityChange]) -> asyncio.Event:
-        """Published events cannot be taken back. So only the end of the node interrupts this, and then none of them is written."""
+        """Published events cannot be taken back.
+
+        So only the end of the node interrupts this, and then none of them is written.
+        """
         transaction = self._transaction(readings, [*changes])
         return await asyncio.shield(
             self._committer.scope.isolate(f"saving {self._options.name}", transaction)
@@ -203,7 +206,8 @@ class SourceStore:
         ahead_ns = self._options.ahead_ns
         if ahead_ns is not None and time_ns > now_ns + ahead_ns:
             raise WiringError(
-                f"its time is {(time_ns - now_ns) / 1e9:.0f} s ahead of this node's, and would close windows too early",
+                f"its time is {(time_ns - now_ns) / 1e9:.0f} s ahead of this node's,"
+                " and would close windows too early",
                 fix="set the clock that is wrong, or raise ahead_max",
                 item="time",
             )

@@ -22,7 +22,10 @@ __all__ = ("BatchDecoder", "DecodedBatch", "incomplete_input")
 
 
 class DecodedBatch(NamedTuple):
-    """The new events of a batch. Those that cannot be converted are as they were stored, in pieces of their own."""
+    """The new events of a batch.
+
+    Those that cannot be converted are as they were stored, in pieces of their own.
+    """
 
     pieces: list[Piece]
     #: why it has none, if it cannot be decoded
@@ -84,7 +87,10 @@ class BatchDecoder:
 
 
 def _waiting_for_program(route: str, why: str) -> SchemaMismatch:
-    """Return the error for an event that another version of the program can probably use. The task waits in front of it."""
+    """Return the error for an event that another version of the program can probably use.
+
+    The task waits in front of it.
+    """
     return SchemaMismatch(
         why, fix="deploy the version that reads it, or roll its producer back", route=route, waits=True
     )

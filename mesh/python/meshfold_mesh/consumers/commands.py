@@ -47,7 +47,10 @@ def input_counts(position: Position, routes: Sequence[Route[Any]]) -> list[Input
 
 
 def moved(position: Position, command: ConsumerCommand) -> Position | None:
-    """Return the position after a command. None is that of a new consumer. A rewind never moves forward, and a skip never back."""
+    """Return the position after a command.
+
+    None is that of a new consumer. A rewind never moves forward, and a skip never back.
+    """
     if command.action == "reset":
         return None
     if command.action == "rewind":

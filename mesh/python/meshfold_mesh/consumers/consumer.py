@@ -32,8 +32,9 @@ class TaskStatus:
 class Consumer(ABC):
     """Named code on durable routes: a handler, a pipeline, a sink or a queue.
 
-    It owns one offset, one retry policy, its dead letters and perhaps a state. A checkpoint saves them together with its outputs:
-    on the disk of its node, or with `failover=True` at the broker. `meshfold consumer` lists and controls consumers.
+    It owns one offset, one retry policy, its dead letters and perhaps a state. A checkpoint saves them
+    together with its outputs: on the disk of its node, or with `failover=True` at the broker.
+    `meshfold consumer` lists and controls consumers.
     """
 
     #: its name in commands
@@ -49,9 +50,10 @@ class Consumer(ABC):
     def counters(self) -> dict[str, Any]:
         """What it has done, as of its last checkpoint. They survive restarts and takeovers.
 
-        A pipeline has the events that it has `read` and `published`. If there are any, it also has: attempts that `failed`; events
-        that were `missed` in the store, `recovered` later, `refused` as invalid, `late` for their window, or `skipped` by an operator;
-        dead letters that were `redriven` or `discarded`; `lost_commits`; and `states_dropped` by `reset_state`.
+        A pipeline has the events that it has `read` and `published`. If there are any, it also has: attempts
+        that `failed`; events that were `missed` in the store, `recovered` later, `refused` as invalid, `late`
+        for their window, or `skipped` by an operator; dead letters that were `redriven` or `discarded`;
+        `lost_commits`; and `states_dropped` by `reset_state`.
         """
 
     @property
@@ -67,7 +69,8 @@ class Consumer(ABC):
     def ready(self, timeout: Duration = 15.0) -> Reply[Self]:
         """Wait until it runs, on this node or with failover on any node.
 
-        After `failover` was added or removed, it also returns while another node has the checkpoint, so that a rolling deploy continues.
+        After `failover` was added or removed, it also returns while another node has the checkpoint, so that
+        a rolling deploy continues.
 
         :param timeout: how long to wait
         :raises TransportTimeout: if it does not run in time
@@ -77,4 +80,7 @@ class Consumer(ABC):
 
     @abstractmethod
     def close(self) -> Reply[None]:
-        """Stop it on this node, after a last checkpoint. With failover, another node takes over immediately. Idempotent."""
+        """Stop it on this node, after a last checkpoint.
+
+        With failover, another node takes over immediately. Idempotent.
+        """

@@ -1,7 +1,8 @@
 """`DeadLetters`: what a task has given up, and keeps for `redrive`. All kinds of consumers use it.
 
-A letter keeps the schema that its event had, and is converted only when it is redriven. The store is one part of the checkpoint:
-a list of changes, which is written anew when a third of it is obsolete. So a checkpoint costs what has changed.
+A letter keeps the schema that its event had, and is converted only when it is redriven. The store is one part
+of the checkpoint: a list of changes, which is written anew when a third of it is obsolete. So a checkpoint
+costs what has changed.
 
 Invariants
 - No letter is dropped to make room. A task whose store is full takes no new events.
@@ -90,8 +91,9 @@ class DeadLetters:
 
     :param routes: those that the task knows
     :param saved: the parts of the last checkpoint, with their increments
-    :param limit_bytes: the limit for a checkpoint, if there is one. The store takes at most a quarter of it, which the last step
-        may exceed by a quarter. An event that is larger than that excess is kept without its payload
+    :param limit_bytes: the limit for a checkpoint, if there is one. The store takes at most a quarter of
+        it, which the last step may exceed by a quarter. An event that is larger than that excess is kept
+        without its payload
     """
 
     def __init__(
@@ -326,7 +328,10 @@ class DeadLetters:
                 self._forget(letter)
 
     def remove_those_of(self, events: Sequence[Event[Any]]) -> None:
-        """Remove the letters of events that are read again after a rewind. They are events of one producer, in order."""
+        """Remove the letters of events that are read again after a rewind.
+
+        They are events of one producer, in order.
+        """
         if events and events[0].seq <= self._highest.get((events[0].producer, events[0].incarnation), -1):
             self.remove(self.find([event.id for event in events]))
 

@@ -1,4 +1,7 @@
-"""`LocalConsumer`: a consumer without failover. It runs on this node, and has its checkpoints on this node's disk."""
+"""`LocalConsumer`: a consumer without failover.
+
+It runs on this node, and has its checkpoints on this node's disk.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +79,8 @@ class LocalConsumer(TaskConsumer):
     ) -> None:
         if host.me.context.temporary_state:
             raise WiringError(
-                f"the consumer {options.name} would lose its offset and state with the temporary folder of {host.me.name}",
+                f"the consumer {options.name} would lose its offset and state with the temporary folder of"
+                f" {host.me.name}",
                 fix="pass failover=True, or give the node a persistent folder",
                 item=options.name,
             )

@@ -18,7 +18,8 @@ __all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions", "Since", "nam
 #: Where a consumer without a checkpoint begins.
 Since: TypeAlias = Literal["first", "last"] | int | datetime | None
 
-#: The limit for a checkpoint at the broker: its default and its range. A checkpoint must fit the 64 MiB of a batch.
+#: The limit for a checkpoint at the broker: its default and its range.
+#: A checkpoint must fit the 64 MiB of a batch.
 STATE_BYTES: Final = 16 * 1024 * 1024
 STATE_BYTES_MIN: Final = 1024 * 1024
 STATE_BYTES_MAX: Final = 60 * 1024 * 1024

@@ -46,7 +46,9 @@ def convert_event(packed: bytes, convert: Convert) -> bytes:
 def converted_pieces(
     events: list[Event[Any]], description: bytes, convert: Convert | None = None
 ) -> list[Piece]:
-    """Return events in the schema of their route. Those that cannot be converted stay as they are, in pieces of their own.
+    """Return events in the schema of their route.
+
+    Those that cannot be converted stay as they are, in pieces of their own.
 
     :param description: of the schema that their values have
     :param convert: converts from that schema, if the caller has found it already

@@ -20,7 +20,8 @@ from meshfold_mesh.rpc.voter_client import TRANSIENT
 
 __all__ = ("Registration",)
 
-#: Seconds between two reports of a task that has moved, and of one that has not. Each change is a write of the control log.
+#: Seconds between two reports of a task that has moved, and of one that has not.
+#: Each change is a write of the control log.
 REPORT_S: Final = 60.0
 QUIET_REPORT_S: Final = 600.0
 #: Seconds after the first report of a run, which is from before its first event, and after a failure.

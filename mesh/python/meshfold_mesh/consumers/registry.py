@@ -50,7 +50,10 @@ class ConsumerRegistry:
         ConsumerAdmin(host, responder, self._find)
 
     def start(self, options: ConsumerOptions, tasks: Sequence[TaskDefinition]) -> TaskConsumer:
-        """Run the tasks of a consumer, or with failover become a candidate for them. Raises as `Node.pipeline`."""
+        """Run the tasks of a consumer, or with failover become a candidate for them.
+
+        Raises as `Node.pipeline`.
+        """
         name = options.name
         with self._lock:
             if self._find(name) is not None:
@@ -76,7 +79,9 @@ class ConsumerRegistry:
         return None if consumer is None or consumer.state == "closed" else consumer
 
     def failover_names(self) -> list[str]:
-        """Return the names of the consumers with failover that are declared here, also if they have failed."""
+        """Return the names of the consumers with failover that are declared here,
+        also if they have failed.
+        """
         consumers = list(self._consumers.values())
         return [known.name for known in consumers if known.options.failover and known.state != "closed"]
 

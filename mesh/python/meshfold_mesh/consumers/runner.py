@@ -2,7 +2,8 @@
 
 Nouns
 - A **task** is the part of a consumer that has one checkpoint: a partition, or the whole consumer.
-- A `TaskDefinition` lives as long as the declaration. It creates a `TaskRunner` from the last checkpoint, for each **run**.
+- A `TaskDefinition` lives as long as the declaration.
+  It creates a `TaskRunner` from the last checkpoint, for each **run**.
 """
 
 from __future__ import annotations
@@ -77,7 +78,8 @@ class TaskDefinition(ABC):
     state_bytes: int
     #: that of its consumer, if it is a partition
     partitioner: Partitioner | None = None
-    #: whether it has a state besides its offset and dead letters, and whether that may be dropped if its keys change
+    #: whether it has a state besides its offset and dead letters,
+    #: and whether that may be dropped if its keys change
     has_state = False
     resets_state = False
 
@@ -107,13 +109,18 @@ class TaskDefinition(ABC):
 
     @abstractmethod
     def offset(self, saved: Mapping[str, bytes]) -> Position | None:
-        """Return the offset in the parts of a checkpoint, with their increments. None if it has none. Raises as `open`."""
+        """Return the offset in the parts of a checkpoint, with their increments.
+
+        None if it has none. Raises as `open`.
+        """
 
     @abstractmethod
     async def hand_over(
         self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None
     ) -> dict[str, bytes]:
-        """Send the outputs of the last checkpoint. Return the parts that the next one has to replace. Raises as `open`.
+        """Send the outputs of the last checkpoint.
+
+        Return the parts that the next one has to replace. Raises as `open`.
 
         :param offset: with this, return all parts of a task without state and dead letters
         """
@@ -130,7 +137,8 @@ class TaskRunner(ABC):
     totals: Totals
     #: seconds that a closing consumer waits for `flush`
     flush_s = 2.0
-    #: whether events have effects before their checkpoint. Then `flush` is also called before the task alone moves to another node
+    #: whether events have effects before their checkpoint.
+    #: Then `flush` is also called before the task alone moves to another node
     has_effects = False
 
     @property
@@ -192,7 +200,9 @@ class TaskRunner(ABC):
 
     @abstractmethod
     async def seek(self, command: ConsumerCommand) -> None:
-        """Save the effect of a command, and its result in `commands`. Then `run` returns. Raises as `changing`.
+        """Save the effect of a command, and its result in `commands`.
+
+        Then `run` returns. Raises as `changing`.
 
         If it is started before `run`, no event is processed before it.
         """
@@ -240,7 +250,10 @@ def report_missed(context: RunContext, name: TaskName) -> None:
     """Warn that a task has missed further events."""
     context.records.problems.report(
         f"missed {name.work}",
-        f"events expired or were lost before {name.work} had read them (this is shown until the node restarts)",
+        (
+            f"events expired or were lost before {name.work} had read them (this is shown until the"
+            " node restarts)"
+        ),
         fix="`meshfold consumer ls` counts them; keep more, or read sooner",
         severity="warning",
     )

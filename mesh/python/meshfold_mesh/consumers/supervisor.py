@@ -119,7 +119,10 @@ class TaskSupervisor(ABC):
             self._scope.clear(name.election)
 
     def _pause_after(self, error: MeshfoldError) -> float:
-        """Return the seconds until the next attempt. Raise the error if the consumer is to fail on this node."""
+        """Return the seconds until the next attempt.
+
+        Raise the error if the consumer is to fail on this node.
+        """
         if isinstance(error, TooLarge) and error.fields.get("because") == "step":
             # The next run takes smaller steps, and gives up an event that is too much alone.
             return RESTART_S

@@ -28,7 +28,9 @@ PAUSE_S: Final = 0.2
 
 
 class TaskClient:
-    """The connection to the host of one task. Voters let only nodes with the consumer's grant become its host.
+    """The connection to the host of one task.
+
+    Voters let only nodes with the consumer's grant become its host.
 
     :param find: returns the living member with a tag
     """

@@ -47,7 +47,9 @@ class ConsumerHost(NamedTuple):
 
 
 class TaskConsumer(Supervised, Consumer):
-    """Has a supervisor for each task, and the outboxes of their outputs. If it fails, the rest of the node continues.
+    """Has a supervisor for each task, and the outboxes of their outputs.
+
+    If it fails, the rest of the node continues.
 
     :raises GrantDenied: if this node may not read an input or publish an output
     :raises WiringError: if this process does not own the node's folder

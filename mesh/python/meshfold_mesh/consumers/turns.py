@@ -10,7 +10,8 @@ __all__ = ("STEP_S", "Turns")
 
 #: Seconds that a step should take.
 STEP_S: Final = 0.02
-#: Seconds without steps after `STEP_S` of them. Renewing a lease takes many rounds of the event loop, so one round is too little.
+#: Seconds without steps after `STEP_S` of them. Renewing a lease takes many rounds of the event loop, so one
+#: round is too little.
 REST_S: Final = 0.001
 
 

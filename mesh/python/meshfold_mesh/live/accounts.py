@@ -1,6 +1,8 @@
-"""`LiveAccounts`: what a live reader has got of one route, compared with what its producers say that they sent.
+"""`LiveAccounts`: what a live reader has got of one route,
+compared with what its producers say that they sent.
 
-Invariant: for each incarnation `offered = delivered + dropped + pending`. Any difference is shown as `unexplained`.
+Invariant: for each incarnation `offered = delivered + dropped + pending`.
+Any difference is shown as `unexplained`.
 """
 
 from __future__ import annotations
@@ -25,7 +27,8 @@ __all__ = ("Keyless", "LiveAccounts")
 
 #: Incarnations of one producer whose last tally is kept.
 INCARNATIONS_MAX: Final = 64
-#: With more incarnations than this, those that have a successor are forgotten. An inlet refuses more than 256.
+#: With more incarnations than this, those that have a successor are forgotten.
+#: An inlet refuses more than 256.
 TRACKED_MAX: Final = 192
 
 
@@ -39,7 +42,10 @@ class Keyless(NamedTuple):
 
 
 class LiveAccounts:
-    """The accounts of one incoming bridge. The inlet counts the events; this adds what only the mesh knows."""
+    """The accounts of one incoming bridge.
+
+    The inlet counts the events; this adds what only the mesh knows.
+    """
 
     def __init__(self, graph: Graph, clock: HybridClock, route: Route[Any], inlet: Inlet) -> None:
         self._graph = graph
@@ -50,7 +56,8 @@ class LiveAccounts:
         self.frames = 0
         self._tallies: dict[Producer, Tally] = {}
         self._unknown_tails: dict[Producer, int] = {}
-        #: the first events of producers that began while this bridge was reading, as far as they never arrived
+        #: the first events of producers that began while this bridge was reading,
+        #: as far as they never arrived
         self._lost_heads: dict[Producer, int] = {}
         #: events that were counted as lost, and then came with the retained values
         self._refetched: Counter[Producer] = Counter()
@@ -112,7 +119,10 @@ class LiveAccounts:
         return self._row(reader, Producer(b"", b""), sum_counters([]), 0, keyless)
 
     def make_room(self) -> None:
-        """Forget the oldest incarnations, so that a producer may restart any number of times. Their events stay in `totals`."""
+        """Forget the oldest incarnations, so that a producer may restart any number of times.
+
+        Their events stay in `totals`.
+        """
         tracked = self._inlet.producers()
         newest = {known.producer: known.incarnation for known in tracked}
         former = [known for known in tracked if known.incarnation != newest[known.producer]]
@@ -153,8 +163,8 @@ class LiveAccounts:
             proven = tally.first_seq + tally.offered - attach
             # The tally may be older than the last frames, whose events were published, too.
             published = max(tally.published, last_seq)
-            # The newer of the two views counts. Events that were pending at the producer may have arrived since. If more than
-            # those are missing, the rest is unexplained.
+            # The newer of the two views counts. Events that were pending at the producer may have arrived
+            # since. If more than those are missing, the rest is unexplained.
             offered = max(proven, have)
             waiting = max(0, tally.sent_seq - last_seq) if producer in keyless.producers else 0
             pending = min(tally.pending + waiting, offered - have)
@@ -189,7 +199,9 @@ class LiveAccounts:
 
 
 def _with_reasons(lost: dict[str, int], dropped: dict[str, int], *, unseen: int) -> dict[str, int]:
-    """Move lost events to the reasons that the producer counted: first those of gaps, then those that no frame has shown yet."""
+    """Move lost events to the reasons that the producer counted:
+    first those of gaps, then those that no frame has shown yet.
+    """
     reasons = dict(lost)
     for reason, count in dropped.items():
         gaps = min(reasons.get("link_loss", 0), count)

@@ -1,4 +1,7 @@
-"""Which shared routes need attention at the next heartbeat. So a route on which nothing happens costs nothing."""
+"""Which shared routes need attention at the next heartbeat.
+
+So a route on which nothing happens costs nothing.
+"""
 
 from __future__ import annotations
 

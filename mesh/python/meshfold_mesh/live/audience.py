@@ -1,4 +1,7 @@
-"""`Audience`: who reads the routes of this node live. Outgoing bridges ask it, and `presence` keeps it up to date."""
+"""`Audience`: who reads the routes of this node live.
+
+Outgoing bridges ask it, and `presence` keeps it up to date.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +27,15 @@ class Announcer(Protocol):
 
 
 class Audience:
-    """The readers that heartbeats show, those that the voters have named, and those that send no heartbeats."""
+    """The readers that heartbeats show, those that the voters have named,
+    and those that send no heartbeats.
+    """
 
     def __init__(self, directory: Directory, clock: HybridClock) -> None:
         self._directory = directory
         self._clock = clock
-        #: contacts that the voters introduced and that may not have sent a heartbeat yet, with the routes that concern both of
-        #: us. The form is empty for a route that the contact owns.
+        #: contacts that the voters introduced and that may not have sent a heartbeat yet, with the routes
+        #: that concern both of us. The form is empty for a route that the contact owns.
         self.introduced: dict[bytes, set[RouteUse]] = {}
         self._metadata_asked_ns: dict[str, int] = {}
 

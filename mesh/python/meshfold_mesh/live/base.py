@@ -25,8 +25,8 @@ LEVELS = get_args(Level)
 class Bridge(Supervised, ABC):
     """A route between this graph and the mesh. Made by `Node.share` and `Node.read`.
 
-    On a live route an event arrives once or never, and events of one incarnation of a producer arrive in order. The
-    reader counts every lost event as `dropped(link_loss)`. A durable route stores its events.
+    On a live route an event arrives once or never, and events of one incarnation of a producer arrive in
+    order. The reader counts every lost event as `dropped(link_loss)`. A durable route stores its events.
     """
 
     #: why it gets nothing, if its node has found that out
@@ -43,9 +43,11 @@ class Bridge(Supervised, ABC):
         """Events that were delivered and lost, by reason."""
 
     def ready(self, timeout: Duration = 5.0) -> Reply[Bridge]:
-        """Wait until the bridge can move events: `await bridge.ready()`, or `.result()` outside the node's event loop.
+        """Wait until the bridge can move events: `await bridge.ready()`,
+        or `.result()` outside the node's event loop.
 
-        A shared route does not wait for a mesh that is away. It takes events, and they wait in memory or in its outbox.
+        A shared route does not wait for a mesh that is away.
+        It takes events, and they wait in memory or in its outbox.
 
         :param timeout: how long to wait
         :raises TransportTimeout: if it is not ready in time
@@ -60,8 +62,8 @@ class Bridge(Supervised, ABC):
 
         An error does not withdraw events: those that were not dropped are stored as soon as that is possible.
 
-        :param level: `queued` on this node's disk, `durable` at the broker too, `stored` behind the saved offset of a consumer,
-            `replicated` at another site
+        :param level: `queued` on this node's disk, `durable` at the broker too, `stored` behind the saved
+            offset of a consumer, `replicated` at another site
         :param timeout: how long to wait; None waits without limit
         :raises TransportTimeout: if they have not in time; the message says what they wait for
         :raises StoreUnavailable: if this node's disk or the broker's store is full
@@ -69,7 +71,8 @@ class Bridge(Supervised, ABC):
         :raises GrantDenied: if this node does not own the route any more
         :raises Fenced: if the route has a writer with a newer token
         :raises ConfigError: if the server has no JetStream
-        :raises WiringError: if the level is unknown, or this is not the open bridge of a route that is shared durably
+        :raises WiringError: if the level is unknown,
+            or this is not the open bridge of a route that is shared durably
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")
         if level not in LEVELS:

@@ -1,4 +1,7 @@
-"""`Batch`: consecutive events of one producer that were verified and opened. Live, stored and site readers all get these."""
+"""`Batch`: consecutive events of one producer that were verified and opened.
+
+Live, stored and site readers all get these.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,10 @@ __all__ = ("Batch",)
 
 
 class Batch(msgspec.Struct, frozen=True):
-    """Events in the two sections of docs/reference/batch-format.md. `payload` is None for a reader of metadata."""
+    """Events in the two sections of docs/reference/batch-format.md.
+
+    `payload` is None for a reader of metadata.
+    """
 
     #: the number of its entry in the stream; 0 for a live batch
     seq: int
@@ -58,7 +64,9 @@ class Batch(msgspec.Struct, frozen=True):
         return self.route.addr.tag + self.producer + self.incarnation
 
     def part(self, start: int, stop: int) -> Batch:
-        """Return the events from index `start` up to `stop`, which is not included. Nothing is `seen` or `missed` in the part.
+        """Return the events from index `start` up to `stop`, which is not included.
+
+        Nothing is `seen` or `missed` in the part.
 
         :raises DecodeError: if the sections are not a batch with so many events
         """

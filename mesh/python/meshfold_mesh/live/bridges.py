@@ -46,7 +46,10 @@ B = TypeVar("B")
 
 
 class _Table(dict[str, B]):
-    """Bridges by address. Any thread may add one while the event loop iterates, so that iterates over a copy."""
+    """Bridges by address.
+
+    Any thread may add one while the event loop iterates, so that iterates over a copy.
+    """
 
     #: rises when a bridge is added or replaced
     revision = 0
@@ -124,7 +127,9 @@ class Bridges:
         self._final_uses: list[str] | None = None
 
     def check_room_to_share(self, route: Route[Any]) -> None:
-        """Return if the route may get an outgoing bridge. Closed ones count, because heartbeats have their last counters.
+        """Return if the route may get an outgoing bridge.
+
+        Closed ones count, because heartbeats have their last counters.
 
         :raises WiringError: if this node has shared `ROUTES_MAX` other routes
         """
@@ -150,7 +155,10 @@ class Bridges:
         self.uses_changed()
 
     def matching_changed(self) -> None:
-        """Note that a bridge of a route with placeholders has begun or ended. It is offered all routes that are known."""
+        """Note that a bridge of a route with placeholders has begun or ended.
+
+        It is offered all routes that are known.
+        """
         self.incoming.revision += 1
         self.uses_changed()
 
@@ -161,9 +169,11 @@ class Bridges:
         return next((reader for reader in open_readers if reader.route.addr.covers(route.addr)), None)
 
     def require_apart(self, route: Route[Any], *, from_store: bool) -> None:
-        """Return if a new reader of a route would bring no event into the graph that one with another address does.
+        """Return if a new reader of a route would bring no event into the graph that one with
+        another address does.
 
-        Live readers leave each other their routes. A reader of the store cannot, because it has its own position.
+        Live readers leave each other their routes.
+        A reader of the store cannot, because it has its own position.
 
         :raises WiringError: if it would
         """
@@ -176,7 +186,8 @@ class Bridges:
             if is_open and pattern_overlap(other.route.addr.pattern, route.addr.pattern):
                 raise WiringError(
                     f"{route.text} has events of {other.route.text}, which this node reads already",
-                    fix="read only the route with placeholders: the graph then also has the events of each single one",
+                    fix="read only the route with placeholders: the graph then also has the events of"
+                    " each single one",
                     item=route.text,
                 )
 
@@ -215,7 +226,10 @@ class Bridges:
         return [RouteUse.parse(text) for text in self.reads()]
 
     def reads(self) -> list[str]:
-        """The uses as `FORM ADDRESS`. It is the same list for as long as they stay the same; do not change it."""
+        """The uses as `FORM ADDRESS`.
+
+        It is the same list for as long as they stay the same; do not change it.
+        """
         if self._final_uses is not None:
             return self._final_uses
         if self._uses_changed:
@@ -230,7 +244,10 @@ class Bridges:
         ]
 
     def tallies(self) -> list[Tally]:
-        """The counters of all shared routes. It is the same list for as long as they stay the same; do not change it."""
+        """The counters of all shared routes.
+
+        It is the same list for as long as they stay the same; do not change it.
+        """
         changed = self.activity.changed
         differs = False
         for address in sorted(changed):
@@ -259,7 +276,10 @@ class Bridges:
     def on_tallies(
         self, producer: Producer, tallies: list[Tally], difference: Difference | None = None
     ) -> None:
-        """Pass the tallies of a heartbeat to their bridges. Quiet ones that have not changed get one in `QUIET_BEATS`."""
+        """Pass the tallies of a heartbeat to their bridges.
+
+        Quiet ones that have not changed get one in `QUIET_BEATS`.
+        """
         if not tallies or not (self.incoming or self.matching):
             return
         last = self._heard.get(producer.tag) or _Heard([], [], 0, 0)
@@ -291,7 +311,10 @@ class Bridges:
             bridge.wake()
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
-        """Note that an incarnation of a producer has ended. If it was not a clean stop, its last events may be unknown."""
+        """Note that an incarnation of a producer has ended.
+
+        If it was not a clean stop, its last events may be unknown.
+        """
         self._heard.pop(tag, None)
         for bridge in self.readers():
             bridge.producer_ended(tag, incarnation, clean=clean)
@@ -299,7 +322,10 @@ class Bridges:
             listener(tag, incarnation, clean)
 
     def on_producer_ended(self, listener: Callable[[bytes, bytes, bool], None]) -> None:
-        """Call a listener with the arguments of each `producer_ended`. It is for those who read without a bridge."""
+        """Call a listener with the arguments of each `producer_ended`.
+
+        It is for those who read without a bridge.
+        """
         self._end_listeners.append(listener)
 
     def freeze_uses(self) -> None:

@@ -1,6 +1,7 @@
 """`CallThreads`: runs the calls of a plain handler outside the event loop.
 
-The threads are daemons, unlike those of an executor, so that a call that never returns does not keep the process from ending.
+The threads are daemons, unlike those of an executor, so that a call that never returns does not keep the
+process from ending.
 """
 
 from __future__ import annotations
@@ -30,7 +31,10 @@ class CallThreads:
         self._running = 0
 
     def call(self, argument: object) -> asyncio.Future[object]:
-        """Call the function with the present context variables. Cancelling the result does not end the call."""
+        """Call the function with the present context variables.
+
+        Cancelling the result does not end the call.
+        """
         self._running += 1
         if self._running > self._threads:
             self._threads += 1

@@ -1,8 +1,10 @@
-"""How a reader catches up with a producer: it first fetches the values that the producer retains, then follows its frames.
+"""How a reader catches up with a producer: it first fetches the values that the producer retains,
+then follows its frames.
 
-Frames that arrive before the retained values wait here, so that nothing newer is delivered first. If the producer does not
-answer, the events of its next frame get the taint DELIVERY_DROPPED, and it is asked again. After a loss the newest values are
-fetched again. They may arrive after newer events of other keys, so they get the taint ORDER_KEYED.
+Frames that arrive before the retained values wait here, so that nothing newer is delivered first. If the
+producer does not answer, the events of its next frame get the taint DELIVERY_DROPPED, and it is asked again.
+After a loss the newest values are fetched again. They may arrive after newer events of other keys, so they
+get the taint ORDER_KEYED.
 """
 
 from __future__ import annotations
@@ -22,7 +24,8 @@ from meshfold_security import Opened
 
 __all__ = ("CatchUp", "Producer")
 
-#: Frames and bytes that wait for the retained values of one producer. With more, the reader begins without the values.
+#: Frames and bytes that wait for the retained values of one producer.
+#: With more, the reader begins without the values.
 FRAMES_MAX: Final = 1024
 BYTES_MAX: Final = 16 * 1024 * 1024
 #: Seconds between two queries to one producer.
@@ -87,7 +90,10 @@ class CatchUp:
         self.unanswered = 0
 
     def subscribed(self) -> None:
-        """Note that the server has the subscription. Frames published from now on arrive, so producers may be asked."""
+        """Note that the server has the subscription.
+
+        Frames published from now on arrive, so producers may be asked.
+        """
         self._subscribed.set()
 
     def received(self, producer: Producer, opened: Opened) -> None:

@@ -1,10 +1,11 @@
 """The producer's side of credit between nodes: how much the readers of a shared route accept.
 
-A reader that is slower than its producer sends credit: the number of the last event it has, and how many events and bytes it
-accepts beyond that. Both are absolute, so a lost or repeated message does no harm. A route may send what its slowest reader
-accepts. Readers that do not limit the producer send no credit.
+A reader that is slower than its producer sends credit: the number of the last event it has, and how many
+events and bytes it accepts beyond that. Both are absolute, so a lost or repeated message does no harm. A
+route may send what its slowest reader accepts. Readers that do not limit the producer send no credit.
 
-A reader repeats its credit for each of our heartbeats. One that misses several of them no longer limits the route.
+A reader repeats its credit for each of our heartbeats.
+One that misses several of them no longer limits the route.
 """
 
 from __future__ import annotations
@@ -107,7 +108,10 @@ class RemoteCredit:
         self._sent.append(self._last)
 
     def left(self) -> tuple[int, int]:
-        """(events, bytes) that may be sent now. If one is 0, nothing may. While bytes are left, an event of any size may."""
+        """(events, bytes) that may be sent now.
+
+        If one is 0, nothing may. While bytes are left, an event of any size may.
+        """
         lefts = [self._left(reader) for reader in self._readers.values()]
         return min((events for events, _ in lefts), default=NO_LIMIT), min(
             (size for _, size in lefts), default=NO_LIMIT
@@ -120,7 +124,8 @@ class RemoteCredit:
                 reader.waits += 1
 
     def _left(self, reader: _Reader) -> tuple[int, int]:
-        # Skipped numbers count as sent until the reader confirms them: the result may be too small, never too large.
+        # Skipped numbers count as sent until the reader confirms them:
+        # the result may be too small, never too large.
         events = max(0, reader.events - max(0, self._last.last_seq - reader.at))
         if reader.size is None:
             return events, NO_LIMIT

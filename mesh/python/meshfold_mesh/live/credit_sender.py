@@ -1,8 +1,8 @@
 """The reader's side of credit between nodes: tells producers how much the local readers of a route accept.
 
-Nothing is sent while no local reader limits producers. Otherwise a producer gets credit when it is first heard, when it has
-used half of its credit, when it has none left and a reader made room, and for each of its heartbeats, which repairs the loss
-of a message.
+Nothing is sent while no local reader limits producers. Otherwise a producer gets credit when it is first
+heard, when it has used half of its credit, when it has none left and a reader made room, and for each of its
+heartbeats, which repairs the loss of a message.
 """
 
 from __future__ import annotations
@@ -92,7 +92,10 @@ class CreditSender:
         self._update(key)
 
     def heartbeat(self, producer: bytes, incarnation: bytes) -> bool:
-        """Repeat the credit of a producer, because its heartbeat was received and applied. Return whether it gets any."""
+        """Repeat the credit of a producer, because its heartbeat was received and applied.
+
+        Return whether it gets any.
+        """
         key = producer, incarnation
         limited = key in self._granted or self._inlet.window() is not None
         if limited:

@@ -33,7 +33,8 @@ __all__ = ("BridgeFactory",)
 
 Reader = TypeVar("Reader", bound=IncomingBridge)
 
-#: The flow policy of a bridge where neither the caller, the route nor the graph has one: publishers never wait for other nodes.
+#: The flow policy of a bridge where neither the caller, the route nor the graph has one:
+#: publishers never wait for other nodes.
 DEFAULT_FLOW: Final = FlowPolicy("propagate", None, "none", "queued", "drop_oldest")
 
 
@@ -186,7 +187,8 @@ class BridgeFactory:
     def _read_matches(self, route: Route[Any], form: Literal["d", "m"]) -> MatchingBridge:
         if sum(bridge.state != "closed" for bridge in self._bridges.matching.values()) >= PATTERNS_MAX:
             raise WiringError(
-                f"cannot read {route.text}: a node can read at most {PATTERNS_MAX} routes with placeholders live",
+                f"cannot read {route.text}: a node can read at most {PATTERNS_MAX} routes with"
+                " placeholders live",
                 fix="use several nodes",
                 item=route.text,
             )

@@ -83,8 +83,8 @@ class Feed:
             )
             raise
         except (WouldBlock, TaintExceeded):
-            # The inlet is full because its readers are slow, or the route does not allow the events' taints. The events become a
-            # gap in the sender's numbers, and count as lost on the link.
+            # The inlet is full because its readers are slow, or the route does not allow the events' taints.
+            # The events become a gap in the sender's numbers, and count as lost on the link.
             self._reject("limit", self._route.text)
         else:
             self._accounts.frames += 1
@@ -107,7 +107,8 @@ class Feed:
         events = retained.events
         missing = set[int]()
         if follows and (attach := self._inlet.attach_seq(*producer)):
-            # An answer can overtake frames. Their events are still to come, or will be found missing and fetched then.
+            # An answer can overtake frames. Their events are still to come,
+            # or will be found missing and fetched then.
             next_seq = self._inlet.last_seq(*producer) + 1
             events = [event for event in events if event.seq < next_seq]
             missing = self._not_latest(producer, {event.seq for event in events if event.seq >= attach})

@@ -1,7 +1,7 @@
 """`FrameGate`: verifies and opens the frames of one route.
 
-Invariants: only what passes every check of the opener gets through; a refused frame is counted by its reason; the frames of one
-sender stay in order, also while one of them waits for its key.
+Invariants: only what passes every check of the opener gets through; a refused frame is counted by its reason;
+the frames of one sender stay in order, also while one of them waits for its key.
 """
 
 from __future__ import annotations

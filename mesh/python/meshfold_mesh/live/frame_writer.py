@@ -1,4 +1,6 @@
-"""`FrameWriter`: seals the batches of one route, and publishes their frames for readers of events and of metadata."""
+"""`FrameWriter`: seals the batches of one route, and publishes their frames for readers of events
+and of metadata.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,8 @@ __all__ = ("FrameWriter",)
 
 #: A larger batch, which is one large event, is sent in chunks: the broker accepts 1 MiB, headers included.
 INLINE_BYTES_MAX = 900 * 1024
-#: Metadata is sent for this time after a reader has asked for retained metadata. After it, the reader's heartbeats count.
+#: Metadata is sent for this time after a reader has asked for retained metadata.
+#: After it, the reader's heartbeats count.
 META_REQUESTED_NS = 5_000_000_000
 
 
@@ -102,7 +105,9 @@ class FrameWriter:
         self._sent.add(SentFrame(subject, data, last_seq, stamp >> 16))
 
     def metadata_requested(self) -> None:
-        """Send metadata from now on, because a reader asked for it whose heartbeat may not have arrived yet."""
+        """Send metadata from now on, because a reader asked for it whose heartbeat may not have
+        arrived yet.
+        """
         self._meta_requested_ns = self._clock.mono_ns()
 
     def _sends_metadata(self) -> bool:
@@ -112,7 +117,8 @@ class FrameWriter:
         return self._audience.wants_metadata(self._route.addr.text)
 
     def _sealed(self, batch: Any, stamp: int) -> tuple[list[EventFrame], Callable[[], EventFrame]]:
-        """The frames of a batch, one or several chunks, and a function that returns the frame for readers of metadata.
+        """The frames of a batch, one or several chunks,
+        and a function that returns the frame for readers of metadata.
 
         :raises TooLarge: if it is too large even for chunks
         """

@@ -16,7 +16,10 @@ __all__ = ("GraphEvents",)
 
 
 class GraphEvents:
-    """Has the events from when it is made. Implements `EventSource`, with the number of an event in its queue as the ticket."""
+    """Has the events from when it is made.
+
+    Implements `EventSource`, with the number of an event in its queue as the ticket.
+    """
 
     def __init__(self, graph: Graph, route: Route[Any], name: str) -> None:
         self._stream = graph.stream(route)

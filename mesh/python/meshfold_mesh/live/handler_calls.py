@@ -1,7 +1,8 @@
 """`HandlerCalls`: calls a handler with the events in its lanes, and tries again after an error.
 
 Invariants
-- Each event that is added ends once: it is `handled` when a call with it has returned, or `given_up`. Only a close leaves it unfinished.
+- Each event that is added ends once: it is `handled` when a call with it has returned, or `given_up`.
+  Only a close leaves it unfinished.
 - An event is given up only after a call with it alone has failed.
 """
 
@@ -57,7 +58,10 @@ class EventSource(Protocol[T]):
         ...
 
     def guard(self, event: Event[Any]) -> AbstractAsyncContextManager[None] | None:
-        """Return the block in which an event has to be handled alone, if it has to. Called right before each call, in its task."""
+        """Return the block in which an event has to be handled alone, if it has to.
+
+        Called right before each call, in its task.
+        """
         ...
 
 
@@ -222,7 +226,10 @@ class HandlerCalls(Generic[T]):
         first = taken[0]
         is_over = is_rejected or first.attempts > self._retry.times
         if not is_over:
-            what = f"{self._what} has failed for the event {first.event.id} (attempt {first.attempts}), and tries again"
+            what = (
+                f"{self._what} has failed for the event {first.event.id} (attempt {first.attempts}),"
+                " and tries again"
+            )
             self._scope.report("failing", f"{what}: {reason}")
             self._scope.call_later(self._retry.pause(first.attempts), partial(self._repeat, taken))
         elif len(taken) > 1:

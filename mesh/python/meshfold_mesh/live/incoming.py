@@ -1,7 +1,8 @@
 """`IncomingBridge`: reads a route of another node into the local graph.
 
-A frame passes the `FrameGate`, is put in order with the retained values by `CatchUp`, and enters the graph through the `Feed`.
-This file connects them, and applies the tallies of producers: a gap in the numbers is counted as lost events.
+A frame passes the `FrameGate`, is put in order with the retained values by `CatchUp`, and enters the graph
+through the `Feed`. This file connects them, and applies the tallies of producers: a gap in the numbers is
+counted as lost events.
 """
 
 from __future__ import annotations
@@ -42,14 +43,18 @@ from meshfold_security import Opened
 
 __all__ = ("IncomingBridge",)
 
-#: On a quiet route, only every so many heartbeats look for the first local reader that limits producers. Each frame does, too.
+#: On a quiet route, only every so many heartbeats look for the first local reader that limits producers.
+#: Each frame does, too.
 QUIET_BEATS: Final = 8
 #: Seconds until losses are counted again, while frames wait for their key.
 RECOUNT_S: Final = 1.0
 
 
 class IncomingBridge(Bridge):
-    """Reads a route of another node into this graph. `form` is `d` for whole events, `m` for metadata only."""
+    """Reads a route of another node into this graph.
+
+    `form` is `d` for whole events, `m` for metadata only.
+    """
 
     def __init__(
         self,
@@ -162,7 +167,10 @@ class IncomingBridge(Bridge):
 
     @property
     def listens(self) -> bool:
-        """Whether it wants frames. After a mismatch of schemas it does, because the producer may be upgraded."""
+        """Whether it wants frames.
+
+        After a mismatch of schemas it does, because the producer may be upgraded.
+        """
         if self._state == "failed":
             return not self._broken and isinstance(self._failure, SchemaMismatch)
         return self._state != "closed"
@@ -201,7 +209,9 @@ class IncomingBridge(Bridge):
         return self.inlet.last_seq(*producer)
 
     def pause(self) -> None:
-        """Keep what arrives until `unpause`, or until it is too much, because earlier frames may be missing."""
+        """Keep what arrives until `unpause`, or until it is too much,
+        because earlier frames may be missing.
+        """
         self._pause.begin()
 
     def insert(self, missed: Iterable[Message]) -> None:
@@ -254,8 +264,9 @@ class IncomingBridge(Bridge):
     def on_tally(self, producer: Producer, tally: Tally, *, look: bool) -> bool:
         """Apply a producer's tally: events that it sent and this node does not have are lost.
 
-        Frames that were sent before the tally arrive before it, so this also detects a loss at the end. It is applied
-        after the frames that have arrived. Return whether the route is quiet: the same tally then changes nothing without `look`.
+        Frames that were sent before the tally arrive before it, so this also detects a loss at the end. It is
+        applied after the frames that have arrived. Return whether the route is quiet: the same tally then
+        changes nothing without `look`.
 
         :param look: whether a quiet route looks for a local reader that limits producers
         """
@@ -277,7 +288,10 @@ class IncomingBridge(Bridge):
             # The producer does not know that yet. What it sends from now on is not offered to this bridge.
             return
         if self._catch_up.follows(producer) and not self._feed.intake.converters.knows(tally.schema_id):
-            what = f"{self.route.text} is shared with another schema, {tally.schema_name}, which is not described"
+            what = (
+                f"{self.route.text} is shared with another schema, {tally.schema_name},"
+                " which is not described"
+            )
             self._mismatches.add(producer, SchemaMismatch(what, route=self.route.text))
             # The description comes with the retained values.
             self._catch_up.lost(producer, 0)
@@ -311,7 +325,10 @@ class IncomingBridge(Bridge):
         self._on_end()
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
-        """Note that an incarnation has ended. After an unclean stop it may have sent more than its last tally says."""
+        """Note that an incarnation has ended.
+
+        After an unclean stop it may have sent more than its last tally says.
+        """
         producer = Producer(tag, incarnation)
         self._settled = None
         self._catch_up.ended(producer)
@@ -324,7 +341,8 @@ class IncomingBridge(Bridge):
     def flow(self, reader: str) -> list[FlowRow]:
         """The accounting of each incarnation of a producer: `offered = delivered + dropped + pending`.
 
-        Until an open bridge has heard a producer, it has one row without a producer. The node adds `producer_name` and `ended`.
+        Until an open bridge has heard a producer, it has one row without a producer.
+        The node adds `producer_name` and `ended`.
         """
         keyless = Keyless(self._recounts, self._gate.epoch_unknown)
         rows = self._accounts.rows(reader, keyless)
@@ -343,8 +361,8 @@ class IncomingBridge(Bridge):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """Over all producers: `frames`, `delivered`, `dropped` by reason, `held` events that wait for credit, `credit_words`
-        (messages sent), and `unanswered` queries for retained values.
+        """Over all producers: `frames`, `delivered`, `dropped` by reason, `held` events that wait for credit,
+        `credit_words` (messages sent), and `unanswered` queries for retained values.
         """
         delivered, dropped = self._accounts.totals()
         return {

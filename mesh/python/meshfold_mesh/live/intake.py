@@ -1,7 +1,8 @@
 """`Intake`: the one way on which a batch from another node becomes events of this one.
 
-Every reader has an intake for each route: a live bridge, a reader of the store or of another site, and a task. It `convert`s
-payloads to the route's schema and adds taints. Then it can `push` the batch into a graph, or return its `events`.
+Every reader has an intake for each route: a live bridge, a reader of the store or of another site, and a
+task. It `convert`s payloads to the route's schema and adds taints. Then it can `push` the batch into a graph,
+or return its `events`.
 
 A call that raises has delivered nothing. What happens to the batch then is up to the reader.
 """
@@ -38,7 +39,9 @@ class Intake:
         self.taints: tuple[Taint, ...] = (Taint.TRUST_PLAINTEXT,) if route.secrecy == "none" else ()
 
     def convert(self, schema_id: bytes, payload: bytes | None, description: bytes = b"") -> bytes | None:
-        """Return a payload section in the route's schema. A value that cannot be converted is left out, and rejected.
+        """Return a payload section in the route's schema.
+
+        A value that cannot be converted is left out, and rejected.
 
         :raises SchemaMismatch: if the route does not read that schema
         """

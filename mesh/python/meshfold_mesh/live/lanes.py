@@ -1,7 +1,10 @@
-"""`Lanes`: the events that wait for a handler, and the order in which it gets them. It has no clock, and calls nothing.
+"""`Lanes`: the events that wait for a handler, and the order in which it gets them.
+
+It has no clock, and calls nothing.
 
 Nouns
-- A **lane** has the waiting events of one key, in order. Events without a key share one lane, unless calls may run at once.
+- A **lane** has the waiting events of one key, in order.
+  Events without a key share one lane, unless calls may run at once.
 - A lane is **held** from `take` until `release`: during a call, and during the pause after a failed one.
 
 Invariants

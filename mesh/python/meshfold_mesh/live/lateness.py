@@ -1,11 +1,16 @@
-"""`Lateness`: decides which frames a slow reader skips, so that the broker does not end its connection. No network, no clock.
+"""`Lateness`: decides which frames a slow reader skips, so that the broker does not end its connection.
 
-A broker holds what a reader has not taken, and disconnects it at 64 MiB. A reader cannot ask how much that is. It estimates it as the
-bytes that the producer sent in as much time as a frame is late. Skipped events are a gap, which is counted as any loss on a link.
+No network, no clock.
+
+A broker holds what a reader has not taken, and disconnects it at 64 MiB. A reader cannot ask how much that
+is. It estimates it as the bytes that the producer sent in as much time as a frame is late. Skipped events are
+a gap, which is counted as any loss on a link.
 
 Invariants
-- It reads only headers, which the broker can forge. So it only ever drops frames, which the broker could do itself.
-- Skipping goes on for at most `SKIPPING_MS_MAX`. If frames are still late then, a clock was changed, and that delay is the usual one.
+- It reads only headers, which the broker can forge.
+  So it only ever drops frames, which the broker could do itself.
+- Skipping goes on for at most `SKIPPING_MS_MAX`. If frames are still late then, a clock was changed, and that
+  delay is the usual one.
 """
 
 from __future__ import annotations
@@ -31,7 +36,8 @@ class Lateness:
     """The large frames of one producer."""
 
     def __init__(self) -> None:
-        #: the shortest time from a frame's timestamp to its arrival, by the clocks of both nodes, and when that was noted
+        #: the shortest time from a frame's timestamp to its arrival, by the clocks of both nodes,
+        #: and when that was noted
         self._usual_ms = math.inf
         self._noted_ms = 0
         #: the timestamps and sizes of the last frames, which together have just over `WAITING_BYTES_MAX`

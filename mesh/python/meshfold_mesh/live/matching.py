@@ -1,8 +1,9 @@
 """`MatchingBridge`: reads a route with placeholders live.
 
-It has one subscription for all routes that match, and names only the route with placeholders in its heartbeats. The voters introduce it
-to each producer before that sends its first frame. The producer's first tally then makes a `MatchedBridge`, which checks and counts
-the frames of one route like any other bridge. The graph passes its events on to the route with placeholders.
+It has one subscription for all routes that match, and names only the route with placeholders in its
+heartbeats. The voters introduce it to each producer before that sends its first frame. The producer's first
+tally then makes a `MatchedBridge`, which checks and counts the frames of one route like any other bridge. The
+graph passes its events on to the route with placeholders.
 
 Invariant: a bridge is made only for a route whose owner has shown a grant for it. Frames alone make none.
 """
@@ -30,14 +31,18 @@ from meshfold_mesh.protocol.paging import ROUTES_MAX
 
 __all__ = ("MatchedBridge", "MatchingBridge")
 
-#: Frames that have overtaken the first tally of their route: how many are kept, how many bytes, and for how long.
+#: Frames that have overtaken the first tally of their route:
+#: how many are kept, how many bytes, and for how long.
 EARLY_FRAMES_MAX: Final = 1024
 EARLY_BYTES_MAX: Final = 4 * 1024 * 1024
 EARLY_MS_MAX: Final = 5_000
 
 
 class _SharedSubscription(NamedTuple):
-    """The subscription of a `MatchingBridge`, which the bridge of one route must not close. Implements `Subscribed`."""
+    """The subscription of a `MatchingBridge`, which the bridge of one route must not close.
+
+    Implements `Subscribed`.
+    """
 
     whole: Subscribed
     #: when it began, by the monotonic clock
@@ -55,7 +60,10 @@ class _SharedSubscription(NamedTuple):
 
 
 class MatchedBridge(IncomingBridge):
-    """Reads one of the routes that match. It gets its frames from a `MatchingBridge`, and heartbeats do not name it."""
+    """Reads one of the routes that match.
+
+    It gets its frames from a `MatchingBridge`, and heartbeats do not name it.
+    """
 
     def join(self, subscription: _SharedSubscription) -> None:
         """Use a subscription that has already begun."""
@@ -72,7 +80,10 @@ class MatchedBridge(IncomingBridge):
 
 
 class _EarlyFrames:
-    """The newest frames of routes without a bridge. If one is dropped, its bridge later counts its events as lost."""
+    """The newest frames of routes without a bridge.
+
+    If one is dropped, its bridge later counts its events as lost.
+    """
 
     def __init__(self, clock: HybridClock) -> None:
         self._clock = clock
@@ -95,7 +106,9 @@ class _EarlyFrames:
 
 
 class MatchingBridge(Bridge):
-    """Reads all routes that match, also those that appear later. It is ready when the voters know that, with or without a producer.
+    """Reads all routes that match, also those that appear later.
+
+    It is ready when the voters know that, with or without a producer.
 
     :param create: makes the bridge of a route in a scope, and adds it to those of the node
     :param on_change: called when this bridge has begun to read, and when it has ended
@@ -155,7 +168,10 @@ class MatchingBridge(Bridge):
             bridge.take(message)
 
     def offer(self, address: str) -> bool:
-        """Begin to read a route that a producer shares, and that this node does not read yet. Return whether it matches."""
+        """Begin to read a route that a producer shares, and that this node does not read yet.
+
+        Return whether it matches.
+        """
         route = self._routes.get(address)
         if route is None or route.placeholders or self._subscription is None:
             return False
@@ -180,7 +196,9 @@ class MatchingBridge(Bridge):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """The number of `routes` that it reads, and over all of them: `frames`, `delivered`, `dropped` by reason, and `held`."""
+        """The number of `routes` that it reads, and over all of them:
+        `frames`, `delivered`, `dropped` by reason, and `held`.
+        """
         each = [bridge.counters for bridge in list(self._matched.values())]
         dropped = Counter[str]()
         for counters in each:

@@ -1,4 +1,7 @@
-"""`Mismatches`: the producers of a live route whose schema the reader does not read. While there is one, that is a problem."""
+"""`Mismatches`: the producers of a live route whose schema the reader does not read.
+
+While there is one, that is a problem.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""A reader that lost its connection fetches the frames that it missed, as far as their senders still have them.
+"""A reader that lost its connection fetches the frames that it missed,
+as far as their senders still have them.
 
-The senders may not have noticed anything, because they use another server. New frames wait at the reader until the missed ones are
-delivered, for `HOLD_S` at most. Fetched frames pass the same checks as all others.
+The senders may not have noticed anything, because they use another server. New frames wait at the reader
+until the missed ones are delivered, for `HOLD_S` at most. Fetched frames pass the same checks as all others.
 """
 
 from __future__ import annotations
@@ -66,9 +67,12 @@ class MissedFrames:
         responder.serve(FRAMES, self.answer)
 
     async def answer(self, sender: Identity, query: FramesQuery) -> FramePage:
-        """Answer `frames`: a page of those `after` an event of each route. Only what was sent while the sender read the route.
+        """Answer `frames`: a page of those `after` an event of each route.
 
-        :raises FrameRejected: with reason `limit` if it asks too often, `route` if it names something else than a route
+        Only what was sent while the sender read the route.
+
+        :raises FrameRejected: with reason `limit` if it asks too often,
+            `route` if it names something else than a route
         """
         self._pages.spend(sender.tag, 1, self._me.clock.mono_ns())
         wanted: dict[str, tuple[str, int, int]] = {}

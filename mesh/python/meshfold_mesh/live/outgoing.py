@@ -1,8 +1,10 @@
-"""`OutgoingBridge`: publishes a route of the local graph to the mesh, one batch of events in each sealed frame.
+"""`OutgoingBridge`: publishes a route of the local graph to the mesh,
+one batch of events in each sealed frame.
 
-The engine does the work for each event; this file runs once for each frame. Events wait in the `SendQueue`, the `Pacer` says when
-a frame is due, and the `FrameWriter` seals and publishes it. Signing and verifying a frame costs 0.1 ms whatever its size, so
-events are collected for 1 ms, up to 512 KiB. `express` skips that wait.
+The engine does the work for each event; this file runs once for each frame. Events wait in the
+`SendQueue`, the `Pacer` says when a frame is due, and the `FrameWriter` seals and publishes it. Signing
+and verifying a frame costs 0.1 ms whatever its size, so events are collected for 1 ms, up to 512 KiB.
+`express` skips that wait.
 """
 
 from __future__ import annotations
@@ -35,12 +37,15 @@ from meshfold_mesh.rpc.write_server import WriteServer
 
 __all__ = ("OutgoingBridge",)
 
-#: Bytes of events in one frame, each counted with 64 more: about half of the broker's limit without compression.
+#: Bytes of events in one frame, each counted with 64 more:
+#: about half of the broker's limit without compression.
 FRAME_BYTES_MAX = 512 * 1024
 FRAME_EVENTS_MAX = 4096
-#: Seconds in which events are collected on a request route that no member reads. Its frames would only delay the next answers.
+#: Seconds in which events are collected on a request route that no member reads.
+#: Its frames would only delay the next answers.
 UNREAD_WINDOW_S = 0.05
-#: Seconds between two attempts while keys or a confirmed policy are missing, and until that is reported as a problem.
+#: Seconds between two attempts while keys or a confirmed policy are missing,
+#: and until that is reported as a problem.
 RETRY_S = 0.25
 REPORT_S = 5.0
 #: Frames that are sent before other work of the event loop gets its turn.
@@ -73,7 +78,8 @@ class OutgoingBridge(Bridge):
         """Share a route.
 
         :param sent: keeps the frames that were sent
-        :param on_demand: whether nothing is sent before a live reader is known, because the route is also stored
+        :param on_demand: whether nothing is sent before a live reader is known,
+            because the route is also stored
         :param write_server: accepts write requests while the bridge is open
         """
         super().__init__(route, scope)
@@ -100,7 +106,8 @@ class OutgoingBridge(Bridge):
         #: whether any reader sends credit
         self._credited = False
         self._writer = FrameWriter(me, trust, sealing, connection, records, route, audience, sent)
-        # A publisher that can wait for the tap must not also be its reader. On the write plane, the answer to a request comes first.
+        # A publisher that can wait for the tap must not also be its reader.
+        # On the write plane, the answer to a request comes first.
         sends_in_publish = flow.overflow not in ("block", "reject") and route.addr.plane != "write"
         self._pacer = Pacer(self._scope, self._pump, self._pending, sends_in_publish=sends_in_publish)
         self._queue = SendQueue(me.graph, me.clock, route, flow, self._on_ready)
@@ -128,7 +135,9 @@ class OutgoingBridge(Bridge):
         self._activity.changed.add(self._address)
 
     async def _run(self, connection: BrokerConnection, announcer: Announcer) -> None:
-        """Before the first frame: the broker allows it, readers know the owner, and a shreddable route has keys of its own."""
+        """Before the first frame: the broker allows it, readers know the owner,
+        and a shreddable route has keys of its own.
+        """
         self._loop_thread = get_ident()
         if not self._rule.policy_sync.is_online:
             # The program goes on, and its events wait in the queue, as in any outage.
@@ -188,7 +197,10 @@ class OutgoingBridge(Bridge):
         return self._retry is not None and self._transport.connected and self.stalled_s() > REPORT_S
 
     def _pump(self) -> None:
-        """Send the events of the tap, as far as their keys are here and the readers accept them. The rest stays pending."""
+        """Send the events of the tap, as far as their keys are here and the readers accept them.
+
+        The rest stays pending.
+        """
         self._activity.changed.add(self._address)
         if self._held or self._state != "ready" or self._closing:
             return
@@ -241,14 +253,20 @@ class OutgoingBridge(Bridge):
         return True
 
     def _limits(self) -> tuple[int, int]:
-        """(events, bytes) that the next frame may have. The last frames ignore credit, because inlets can hold some events."""
+        """(events, bytes) that the next frame may have.
+
+        The last frames ignore credit, because inlets can hold some events.
+        """
         if self._credit is None or not self._credited or self._closing:
             return FRAME_EVENTS_MAX, FRAME_BYTES_MAX
         events, size = self._credit.credit.left()
         return min(FRAME_EVENTS_MAX, events), min(FRAME_BYTES_MAX, size)
 
     def reader_asked(self, *, metadata: bool) -> None:
-        """Send from now on, because a reader has asked for the route. Its heartbeat may not have arrived yet."""
+        """Send from now on, because a reader has asked for the route.
+
+        Its heartbeat may not have arrived yet.
+        """
         self._on_demand = False
         if metadata:
             self._writer.metadata_requested()
@@ -286,8 +304,8 @@ class OutgoingBridge(Bridge):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """`offered`, `delivered` (sent), `dropped` by reason, `pending`, `frames`, `repeated` (frames sent again after an
-        outage), `too_large` and `credit`; for a request route also `writes`.
+        """`offered`, `delivered` (sent), `dropped` by reason, `pending`, `frames`, `repeated` (frames sent
+        again after an outage), `too_large` and `credit`; for a request route also `writes`.
         """
         counters = self._queue.counters()
         more = {} if self._write_server is None else {"writes": self._write_server.counters}

@@ -1,8 +1,9 @@
 """`Pacer`: when the next frame of a route is due.
 
-A single event is sent at once. For a window after a frame, while that is on its way, further events are collected. While the
-events of a route come one at a time, and are published in the node's event loop, each is sent before `publish` returns.
-Otherwise the publisher first finishes its step of the loop, so that a burst becomes one frame.
+A single event is sent at once. For a window after a frame, while that is on its way, further events are
+collected. While the events of a route come one at a time, and are published in the node's event loop, each is
+sent before `publish` returns. Otherwise the publisher first finishes its step of the loop, so that a burst
+becomes one frame.
 
 Invariant: there is at most one timer, and no frame is due while it runs.
 """
@@ -42,7 +43,9 @@ class Pacer:
         self.alone = False
 
     def event_arrived(self) -> None:
-        """Send an event that was just published: at once if it seems to be alone, else in the next step of the loop."""
+        """Send an event that was just published: at once if it seems to be alone,
+        else in the next step of the loop.
+        """
         if self.alone and self._sends_in_publish and self._timer is None:
             self._pump()
             self._timer = self._timer or self._scope.call_soon(self._send_burst)

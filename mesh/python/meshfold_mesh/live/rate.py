@@ -33,7 +33,8 @@ class RateMeter:
         """Add a frame.
 
         :param now_ns: monotonic time
-        :param latency_ns: from publish to delivery of its newest event, by the wall clocks of both nodes; None if unknown
+        :param latency_ns: from publish to delivery of its newest event, by the wall clocks of both nodes;
+            None if unknown
         """
         self._frames.append((now_ns, events))
         if latency_ns is not None:

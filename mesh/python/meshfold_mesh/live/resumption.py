@@ -1,8 +1,9 @@
 """Continues shared routes after the connection to the broker was lost, without a gap.
 
-While the connection is down, events wait in the taps. When it is back, each reader is asked for the last event that it has. Its
-answer also shows that it has subscribed again. Then the frames that a reader lacks are sent again, and after them the events that
-waited. A route waits `HOLD_S` for readers that do not answer. These fetch later what they missed (`missed_frames`).
+While the connection is down, events wait in the taps. When it is back, each reader is asked for the last
+event that it has. Its answer also shows that it has subscribed again. Then the frames that a reader lacks are
+sent again, and after them the events that waited. A route waits `HOLD_S` for readers that do not answer.
+These fetch later what they missed (`missed_frames`).
 """
 
 from __future__ import annotations
@@ -126,7 +127,10 @@ class Resumption:
         return addresses
 
     async def _positions(self, tag: bytes, addresses: list[str]) -> _Positions:
-        """Ask a reader until it answers. Routes are missing for which it does not in time, or not properly."""
+        """Ask a reader until it answers.
+
+        Routes are missing for which it does not in time, or not properly.
+        """
         reader = self._directory.lookup(tag)
         positions: _Positions = {}
         if reader is None:
@@ -166,7 +170,8 @@ class Resumption:
             await asyncio.sleep(PAUSE_S)
 
     async def _finish(self) -> None:
-        """Wait for the connection and for the resumption, so that the last events and counters reach the readers.
+        """Wait for the connection and for the resumption,
+        so that the last events and counters reach the readers.
 
         A connection may have ended without this node knowing yet, so it is tested first.
         """

@@ -53,7 +53,8 @@ class RetainedServer:
     async def retained(self, sender: Identity, query: RetainedQuery) -> RetainedAnswer:
         """Answer `retained`: for each route the events after a number, as far as they fit.
 
-        :raises FrameRejected: with reason `decode` if it names something else than a route, `limit` for too many routes without a grant
+        :raises FrameRejected: with reason `decode` if it names something else than a route, `limit` for too
+            many routes without a grant
         """
         left = ANSWER_BYTES_MAX
         rows: list[RetainedRoute] = []

@@ -16,7 +16,9 @@ __all__ = ("SealingRule",)
 
 
 class SealingRule:
-    """A frame may be sealed if a voter has confirmed the policy recently enough, and the keys of its epoch are here."""
+    """A frame may be sealed if a voter has confirmed the policy recently enough,
+    and the keys of its epoch are here.
+    """
 
     def __init__(self, keyring: Keyring, policy_sync: PolicySync, voter_client: VoterClient) -> None:
         self._keyring = keyring
@@ -36,7 +38,10 @@ class SealingRule:
         self._keyed.pop(route.address, None)
 
     async def declare_keys(self, route: Route[Any]) -> None:
-        """Have the voters make keys for a shreddable route that has none of its own. Raises as `VoterClient.ask`."""
+        """Have the voters make keys for a shreddable route that has none of its own.
+
+        Raises as `VoterClient.ask`.
+        """
         if self._misses_own_keys(route):
             await self._voter_client.ask(KEY_DECLARE, DeclareShreddable(route.address))
 
@@ -48,7 +53,9 @@ class SealingRule:
         return self.policy_sync.may_send(self._grace_ms.get(route.address))
 
     def may_seal(self, route: Route[Any], at_ms: int) -> bool:
-        """Whether a frame may be sealed at a time: the policy is not too old, and the keys of its epoch are here."""
+        """Whether a frame may be sealed at a time:
+        the policy is not too old, and the keys of its epoch are here.
+        """
         if not self.in_grace(route):
             return False
         if route.secrecy == "none":

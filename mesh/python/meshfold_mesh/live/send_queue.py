@@ -81,7 +81,9 @@ class SendQueue:
         return Beginning(self._first_seq, self._clock.mono_ms() - self._first_ms)
 
     def stalled_s(self) -> float:
-        """Seconds since the last event was sent, while events wait; 0 if none waits, or readers limit the route."""
+        """Seconds since the last event was sent, while events wait;
+        0 if none waits, or readers limit the route.
+        """
         waits = self.tap.pending and not self.limited
         return (self._clock.mono_ns() - self._progress_ns) / 1e9 if waits else 0.0
 

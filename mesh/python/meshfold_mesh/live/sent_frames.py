@@ -1,4 +1,7 @@
-"""The last frames that a node has sent. If the broker dies, some of them were still on their way, and are sent again."""
+"""The last frames that a node has sent.
+
+If the broker dies, some of them were still on their way, and are sent again.
+"""
 
 from __future__ import annotations
 

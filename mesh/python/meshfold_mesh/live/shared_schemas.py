@@ -1,6 +1,7 @@
 """`SharedSchemas`: the schemas with which a node has shared its live routes, in its file `schemas`.
 
-Sharing a live route asks no voter, so the node itself refuses a change that would stop the readers. For durable routes the voters do.
+Sharing a live route asks no voter, so the node itself refuses a change that would stop the readers.
+For durable routes the voters do.
 """
 
 from __future__ import annotations
@@ -50,7 +51,9 @@ class SharedSchemas:
         self._saved: _Saved | None = None
 
     def admit(self, route: Route[Any]) -> None:
-        """Remember the schema of a route that is about to be shared. A node without state on disk remembers nothing.
+        """Remember the schema of a route that is about to be shared.
+
+        A node without state on disk remembers nothing.
 
         :raises SchemaMismatch: if it is not compatible with an earlier one of the same version
         """

@@ -1,3 +1,5 @@
-"""What the parts of a running node share: `ThisNode`, `MeshTrust`, `Sealing`, `BrokerConnection` and `Records`."""
+"""What the parts of a running node share: `ThisNode`, `MeshTrust`, `Sealing`,
+`BrokerConnection` and `Records`.
+"""
 
 __all__ = ()

@@ -1,7 +1,7 @@
 """The audit log of a node: who asked for what, whether it was allowed, why, and under which grant.
 
-Equal entries between two writes become one with a `count`; nothing else is merged. Entries are written every `WRITE_S` in a
-thread, followed by a signed head, and once more at the end.
+Equal entries between two writes become one with a `count`; nothing else is merged.
+Entries are written every `WRITE_S` in a thread, followed by a signed head, and once more at the end.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ FILE_BYTES_MAX: Final = 16 * 1024 * 1024
 FILES_MAX: Final = 8
 #: Seconds between two writes. A crash loses at most the entries of this time.
 WRITE_S: Final = 10.0
-#: Different entries between two writes: in all, and of one party. Further ones are counted in one entry of their
-#: principal, so that nobody can hide what others do.
+#: Different entries between two writes: in all, and of one party.
+#: Further ones are counted in one entry of their principal, so that nobody can hide what others do.
 PENDING_MAX: Final = 1024
 PENDING_EACH_MAX: Final = 128
 #: Entries in one answer to `audit`.
@@ -53,7 +53,9 @@ class _Noted:
 
 
 def _party(who: str) -> str:
-    """A member and its replicas are one party, and so are all other sites: whoever has one of these names can get more."""
+    """A member and its replicas are one party, and so are all other sites:
+    whoever has one of these names can get more.
+    """
     return "@" if who.startswith("@") else member_of(who)
 
 
@@ -75,7 +77,10 @@ class AuditLog:
         self.broken = ""
 
     def open(self, folder: Path) -> None:
-        """Continue the log in `folder`. One that does not verify is renamed, which is the first entry of the new log."""
+        """Continue the log in `folder`.
+
+        One that does not verify is renamed, which is the first entry of the new log.
+        """
         self._path = folder / "audit.log"
         if not self._path.exists():
             return
@@ -109,7 +114,10 @@ class AuditLog:
         self._pending[entry] = _Noted(known.first_ms, known.count + count)
 
     def start(self, scope: Scope) -> None:
-        """Write every `WRITE_S` from now on, and when the scope closes. A disk that fails is a problem, and is tried again."""
+        """Write every `WRITE_S` from now on, and when the scope closes.
+
+        A disk that fails is a problem, and is tried again.
+        """
         scope.defer(self._flush_last)
         scope.every("writing", WRITE_S, self.flush, at_once=False, problem="the audit log cannot be written")
 
@@ -194,7 +202,9 @@ class AuditLog:
             os.close(descriptor)
 
     def tail(self, count: int) -> tuple[list[str], bool, str]:
-        """Return the last lines, whether they begin with the first one ever, and why the current file does not verify, if so."""
+        """Return the last lines, whether they begin with the first one ever,
+        and why the current file does not verify, if so.
+        """
         if self._path is None or not self._path.exists():
             return [], True, ""
         report = self._read_whole()

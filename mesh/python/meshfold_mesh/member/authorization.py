@@ -1,7 +1,7 @@
 """What grants say about actions and routes, beyond the single decisions of the grant book.
 
-A grant with KEY_ADMIN counts for the routes that it names. What concerns the whole mesh, such as ending a membership, needs
-KEY_ADMIN on `>`.
+A grant with KEY_ADMIN counts for the routes that it names.
+What concerns the whole mesh, such as ending a membership, needs KEY_ADMIN on `>`.
 """
 
 from __future__ import annotations
@@ -88,7 +88,10 @@ def require_action(book: GrantBook, member: Identity, action: Action, to: str) -
 
 
 def missing_grant(member: Identity, action: Action, pattern: str, to: str) -> GrantDenied:
-    """Return the error for a member that may not do `to`. `pattern` is empty if a grant for any route would do."""
+    """Return the error for a member that may not do `to`.
+
+    `pattern` is empty if a grant for any route would do.
+    """
     return GrantDenied(
         f"{member.name} may not {to}: it holds no grant with {action.name}{pattern and f' on {pattern}'}",
         fix=advice(member.name, action, pattern),

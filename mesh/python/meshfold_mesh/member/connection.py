@@ -18,7 +18,10 @@ LOGIN_S: Final = 5.0
 
 
 class BrokerConnection:
-    """The transport of a node, the names of its subjects, and the state of its login. Creating it does not connect."""
+    """The transport of a node, the names of its subjects, and the state of its login.
+
+    Creating it does not connect.
+    """
 
     def __init__(self, me: ThisNode, voters: KnownVoters) -> None:
         self.subjects = Subjects(me.context.cluster, me.context.site)
@@ -27,7 +30,10 @@ class BrokerConnection:
         self.login_current = asyncio.Event()
 
     async def wait_for_login(self) -> None:
-        """Return when the broker allows what was granted last, or after `LOGIN_S`. Before that it drops what we publish."""
+        """Return when the broker allows what was granted last, or after `LOGIN_S`.
+
+        Before that it drops what we publish.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LOGIN_S):
                 await self.login_current.wait()

@@ -1,7 +1,8 @@
 """Context files, with which commands on this machine find a running mesh.
 
-A node writes one (mode 0600) to its state folder, and links it in the contexts folder. Commands use the newest one whose process
-still runs. It names the folder of the mesh's authority, so whoever can read that is an operator.
+A node writes one (mode 0600) to its state folder, and links it in the contexts folder. Commands use the
+newest one whose process still runs. It names the folder of the mesh's authority, so whoever can read that
+is an operator.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ def contexts_dir() -> Path | None:
 
 
 class _File(msgspec.Struct):
-    """The content of the file. It has no absolute paths, so that its folder can be moved or mounted elsewhere."""
+    """The content of the file.
+
+    It has no absolute paths, so that its folder can be moved or mounted elsewhere.
+    """
 
     mesh: str
     cluster: str
@@ -61,8 +65,9 @@ class _File(msgspec.Struct):
 class Context:
     """Where to find a mesh, and the identity records of its voters.
 
-    With an `authority_dir` a process can enrol under any name. With a `member`, `state_dir` is the folder of that joined node.
-    A joined voter has both. `voters` are those at founding or joining; a node's voter list has the current ones.
+    With an `authority_dir` a process can enrol under any name. With a `member`, `state_dir` is the folder of
+    that joined node. A joined voter has both. `voters` are those at founding or joining; a node's voter list
+    has the current ones.
     """
 
     mesh: str

@@ -1,7 +1,8 @@
 """The members of the mesh as this node knows them: verified identities, and the last heartbeat of each.
 
-Invariants: an identity is added only after the signature of a pinned issuer was verified, or from the control log; the table is bounded; a member is
-alive while its last heartbeat is younger than `MEMBER_TIMEOUT_S` and was not its last one.
+Invariants: an identity is added only after the signature of a pinned issuer was verified, or from the control
+log; the table is bounded; a member is alive while its last heartbeat is younger than `MEMBER_TIMEOUT_S` and
+was not its last one.
 """
 
 from __future__ import annotations
@@ -88,7 +89,8 @@ class Directory:
         self.recorded: MemberRecords | None = None
         self._seen: dict[bytes, _Seen] = {}
         self._wraps: dict[bytes, WrapRecord] = {}
-        #: the nodes whose last heartbeat names a route: by address its owners, by `FORM ADDRESS` its users; with since when, in ms
+        #: the nodes whose last heartbeat names a route: by address its owners, by `FORM ADDRESS` its users;
+        #: with since when, in ms
         self._naming: dict[str, dict[bytes, int]] = {}
         self.pattern_uses = PatternUses()
         #: rises when a node appears, returns, ends, or names other routes
@@ -134,10 +136,11 @@ class Directory:
     def admit(self, raw: bytes) -> Identity:
         """Verify and add an identity record (ID1). Return the newest identity of that node.
 
-        A voter knows a member by its key. If the record or its issuer has ended, the one in the control log counts instead.
+        A voter knows a member by its key. If the record or its issuer has ended,
+        the one in the control log counts instead.
 
-        :raises FrameRejected: if it is malformed, of another mesh, not signed by a pinned issuer, expired, or has the tag of
-            another key; with reason `limit` if the table is full
+        :raises FrameRejected: if it is malformed, of another mesh, not signed by a pinned issuer, expired, or
+            has the tag of another key; with reason `limit` if the table is full
         """
         identity = Identity.parse(raw)
         known = self._identities.get(identity.tag)
@@ -168,7 +171,9 @@ class Directory:
         return identity
 
     def _stand_in(self, ended: Identity) -> Identity | None:
-        """The identity that counts for the key of one that has ended: a pinned one, or the one in the control log."""
+        """The identity that counts for the key of one that has ended:
+        a pinned one, or the one in the control log.
+        """
         if ended.tag in self._pinned:
             other: Identity | None = self._identities[ended.tag]
         else:
@@ -219,7 +224,10 @@ class Directory:
     def heard(
         self, tag: bytes, incarnation: bytes, heartbeat: Heartbeat, difference: Difference | None = None
     ) -> bool:
-        """Store a heartbeat. Return whether the incarnation is new. An older heartbeat of the same one is ignored."""
+        """Store a heartbeat.
+
+        Return whether the incarnation is new. An older heartbeat of the same one is ignored.
+        """
         last = self._seen.get(tag)
         fresh = last is None or last.incarnation != incarnation
         if last is not None and not fresh and heartbeat.counter < last.heartbeat.counter:
@@ -261,7 +269,9 @@ class Directory:
         return [tag for tag in self._naming.get(address, ()) if not self.gone(tag, within_s)]
 
     def users(self, form: str, address: str, within_s: float = MEMBER_TIMEOUT_S) -> list[bytes]:
-        """The tags of the nodes that use a route in one form, were heard within a time, and have not closed."""
+        """The tags of the nodes that use a route in one form, were heard within a time,
+        and have not closed.
+        """
         tags = self.pattern_uses.users(form, address) | self._naming.get(f"{form} {address}", {})
         return [tag for tag in tags if not self.gone(tag, within_s)]
 
@@ -302,7 +312,10 @@ class Directory:
         return tag in self._seen and not self.alive(tag)
 
     def failure(self, name: str) -> str:
-        """Why the node with this name has ended, in its own words on one line. Empty unless its last heartbeat said so."""
+        """Why the node with this name has ended, in its own words on one line.
+
+        Empty unless its last heartbeat said so.
+        """
         failures = (seen.heartbeat.failure for seen in self._seen.values() if seen.heartbeat.name == name)
         return "".join(char if char.isprintable() else " " for char in next(filter(None, failures), ""))
 

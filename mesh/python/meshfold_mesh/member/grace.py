@@ -1,7 +1,7 @@
 """The grace period: how long routes keep working without a voter, also over restarts of their nodes.
 
-A node keeps its last key packet in the file `keys`, still sealed to its wrapping key, together with the time at which a voter
-last confirmed the policy: wall clock in ms 8 | key packet
+A node keeps its last key packet in the file `keys`, still sealed to its wrapping key, together with the time
+at which a voter last confirmed the policy: wall clock in ms 8 | key packet
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from meshfold_security.policy_record import GRACE_MS_MAX, GRACE_MS_MIN
 
 __all__ = ("SavedKeys", "check_grace")
 
-#: The time is saved so often in a grace period. After a crash the period ends that much earlier. Each save costs ext4
-#: about nine blocks, which matters on the flash of a slow sensor.
+#: The time is saved so often in a grace period. After a crash the period ends that much earlier.
+#: Each save costs ext4 about nine blocks, which matters on the flash of a slow sensor.
 SAVES: Final = 12
 
 
@@ -76,7 +76,9 @@ class SavedKeys:
             self._files.writer.put(self._path, b"")
 
     def resume(self) -> bool:
-        """Use the saved keys for what is left of the grace period. Return whether there are any, and time is left.
+        """Use the saved keys for what is left of the grace period.
+
+        Return whether there are any, and time is left.
 
         A clock that was set back does not say how much is left, so nothing is.
         """

@@ -1,7 +1,7 @@
 """Sealed bytes with the identity record (ID1) of their sender in front.
 
-The identity travels along because the recipient may never have heard of the sender. It is verified against the pinned issuers
-before anything else.
+The identity travels along because the recipient may never have heard of the sender.
+It is verified against the pinned issuers before anything else.
 """
 
 from __future__ import annotations

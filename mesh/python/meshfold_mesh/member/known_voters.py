@@ -1,7 +1,7 @@
 """`KnownVoters`: who the voters are, as far as one node knows. The number of its voter list never goes back.
 
-It also knows the term of each issuer (`meshfold_security.term`). Only confirmations of the list in force count, and they extend
-only the terms of the issuers that it names.
+It also knows the term of each issuer (`meshfold_security.term`).
+Only confirmations of the list in force count, and they extend only the terms of the issuers that it names.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from meshfold_security.voter_list import VoterList
 
 __all__ = ("KnownVoters",)
 
-#: The issuer of a removed voter ends so long after the root key signed a list without it, unless it is revoked sooner.
+#: The issuer of a removed voter ends so long after the root key signed a list without it,
+#: unless it is revoked sooner.
 FORMER_MS: Final = 86_400_000
 
 
@@ -99,7 +100,8 @@ class KnownVoters:
     def take(self, state: VoterState) -> None:
         """Take what is newer in a state from any source.
 
-        :raises FrameRejected: if a newer list or confirmation is malformed or does not verify; nothing has changed then
+        :raises FrameRejected: if a newer list or confirmation is malformed or does not verify;
+            nothing has changed then
         """
         before = self.state()
         if state == before:

@@ -1,6 +1,7 @@
 """The member list, which a voter publishes and other nodes copy.
 
-Each change has the next version, and only the last change of each member is kept. So the changes since version 0 are the whole list.
+Each change has the next version, and only the last change of each member is kept.
+So the changes since version 0 are the whole list.
 """
 
 from __future__ import annotations
@@ -96,7 +97,9 @@ class MemberList:
         return Changes(self.id, since, last, {tag: self.entries[tag] for tag in tags}, last < self.version)
 
     def apply(self, changes: Changes) -> bool:
-        """Apply changes, unless they are old or leave a gap. Return whether the copy has caught up with their sender.
+        """Apply changes, unless they are old or leave a gap.
+
+        Return whether the copy has caught up with their sender.
 
         :raises FrameRejected: with reason `limit` for more members than a mesh can have
         """

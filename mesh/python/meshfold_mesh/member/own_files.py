@@ -1,4 +1,7 @@
-"""The credentials that a node was given as files: a TLS certificate, and a login for a NATS server. Its owner renews them."""
+"""The credentials that a node was given as files: a TLS certificate, and a login for a NATS server.
+
+Its owner renews them.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,8 @@ from meshfold_security.identity import utc
 
 __all__ = ("OwnFile", "own_files")
 
-#: The warning comes so long before the end, or in the last sixth of the time if that is later. Tools renew after two thirds.
+#: The warning comes so long before the end, or in the last sixth of the time if that is later.
+#: Tools renew after two thirds.
 WARN_MS: Final = 14 * 86_400_000
 WARN_PARTS: Final = 6
 

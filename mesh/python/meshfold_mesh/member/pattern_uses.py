@@ -1,4 +1,7 @@
-"""Uses of routes with placeholders. A node that reads `{vehicle}/gps/position` counts as a user of every route that matches."""
+"""Uses of routes with placeholders.
+
+A node that reads `{vehicle}/gps/position` counts as a user of every route that matches.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,8 @@ from meshfold_mesh.member.route_claims import RouteUse, parse_address
 
 __all__ = ("PATTERNS_MAX", "PatternUses", "is_pattern", "uses_among")
 
-#: Routes with placeholders that one node may read live. Each costs its contacts a comparison with all their routes.
+#: Routes with placeholders that one node may read live.
+#: Each costs its contacts a comparison with all their routes.
 PATTERNS_MAX: Final = 64
 
 
@@ -24,7 +28,9 @@ def _matches(use: RouteUse, address: str) -> bool:
 
 
 def uses_among(uses: Collection[RouteUse], addresses: Collection[str]) -> Iterator[RouteUse]:
-    """Yield the uses that concern some addresses, with an address in the place of each route with placeholders."""
+    """Yield the uses that concern some addresses,
+    with an address in the place of each route with placeholders.
+    """
     yield from (use for use in uses if use.address in addresses)
     for use in islice(filter(is_pattern, uses), PATTERNS_MAX):
         yield from (RouteUse(use.form, address) for address in addresses if _matches(use, address))
@@ -38,7 +44,10 @@ class PatternUses:
         self._uses: dict[bytes, dict[RouteUse, int]] = {}
 
     def change(self, tag: bytes, gone: Iterable[str], new: Iterable[str], now_ms: int) -> None:
-        """Note what a node no longer names, and what it names now. Both may also be addresses that it shares."""
+        """Note what a node no longer names, and what it names now.
+
+        Both may also be addresses that it shares.
+        """
         uses = self._uses.pop(tag, {})
         for name in gone if uses else ():
             uses.pop(RouteUse.parse(name), None)

@@ -1,7 +1,7 @@
 """Frames that wait for their key: a key rotation overtook the key packet. Bounded in number, bytes and time.
 
-Later frames of the same sender on the same route wait behind them, so that their order holds. A frame that waited too long
-is given up, and its bridge counts its events as `dropped(epoch_unknown)`.
+Later frames of the same sender on the same route wait behind them, so that their order holds.
+A frame that waited too long is given up, and its bridge counts its events as `dropped(epoch_unknown)`.
 """
 
 from __future__ import annotations
@@ -74,7 +74,10 @@ class PendingFrames:
         self.added += 1
 
     def release(self) -> None:
-        """Try every frame again, because keys have arrived. One that still has no key keeps the time of its arrival."""
+        """Try every frame again, because keys have arrived.
+
+        One that still has no key keeps the time of its arrival.
+        """
         frames = self._frames
         self._frames = deque()
         self._count.clear()

@@ -1,8 +1,8 @@
 """Keeps policy and keys of a node in step with the voters.
 
-Voters publish the policy on a common subject, and send key packets to each node. This part receives both, applies them to the
-keyring, and tells its listeners of each newer policy. It also restores what earlier runs of the node left on disk, and saves
-the replay windows at a clean stop.
+Voters publish the policy on a common subject, and send key packets to each node. This part receives both,
+applies them to the keyring, and tells its listeners of each newer policy. It also restores what earlier runs
+of the node left on disk, and saves the replay windows at a clean stop.
 """
 
 from __future__ import annotations
@@ -38,9 +38,11 @@ OTHER_LIFE: Final = "other life"
 TICK_S: Final = 1.0
 #: Seconds between two requests for missing keys.
 REQUEST_KEYS_S: Final = 0.25
-#: The wall clock was set if it moved by more than this against the monotonic clock. The epochs in force depend on it.
+#: The wall clock was set if it moved by more than this against the monotonic clock.
+#: The epochs in force depend on it.
 CLOCK_SET_MS: Final = 1_000
-#: The voters publish the policy every 5 s. If none was received for this time, they are asked, and again after as long.
+#: The voters publish the policy every 5 s. If none was received for this time, they are asked,
+#: and again after as long.
 POLICY_LATE_MS: Final = 12_000
 #: Seconds for which the replaced wrapping key still opens messages: longer than any answer may take.
 WRAP_OVERLAP_S: Final = 120.0
@@ -100,9 +102,12 @@ class PolicySync:
         self._listeners.append(listener)
 
     async def restore(self, *, persistent: bool) -> None:
-        """Restore the state of earlier runs, and order this incarnation after them. Call it before anything is sent.
+        """Restore the state of earlier runs, and order this incarnation after them.
 
-        :param persistent: False for a node that only asks: it changes nothing on disk, so another process may run as it
+        Call it before anything is sent.
+
+        :param persistent: False for a node that only asks:
+            it changes nothing on disk, so another process may run as it
         :raises ConfigError: if another process runs as this node, or its state is damaged or another node's
         """
         me = self._me
@@ -157,11 +162,14 @@ class PolicySync:
         self._scope.every("doing what is due", TICK_S, self._tick, at_once=False)
 
     def _tick(self) -> None:
-        """Do what is due: ask for a late policy, follow a clock that was set, expire frames and the old wrapping key."""
+        """Do what is due: ask for a late policy, follow a clock that was set,
+        expire frames and the old wrapping key.
+        """
         now_ms = self._me.clock.mono_ms()
         age_ms = self._trust.policy.age_ms(now_ms)
         if age_ms is not None and min(age_ms, now_ms - self._requested_ms) > POLICY_LATE_MS:
-            # The published policy does not arrive, or is refused because a clock is wrong. The answer to a query is not.
+            # The published policy does not arrive, or is refused because a clock is wrong.
+            # The answer to a query is not.
             self.request_keys()
         wall_offset_ms = self._me.clock.now_ms() - now_ms
         if abs(wall_offset_ms - self._wall_offset_ms) > CLOCK_SET_MS:
@@ -185,7 +193,8 @@ class PolicySync:
     def install(self, packet: bytes, *, own: PolicyRecord | None = None) -> None:
         """Install and save the keys of a packet, and retry the frames that wait for keys.
 
-        :param own: the policy for which this voter made the packet. It makes one every few seconds, and saves only the first
+        :param own: the policy for which this voter made the packet.
+            It makes one every few seconds, and saves only the first
         :raises FrameRejected: as `Keyring.install`
         """
         self._sealing.keyring.install(packet, self._trust.voters_by_tag)
@@ -217,8 +226,8 @@ class PolicySync:
         """Apply a policy record if it is newer than the one in force.
 
         :param fresh: whether it answers a query with a nonce of ours
-        :param confirms: whether it comes from a voter, so that the grace period begins again. A voter whose term has
-            ended does not count: it may be a stolen one
+        :param confirms: whether it comes from a voter, so that the grace period begins again.
+            A voter whose term has ended does not count: it may be a stolen one
         :raises FrameRejected: as `PolicyKeeper.take`; nothing changed then
         """
         policy = self._trust.policy
@@ -238,7 +247,8 @@ class PolicySync:
         try:
             sealing.keyring.set_epochs(record.epochs, record.suite, self._me.clock.now_ms())
         except FrameRejected as error:
-            # The signed policy and a key from one of the voters contradict each other. No key is used until this is resolved.
+            # The signed policy and a key from one of the voters contradict each other.
+            # No key is used until this is resolved.
             self._records.problems.report("keys of voters", f"ALARM: {error}")
             self._records.refusals.reject(error.reason, "policy")
             sealing.keyring.erase()
@@ -259,7 +269,9 @@ class PolicySync:
             listener(record)
 
     def _erase_shredded(self, record: PolicyRecord) -> None:
-        """Erase the keys of shredded epochs, and replace the wrapping key, which could open recorded key packets."""
+        """Erase the keys of shredded epochs, and replace the wrapping key,
+        which could open recorded key packets.
+        """
         state = self._me.store.restart_state
         names = {
             f"{'.'.join(raised.path)} {raised.epoch}": raised
@@ -299,7 +311,10 @@ class PolicySync:
         self._scope.call_soon_threadsafe(partial(self._on_wrap_replaced, wrap.raw))
 
     def _announce_wrap(self, record: bytes) -> None:
-        """Have messages to this node sealed to its newest wrapping key. A voter also sends key packets to itself."""
+        """Have messages to this node sealed to its newest wrapping key.
+
+        A voter also sends key packets to itself.
+        """
         self._me.wrap_record = record
         self._trust.directory.take_wrap(self._me.identity.tag, record)
 
@@ -328,12 +343,16 @@ class PolicySync:
             self.keys_wanted.set()
 
     def may_send(self, limit_ms: int | None = None) -> bool:
-        """Whether bridges may send: a voter confirmed the policy within the grace period, and within `limit_ms`."""
+        """Whether bridges may send: a voter confirmed the policy within the grace period,
+        and within `limit_ms`.
+        """
         return self._trust.policy.in_grace(self._me.clock.mono_ms(), limit_ms) or not self._trust.voters
 
     @property
     def is_online(self) -> bool:
-        """Whether bridges can begin: the node has reached its mesh, is connected, and is within the grace period."""
+        """Whether bridges can begin: the node has reached its mesh, is connected,
+        and is within the grace period.
+        """
         return bool(self.subscriptions) and self._connection.transport.connected and self.may_send()
 
     @property
@@ -366,7 +385,8 @@ class PolicySync:
         """
         if not self.may_send():
             raise NoQuorum(
-                f"no voter has confirmed the policy within the grace period of {duration_text(self._trust.policy.record.grace_ms)}",
+                "no voter has confirmed the policy within the grace period of"
+                f" {duration_text(self._trust.policy.record.grace_ms)}",
                 fix=f"start a voter: {' or '.join(voter.name for voter in self._trust.voters)}",
                 group=GROUP,
             )

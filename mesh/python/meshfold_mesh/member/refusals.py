@@ -98,7 +98,8 @@ class Refusals:
     def on_query(self, sender: Identity, command: str, error: MeshfoldError | None) -> None:
         """Write a query of another node to the audit log, with the error that answered it.
 
-        A query that may succeed when it is repeated has failed, and was not refused. Redirects to the leader are left out.
+        A query that may succeed when it is repeated has failed, and was not refused.
+        Redirects to the leader are left out.
         """
         refused = error is not None and (isinstance(error, SecurityError) or not error.retryable)
         if isinstance(error, NotLeader) or (not refused and command in FREQUENT_QUERIES):

@@ -1,8 +1,9 @@
 """Which of the routes that a node names it may own or use.
 
-A node may name any number of routes, and a check takes much longer than naming one. So each new route uses up an allowance of the
-node, and a route without a grant also a smaller one. Once an allowance is spent, the rest of the list is not checked. Granted routes
-are remembered, because heartbeats name them again: for as long as the node holds the right that allowed them, in any grant.
+A node may name any number of routes, and a check takes much longer than naming one. So each new route uses up
+an allowance of the node, and a route without a grant also a smaller one. Once an allowance is spent, the rest
+of the list is not checked. Granted routes are remembered, because heartbeats name them again: for as long as
+the node holds the right that allowed them, in any grant.
 """
 
 from __future__ import annotations

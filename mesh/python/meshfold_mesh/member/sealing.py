@@ -63,7 +63,9 @@ class Sealing:
         return introduce(self._me.identity, box)
 
     def open_message(self, data: bytes, subject: str) -> OpenedControl:
-        """Open a message to this node. If its stamp is too old or too new, `stale` says so; the caller decides.
+        """Open a message to this node.
+
+        If its stamp is too old or too new, `stale` says so; the caller decides.
 
         :raises FrameRejected: if the message or the identity in front of it is not authentic
         """

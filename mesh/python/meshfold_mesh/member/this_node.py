@@ -18,16 +18,20 @@ __all__ = ("ThisNode",)
 
 
 class ThisNode:
-    """The node that a part belongs to: its name, keys and grants, its graph and its clock. Parts call it `me`.
+    """The node that a part belongs to: its name, keys and grants, its graph and its clock.
 
-    Identity, grants and the two records are replaced while the node runs, so read them here each time and keep no copy.
+    Parts call it `me`.
+
+    Identity, grants and the two records are replaced while the node runs,
+    so read them here each time and keep no copy.
     """
 
     def __init__(
         self, name: str, context: Context, enrolment: Enrolment, graph: Graph, *, quiet: bool
     ) -> None:
         self.name: Final = name
-        #: whether it only asks and reads, as commands do: it sends no heartbeats, so it does not count as a member
+        #: whether it only asks and reads, as commands do:
+        #: it sends no heartbeats, so it does not count as a member
         self.quiet: Final = quiet
         self.context: Final = context
         self.graph: Final = graph

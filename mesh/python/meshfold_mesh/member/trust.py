@@ -33,9 +33,12 @@ GRANTS_SHOWN_MAX: Final = 64
 
 
 class MeshTrust:
-    """The members and voters that a node has verified, their grants, and the policy in force. Parts call it `trust`.
+    """The members and voters that a node has verified, their grants, and the policy in force.
 
-    It begins with what the enrolment and the node's folder say. An own grant that does not hold is reported as a problem.
+    Parts call it `trust`.
+
+    It begins with what the enrolment and the node's folder say.
+    An own grant that does not hold is reported as a problem.
     """
 
     def __init__(self, me: ThisNode, enrolment: Enrolment, directory: Directory, records: Records) -> None:
@@ -111,7 +114,9 @@ class MeshTrust:
             )
 
     def require_only_copy(self) -> None:
-        """:raises FrameRejected: while this node or a running voter sees two copies of it, and if an operator has refused this one"""
+        """:raises FrameRejected: while this node or a running voter sees two copies of it, and if an operator
+        has refused this one
+        """
         self.starts.check_copy(self._me.identity.tag, self._me.graph.incarnation)
         if any(is_twice and self.directory.alive(voter) for voter, is_twice in self.sees_us_twice.items()):
             raise FrameRejected("incarnation", "a voter has seen two copies of the node")
@@ -119,8 +124,9 @@ class MeshTrust:
     def allows(self, action: Action, route: Route[Any]) -> bool:
         """Return whether this node may take an action on a route.
 
-        Outside the grace period, the dates of its grants do not count. Its clock may be wrong, or the voters will renew them,
-        and nothing is sent before they answer. So a program that starts without its mesh can open its routes.
+        Outside the grace period, the dates of its grants do not count. Its clock may be wrong, or the voters
+        will renew them, and nothing is sent before they answer. So a program that starts without its mesh can
+        open its routes.
         """
         allowed = self.book.probe(self._me.identity.tag, action, route.addr).allowed
         return allowed or self._awaits_renewal(action, route)

@@ -1,7 +1,8 @@
 """Keeps the voter list of a node current, and on disk.
 
-Voters publish the list when it changes. A node asks for it whenever it connects, and when the voters that it knows do not
-answer. These messages are not sealed: a node may know none of today's voters, and their content is signed.
+Voters publish the list when it changes. A node asks for it whenever it connects, and when the voters that
+it knows do not answer. These messages are not sealed: a node may know none of today's voters, and their
+content is signed.
 """
 
 from __future__ import annotations
@@ -55,7 +56,10 @@ class VoterListSync:
         self._known.on_change(self._changed.set)
 
     async def start(self) -> None:
-        """Subscribe, and ask for the list. With a login from a version that had no voter lists, this waits for the next login."""
+        """Subscribe, and ask for the list.
+
+        With a login from a version that had no voter lists, this waits for the next login.
+        """
         await self._subscribe()
         self._scope.when("saving", self._changed, self.save, problem="the voter list cannot be saved")
         # A write that has begun is finished.

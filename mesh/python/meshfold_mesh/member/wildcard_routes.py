@@ -1,10 +1,11 @@
 """`WildcardRoutes`: the routes whose keys a node has to ask for by name.
 
-Keys are derived from those of prefixes. For `*/kiln/reading` the prefix before the `*` would open every route, so a node gets a key for
-each route that it names instead. It names those that it has needed a key for, and the voters send the next ones with each rotation.
+Keys are derived from those of prefixes. For `*/kiln/reading` the prefix before the `*` would open every
+route, so a node gets a key for each route that it names instead. It names those that it has needed a key for,
+and the voters send the next ones with each rotation.
 
-One query names at most `NAMED_ROUTES_MAX`. A node that needs more asks again and again, and keeps the keys of those that it names no
-more. When it misses one of these, there was a rotation, so it asks for them all.
+One query names at most `NAMED_ROUTES_MAX`. A node that needs more asks again and again, and keeps the keys of
+those that it names no more. When it misses one of these, there was a rotation, so it asks for them all.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ class WildcardRoutes:
         return list(self._named)
 
     def want(self, key_class: str, address: Address) -> bool:
-        """Have the voters asked for a key that is missing, if a pattern with `*` gives it. Return whether one does."""
+        """Have the voters asked for a key that is missing, if a pattern with `*` gives it.
+
+        Return whether one does.
+        """
         if not any(
             has_wildcard(capability.pattern)
             and key_class in key_classes(capability.actions)

@@ -1,4 +1,7 @@
-"""The elections and routes of consumers with failover. One grant, with OWN on `work_pattern(name)`, covers all of them."""
+"""The elections and routes of consumers with failover.
+
+One grant, with OWN on `work_pattern(name)`, covers all of them.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,9 @@ class TaskName(NamedTuple):
         return f"{_PREFIX}{self.text}"
 
     def local_origin_name(self, node: bytes) -> bytes:
-        """Return the name of the producer of its outputs, if it runs without failover on the node with this tag."""
+        """Return the name of the producer of its outputs,
+        if it runs without failover on the node with this tag.
+        """
         return f"{node.hex()}/{self.text}".encode()
 
     @property
@@ -89,7 +94,10 @@ def work_pattern(work: str) -> str:
 
 
 def default_name(text: str) -> str:
-    """Return a valid name of a consumer for any text, such as a route. Different texts give different names."""
+    """Return a valid name of a consumer for any text, such as a route.
+
+    Different texts give different names.
+    """
     if is_valid_name(text):
         return text
     readable = re.sub("[^a-z0-9]+", "-", text.lower())[-36:].strip("-")
@@ -129,7 +137,9 @@ def allow_running(capabilities: Iterable[Capability], name: str) -> bool:
 
 
 def may_list_consumer(book: GrantBook, member: Identity, name: str, inputs: Collection[str]) -> bool:
-    """Return whether a member may see a consumer: it may read or administer all inputs, or may run or administer the name."""
+    """Return whether a member may see a consumer:
+    it may read or administer all inputs, or may run or administer the name.
+    """
     held = [capability for grant in book.grants_of(member.tag) for capability in grant.capabilities]
 
     def holds(actions: Action, route: str) -> bool:
@@ -145,7 +155,8 @@ def require_consumer_control(
 ) -> None:
     """Return if a member may change a consumer, and see its dead letters.
 
-    With failover it must run or administer the name. Otherwise it must administer the inputs, or all routes if it has none.
+    With failover it must run or administer the name.
+    Otherwise it must administer the inputs, or all routes if it has none.
 
     :raises GrantDenied: if it may not
     """

@@ -33,7 +33,10 @@ __all__ = ("Administration",)
 
 
 class Administration:
-    """Changes the mesh through the voters, and verifies what they answer. Await its methods in the node's event loop."""
+    """Changes the mesh through the voters, and verifies what they answer.
+
+    Await its methods in the node's event loop.
+    """
 
     def __init__(
         self,
@@ -85,7 +88,8 @@ class Administration:
     async def member(self, name: str) -> Identity | None:
         """Return the identity of a member as it was recorded when it joined; None if no member has the name.
 
-        :raises FrameRejected: if a voter answers with an identity that is not signed by the authority, or has another name
+        :raises FrameRejected: if a voter answers with an identity that is not signed by the authority,
+            or has another name
         :raises MeshfoldError: as `Node.query`
         """
         return await recorded_member(self._trust.directory, self._voter_client, name)
@@ -96,7 +100,9 @@ class Administration:
         request: RequestT,
         done: Callable[[AnswerT, PolicyRecord], bool],
     ) -> AnswerT:
-        """Request a change of the policy. Verify it in the policy record, which a majority of the voters signs.
+        """Request a change of the policy.
+
+        Verify it in the policy record, which a majority of the voters signs.
 
         :param done: returns whether the record contains the change, given the answer and the record
         :raises FrameRejected: if the answer has no policy record signed by a majority
@@ -108,7 +114,8 @@ class Administration:
         record.verify(self._me.context.cluster, {voter.tag: voter for voter in self._trust.voters})
         if not done(answer.change, record):
             raise NoQuorum(
-                f"a voter answered `{call.name}`, but the policy that the voters signed does not contain the change",
+                f"a voter answered `{call.name}`, but the policy that the voters signed does not"
+                " contain the change",
                 fix="try again; if it stays so, one of the voters is not to be trusted",
                 group=GROUP,
             )
@@ -126,7 +133,9 @@ class Administration:
         return self._failover.queues.host_of(name)
 
     def task(self, work: str, task: str) -> TaskClient:
-        """Return what sends the calls of `meshfold_mesh.protocol.consumers` to the node that runs a task with failover."""
+        """Return what sends the calls of `meshfold_mesh.protocol.consumers` to the node that runs a task
+        with failover.
+        """
         return self._failover.task_client(TaskName(work, task))
 
     async def list_voters(self) -> VoterListing:
@@ -136,7 +145,9 @@ class Administration:
     def voters(
         self, root: Authority, *, wait_s: float = 60.0, progress: Callable[[str], object] = lambda text: None
     ) -> VoterAdmin:
-        """Return what adds, removes and replaces voters with the root key. This node must run beside an authority.
+        """Return what adds, removes and replaces voters with the root key.
+
+        This node must run beside an authority.
 
         :param wait_s: seconds that one change may take
         :param progress: called with a sentence whenever a change waits for something else

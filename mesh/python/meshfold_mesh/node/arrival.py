@@ -1,7 +1,7 @@
 """`arrive`: the steps of a node's start that need the broker or a voter.
 
-A node that has joined once does not wait for them. It **starts alone**: its program runs and records, and the steps are repeated in the
-background until they succeed. Other nodes wait for them, in `arrive_within`.
+A node that has joined once does not wait for them. It **starts alone**: its program runs and records, and the
+steps are repeated in the background until they succeed. Other nodes wait for them, in `arrive_within`.
 """
 
 from __future__ import annotations
@@ -38,10 +38,13 @@ _log = get_logger("meshfold.mesh")
 
 
 async def arrive(name: str, scope: Scope, steps: Sequence[Step]) -> None:
-    """Run steps in order. Return when they are done, one has to be repeated, or after `ALONE_S`. The rest runs in the scope.
+    """Run steps in order.
+
+    Return when they are done, one has to be repeated, or after `ALONE_S`. The rest runs in the scope.
 
     :param name: that of the node, for messages
-    :raises MeshfoldError: if the mesh refuses the node before that. Later, a refusal is a failure of the scope
+    :raises MeshfoldError: if the mesh refuses the node before that.
+        Later, a refusal is a failure of the scope
     """
     decided = asyncio.Event()
     refusals: list[MeshfoldError] = []
@@ -118,7 +121,10 @@ async def _repeat(step: Step, on_error: Callable[[MeshfoldError], None]) -> None
 
 
 def _may_pass(error: MeshfoldError) -> bool:
-    """Whether an error is no decision about the node. A wrong clock makes valid certificates, answers and grants look invalid."""
+    """Whether an error is no decision about the node.
+
+    A wrong clock makes valid certificates, answers and grants look invalid.
+    """
     is_about_tls = isinstance(error, ConfigError) and error.fields.get("item") == "tls"
     # The narrow login allows no subscriptions, and a voter replaces it.
     lacks_login = isinstance(error, GrantDenied) and error.fields.get("action") == "subscribe"

@@ -1,10 +1,12 @@
 """`CallServer`: runs the function of `Node.serve` for the calls of one address.
 
-It shares the route of the requests without publishing on it. That is how callers find it, as they find any owner.
+It shares the route of the requests without publishing on it.
+That is how callers find it, as they find any owner.
 
 Invariants
 - The caller's grant and budget are checked for each call, before its request is decoded.
-- A call that is declined has not run. A function does not begin after its deadline, and an `async def` is cancelled at it.
+- A call that is declined has not run. A function does not begin after its deadline,
+  and an `async def` is cancelled at it.
 - Calls that wait are bounded, and no caller takes more than half of their places.
 """
 
@@ -69,7 +71,8 @@ class CallServer(Bridge):
         self._requests = ValueReader(call.request)
         self._threads = CallThreads(spec.name, spec.function)
         self._places = asyncio.Semaphore(spec.concurrency)
-        #: the deadline of each open call, and their load by caller: a call counts for its size, and at least for its share
+        #: the deadline of each open call, and their load by caller:
+        #: a call counts for its size, and at least for its share
         self._open: dict[asyncio.Timeout, None] = {}
         self._loads: Counter[bytes] = Counter()
         self._tally: Counter[str] = Counter()
@@ -170,7 +173,10 @@ class CallServer(Bridge):
         return InvocationOutcome("answered", self._me.clock.now_ms(), answer)
 
     async def _run(self, request: object) -> object:
-        """Call the function, and free its place when it has ended. A thread cannot be cancelled, so that may be later."""
+        """Call the function, and free its place when it has ended.
+
+        A thread cannot be cancelled, so that may be later.
+        """
         in_thread = None
         try:
             if self._spec.is_async:
@@ -199,7 +205,10 @@ class CallServer(Bridge):
         return InvocationOutcome("raised", self._me.clock.now_ms(), error=RaisedError.of(error))
 
     def _log_once(self, error: BaseException) -> None:
-        """The caller gets no traceback. It is logged once for each class, so that callers cannot fill the log."""
+        """The caller gets no traceback.
+
+        It is logged once for each class, so that callers cannot fill the log.
+        """
         if type(error) not in self._logged:
             self._logged.add(type(error))
             _log.warning("%s has raised for a call of %s", self._spec.name, self._call.text, exc_info=error)

@@ -41,14 +41,18 @@ class MakesCalls(Declares):
     ) -> _ServeDecorator[Request, Answer]:
         """Decorate a function that answers a call. It works before and after the node is entered.
 
-        An `async def` runs in the node's event loop, and is cancelled at the caller's deadline. A plain function runs in a thread.
-        What it raises is raised at the caller. Nodes that serve the same call share its load. When the node stops, the calls that
-        run get five seconds to end, and those that wait go to other nodes.
+        An `async def` runs in the node's event loop, and is cancelled at the caller's deadline. A plain
+        function runs in a thread. What it raises is raised at the caller. Nodes that serve the same call
+        share its load. When the node stops, the calls that run get five seconds to end, and those that wait
+        go to other nodes.
 
-        :param concurrency: how many calls may run at once, up to 1,024. Up to 4,096 are open; further ones wait at their callers
-        :raises WiringError: if the function is a generator or does not take one argument, or this node serves the call already
+        :param concurrency: how many calls may run at once, up to 1,024. Up to 4,096 are open;
+            further ones wait at their callers
+        :raises WiringError: if the function is a generator or does not take one argument,
+            or this node serves the call already
         :raises GrantDenied: if the rules do not let this node serve it
-        :raises SchemaMismatch: if this node has served it with a request that is not compatible, and has the same version
+        :raises SchemaMismatch: if this node has served it with a request that is not compatible,
+            and has the same version
         """
         from meshfold_mesh.live.handler_spec import HandlerSpec
 
@@ -64,16 +68,22 @@ class MakesCalls(Declares):
     def call(
         self, call: CallRoute[Request, Answer], request: Request, *, timeout: Duration = "10s"
     ) -> Reply[Answer]:
-        """Ask a node that serves a call, and return its answer: `await node.call(quote, order, timeout="2s")`.
+        """Ask a node that serves a call, and return its answer:
+        `await node.call(quote, order, timeout="2s")`.
 
-        The function runs at most once. Calls are not stored, and have no order. Request and answer are encrypted for the two nodes.
+        The function runs at most once. Calls are not stored, and have no order.
+        Request and answer are encrypted for the two nodes.
 
-        :param timeout: up to an hour, including the wait for a server. Inside a served function, its own deadline also applies
-        :raises Exception: what the function has raised, with its text and its plain attributes. It has the same class if this
-            process has that, or else the nearest base class, or is a `CallFailed`
-        :raises TransportTimeout: if there is no answer in time. Its field `may_have_run` is false if no server has taken the call
-        :raises GrantDenied: if the rules do not let this node make the call. It needs no rule for one that it serves itself
-        :raises EncodeError, SchemaMismatch, DecodeError: if the request or the answer does not fit, here or at the server
+        :param timeout: up to an hour, including the wait for a server.
+            Inside a served function, its own deadline also applies
+        :raises Exception: what the function has raised, with its text and its plain attributes. It has the
+            same class if this process has that, or else the nearest base class, or is a `CallFailed`
+        :raises TransportTimeout: if there is no answer in time.
+            Its field `may_have_run` is false if no server has taken the call
+        :raises GrantDenied: if the rules do not let this node make the call.
+            It needs no rule for one that it serves itself
+        :raises EncodeError, SchemaMismatch, DecodeError:
+            if the request or the answer does not fit, here or at the server
         :raises TooLarge: if one of them has more than 512 KiB
         :raises WiringError: if the node is not connected, or the timeout is out of range
         """

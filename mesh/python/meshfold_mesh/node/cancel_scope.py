@@ -15,7 +15,10 @@ log = get_logger("meshfold.node")
 
 
 def is_requested_end(error: BaseException) -> bool:
-    """Whether an exception ends a block on purpose, and not because something has failed. Call it where the block runs."""
+    """Whether an exception ends a block on purpose, and not because something has failed.
+
+    Call it where the block runs.
+    """
     if isinstance(error, BaseExceptionGroup):
         return all(map(is_requested_end, error.exceptions))
     if isinstance(error, SystemExit):
@@ -31,7 +34,8 @@ def is_requested_end(error: BaseException) -> bool:
 
 
 class CancelScope:
-    """Ends a block with an error that only a restart of the program can repair, as `asyncio.TaskGroup` ends its block.
+    """Ends a block with an error that only a restart of the program can repair,
+    as `asyncio.TaskGroup` ends its block.
 
     Create it in the task that runs the block.
     """
@@ -69,7 +73,10 @@ class CancelScope:
             self._cancelled = self._task.cancel()
 
     def leave(self) -> None:
-        """Note that the block has ended. An error no longer interrupts anything, and `exit` still raises it."""
+        """Note that the block has ended.
+
+        An error no longer interrupts anything, and `exit` still raises it.
+        """
         self._in_block = False
 
     def exit(self, kind: type[BaseException] | None) -> None:

@@ -47,29 +47,31 @@ class RunsConnectors(Everyday):
     ) -> Bridge:
         """Publish what another system has on a durable route. It works before and after the node is entered.
 
-        Readings, their ids and the source's position are saved in one transaction. Only then does the source acknowledge them, and
-        this node's consumers get them from its disk, also without a broker. The
-        source connects again after every failure, for ever, and `meshfold status` says why it is not connected.
+        Readings, their ids and the source's position are saved in one transaction. Only then does the source
+        acknowledge them, and this node's consumers get them from its disk, also without a broker. The source
+        connects again after every failure, for ever, and `meshfold status` says why it is not connected.
 
-        Only good readings become events, in the order in which they were read. Each change of a tag's quality goes to the route
-        `STREAM-quality`. A record that cannot be used goes to `STREAM-refused`, and stops nothing.
+        Only good readings become events, in the order in which they were read. Each change of a tag's
+        quality goes to the route `STREAM-quality`. A record that cannot be used goes to `STREAM-refused`,
+        and stops nothing.
 
-        The result is `ready` while the source is connected. Its `counters` have the readings that were `published`, `repeated`,
-        `refused` or `not_good`, and the `connections`, `failures` and `gaps`.
+        The result is `ready` while the source is connected. Its `counters` have the readings that were
+        `published`, `repeated`, `refused` or `not_good`, and the `connections`, `failures` and `gaps`.
 
         :param name: of its saved position: up to 64 of `a-z 0-9 _ -`
-        :param failover: run it on only one of the nodes that declare it: the leader of the election `connectors/NAME`. Recent ids
-            stay on each node
-        :param linger: the least time between two transactions, unless the source has a backlog. More saves CPU time. The `delay`
-            of the route raises it, up to a minute
+        :param failover: run it on only one of the nodes that declare it:
+            the leader of the election `connectors/NAME`. Recent ids stay on each node
+        :param linger: the least time between two transactions, unless the source has a backlog.
+            More saves CPU time. The `delay` of the route raises it, up to a minute
         :param silent_after: the time without a reading after which a tag is bad. None: never
         :param ahead_max: refuse a reading whose time is further ahead of this node's clock. None: accept all
         :param ids_max: how many ids of readings are remembered, to drop repeats
-        :param setpoints: a binding with `acknowledged=True`. Its requests are written to the tag that their key names, within
-            three seconds of their arrival and while their asker waits, or never. They are `refused` while the device is away, and
-            if less than a second of that time is left
-        :raises WiringError: if an argument is invalid, the name is taken, the route is not durable, another source has one of its
-            tags on that route, or this node is a replica, has a temporary folder, reads the route, or shares it with other options
+        :param setpoints: a binding with `acknowledged=True`. Its requests are written to the tag that their
+            key names, within three seconds of their arrival and while their asker waits, or never. They are
+            `refused` while the device is away, and if less than a second of that time is left
+        :raises WiringError: if an argument is invalid, the name is taken, the route is not durable, another
+            source has one of its tags on that route, or this node is a replica, has a temporary folder, reads
+            the route, or shares it with other options
         :raises GrantDenied: if this node does not own the route and the two beside it
         """
         from meshfold_mesh.connecting.options import SourceOptions
@@ -104,26 +106,33 @@ class RunsConnectors(Everyday):
         linger: Duration | None = None,
         timeout: Duration = "30s",
     ) -> Consumer:
-        """Write the events of a durable route to another system. It works before and after the node is entered.
+        """Write the events of a durable route to another system.
 
-        The sink is a consumer that gets the events of a key in order. While its peer is down they wait in the store, for as long as
-        the route keeps them. It connects again after every failure, for ever, and `meshfold status` says why it is not connected.
-        An event that it rejects becomes a dead letter, and stops nothing: see `meshfold consumer show`. If the peer stores the offset
-        with the events, that one counts, and each event is written once.
+        It works before and after the node is entered.
 
-        The result is `ready` when the sink has connected. Its `counters` are those of a handler. For this process they also have the
-        events that were `written` or `rejected`, and the `batches`, `connections` and `failures`.
+        The sink is a consumer that gets the events of a key in order. While its peer is down they wait in the
+        store, for as long as the route keeps them. It connects again after every failure, for ever, and
+        `meshfold status` says why it is not connected. An event that it rejects becomes a dead letter, and
+        stops nothing: see `meshfold consumer show`. If the peer stores the offset with the events, that one
+        counts, and each event is written once.
+
+        The result is `ready` when the sink has connected. Its `counters` are those of a handler. For this
+        process they also have the events that were `written` or `rejected`, and the `batches`, `connections`
+        and `failures`.
 
         :param name: up to about 40 of `a-z 0-9 _ -`
-        :param retry: how often a write that fails is tried again, in halves, before its event becomes a dead letter. A peer that
-            cannot be connected uses up no attempt. None: for ever
+        :param retry: how often a write that fails is tried again, in halves, before its event becomes a dead
+            letter. A peer that cannot be connected uses up no attempt. None: for ever
         :param since: where it begins without an offset, as for `pipeline`
-        :param failover: run it on one of the nodes that declare this name, with its offset and dead letters at the broker
+        :param failover: run it on one of the nodes that declare this name,
+            with its offset and dead letters at the broker
         :param lease: with failover, as for `pipeline`
         :param batch: the most events of one write. None: the sink's attribute `batch`, else 1,000
-        :param linger: how long an event waits for a full batch. None: the sink's attribute `linger`, else 100 ms
+        :param linger: how long an event waits for a full batch. None:
+            the sink's attribute `linger`, else 100 ms
         :param timeout: the time after which a write has failed
-        :raises WiringError: if an argument is invalid, the name is taken, the route is not durable, or this node is a replica
+        :raises WiringError: if an argument is invalid, the name is taken, the route is not durable,
+            or this node is a replica
         :raises GrantDenied: as for `on`
         """
         from meshfold_mesh.connecting.options import SinkOptions

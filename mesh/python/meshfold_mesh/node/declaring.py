@@ -1,7 +1,8 @@
 """`Declares`: lets a program say what its node does before the node is entered.
 
-A **declaration** is a function that starts something on the running parts of a node. It runs at once if the node is entered, and
-else when it is, in the order of the declarations. Until then the program holds a **stand-in** for what it returns.
+A **declaration** is a function that starts something on the running parts of a node. It runs at once if the
+node is entered, and else when it is, in the order of the declarations. Until then the program holds a
+**stand-in** for what it returns.
 """
 
 from __future__ import annotations

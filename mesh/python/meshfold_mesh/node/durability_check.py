@@ -1,7 +1,8 @@
 """`DurabilityCheck`: reports a problem if one node declares a route as live, and another as durable.
 
-The voters are asked about each route that this node begins to read, or to share live. They are asked again only while the route has
-no producer, or has the problem. So whichever side starts later finds the mismatch, and a mesh without one pays nothing afterwards.
+The voters are asked about each route that this node begins to read, or to share live. They are asked again
+only while the route has no producer, or has the problem. So whichever side starts later finds the mismatch,
+and a mesh without one pays nothing afterwards.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ _Use = Literal["reads", "publishes"]
 class _Pending:
     route: Route[Any]
     is_closed: Callable[[], bool]
-    #: whether the last round found a producer, and nothing stored. A new durable producer looks like that for a moment
+    #: whether the last round found a producer, and nothing stored.
+    #: A new durable producer looks like that for a moment
     seemed_live: bool = False
 
 

@@ -1,4 +1,7 @@
-"""The methods of `Node` that most programs need. Each shares or reads its routes by itself, as they are declared."""
+"""The methods of `Node` that most programs need.
+
+Each shares or reads its routes by itself, as they are declared.
+"""
 
 from __future__ import annotations
 
@@ -97,20 +100,24 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
         timeout: Duration = "30s",
         **envelope: Unpack[Envelope],
     ) -> Reply[Event[T]]:
-        """Publish a value to the mesh, and return its event: `await node.publish(orders, order, key=order.id)`.
+        """Publish a value to the mesh, and return its event:
+        `await node.publish(orders, order, key=order.id)`.
 
-        The first call shares the route. On a durable route it returns when the event is on this node's disk. From there it is sent
-        as soon as possible, also by the next run. If the node's folder is temporary, it returns when the broker has the event.
-        On a live route, and on one with a `delay`, it returns when the event is in memory.
-        Events keep the order of the calls, unless a call has to wait for room. Calls that wait together share one write. The event continues the
-        active OpenTelemetry span, unless it has `parents`.
+        The first call shares the route. On a durable route it returns when the event is on this node's
+        disk. From there it is sent as soon as possible, also by the next run. If the node's folder is
+        temporary, it returns when the broker has the event. On a live route, and on one with a `delay`, it
+        returns when the event is in memory. Events keep the order of the calls, unless a call has to wait
+        for room. Calls that wait together share one write. The event continues the active OpenTelemetry
+        span, unless it has `parents`.
 
-        :param until: wait for more on a durable route: `queued`, `durable`, `stored` or `replicated`, as for `Bridge.reached`.
-            This ends a `delay`
-        :param timeout: how long to wait for that. After a timeout the event is still on its way, so do not publish it again
+        :param until: wait for more on a durable route:
+            `queued`, `durable`, `stored` or `replicated`, as for `Bridge.reached`. This ends a `delay`
+        :param timeout: how long to wait for that.
+            After a timeout the event is still on its way, so do not publish it again
         :param envelope: `key`, `time` and the other options of `Graph.publish`
         :raises EncodeError: if the value does not fit the schema; nothing was published
-        :raises WiringError: if the node is not connected, or `until` is given for a live route; nothing was published
+        :raises WiringError: if the node is not connected, or `until` is given for a live route;
+            nothing was published
         :raises MeshfoldError: as `share` and `Bridge.reached`
         """
         session = self._running()
@@ -149,8 +156,9 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
     def stream(self, r: Route[T], *, capacity: int = 1024) -> EventStream[T]:
         """Return the events of a route from now on, for `async for`. Each visitor of a web page can have one.
 
-        It reads the route by itself, from the store if that is durable. It holds up nobody: if its queue is full, the oldest event
-        is dropped and counted. It detaches when nothing refers to it. On a `latest` route it begins with the present values.
+        It reads the route by itself, from the store if that is durable. It holds up nobody: if its queue is
+        full, the oldest event is dropped and counted. It detaches when nothing refers to it. On a `latest`
+        route it begins with the present values.
 
         :param capacity: how many events the queue holds
         :raises GrantDenied: if this node may not read the route
@@ -171,7 +179,10 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
         return stream
 
     def _tail_graph(self, r: Route[Any]) -> Graph:
-        """Return the graph for the streams of a durable route. One with placeholders has its own, or events would come twice."""
+        """Return the graph for the streams of a durable route.
+
+        One with placeholders has its own, or events would come twice.
+        """
         name = r.address if r.placeholders else ""
         with self._bridging:
             if name not in self._tail_graphs:
@@ -189,22 +200,29 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
                 self.read(r)
 
     def _is_retained(self, since_ns: int, event: Event[Any]) -> bool:
-        """Whether an event is an older value that the bridge has fetched when it began. No other is judged by a clock."""
+        """Whether an event is an older value that the bridge has fetched when it began.
+
+        No other is judged by a clock.
+        """
         session = self._connected() if event.time < since_ns else None
         bridge = None if session is None else session.bridges.incoming.get(event.route.address)
         return bridge is not None and event.seq < bridge.inlet.attach_seq(event.producer, event.incarnation)
 
     def pipe(self, r: Route[T]) -> Pipeline[T, Consumer]:
-        """Begin a pipeline as `Graph.pipe` does. Its end reads all its inputs from the mesh, and shares what goes `into` a route.
+        """Begin a pipeline as `Graph.pipe` does.
 
-        With a durable input, `into` creates a consumer, as `Node.pipeline` does and with the same options. Its default name is that
-        of its output. After a restart it continues with its state, and stores no result twice. `stream` reads from the first
-        stored event, and saves nothing. With only live inputs, the pipeline runs in the node's graph, and saves nothing.
+        Its end reads all its inputs from the mesh, and shares what goes `into` a route.
+
+        With a durable input, `into` creates a consumer, as `Node.pipeline` does and with the same options.
+        Its default name is that of its output. After a restart it continues with its state, and stores no
+        result twice. `stream` reads from the first stored event, and saves nothing. With only live inputs,
+        the pipeline runs in the node's graph, and saves nothing.
 
         Of several replicas, one at a time runs the pipelines that end with `into`.
 
-        Its end raises `GrantDenied` if this node may not read an input or publish an output. It raises `WiringError` if the name
-        is in use, if an option needs a durable input, and for `observe` with a durable input.
+        Its end raises `GrantDenied` if this node may not read an input or publish an output. It raises
+        `WiringError` if the name is in use, if an option needs a durable input, and for `observe` with a
+        durable input.
         """
         ends = NodeEnds(self.graph, self._declare_pipeline, self._declare_once, self._replica is not None)
         return NodePipeline(self.graph, check_route(r), ends=ends)
@@ -239,20 +257,23 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
             return self._pipes
 
     def run(self, app: Callable[[Self, asyncio.Event], Awaitable[None]] | None = None) -> None:
-        """Enter the node, and run it until SIGTERM, SIGHUP or Ctrl-C. Call it in the main thread, outside an event loop.
+        """Enter the node, and run it until SIGTERM, SIGHUP or Ctrl-C.
+        Call it in the main thread, outside an event loop.
 
         At the end the node sends what is queued, and tells the mesh that it leaves.
 
-        :param app: an `async def app(node, stop)`, as for `meshfold node run --app`. It is called when the node is connected.
-            The signal sets the event `stop`, and the node ends when the app has returned
-        :raises MeshfoldError: as entering the node does. An exception of the app is raised, too, after the node has stopped. The
-            mesh then reports that the node has failed
+        :param app: an `async def app(node, stop)`, as for `meshfold node run --app`. It is called when the
+            node is connected. The signal sets the event `stop`, and the node ends when the app has returned
+        :raises MeshfoldError: as entering the node does. An exception of the app is raised, too, after the
+            node has stopped. The mesh then reports that the node has failed
         """
         asyncio.run(run_node(self, app))
 
     @contextlib.asynccontextmanager
     async def lifespan(self, app: object = None) -> AsyncGenerator[None]:
-        """Run the node while a web application runs: `FastAPI(lifespan=node.lifespan)`. Raises as entering the node does.
+        """Run the node while a web application runs: `FastAPI(lifespan=node.lifespan)`.
+
+        Raises as entering the node does.
 
         If the node fails later, the web server gets SIGTERM, so that it does not go on without the node.
 

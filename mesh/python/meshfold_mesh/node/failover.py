@@ -133,7 +133,9 @@ class Failover:
         return await self._discovery.find(id=tag.hex())
 
     def declared(self) -> list[str]:
-        """Return the names of the consumers for which this node is a candidate, or would be without a failure."""
+        """Return the names of the consumers for which this node is a candidate,
+        or would be without a failure.
+        """
         return [] if self._consumers is None else self._consumers.failover_names()
 
     def runners(self) -> list[TaskRunner]:

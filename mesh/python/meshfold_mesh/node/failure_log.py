@@ -1,4 +1,7 @@
-"""Logs the exceptions of the observers and operators in a node's graph. The graph itself only counts them, and goes on."""
+"""Logs the exceptions of the observers and operators in a node's graph.
+
+The graph itself only counts them, and goes on.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,9 @@ _log = get_logger("meshfold.mesh")
 
 
 class FailureLog:
-    """Logs the newest failure whenever their number has doubled, so that a function that always fails does not fill the log."""
+    """Logs the newest failure whenever their number has doubled,
+    so that a function that always fails does not fill the log.
+    """
 
     def __init__(self, node: str, graph: Graph) -> None:
         self._node = node

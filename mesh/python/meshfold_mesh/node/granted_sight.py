@@ -18,7 +18,10 @@ __all__ = ("GrantedSight",)
 
 
 class GrantedSight:
-    """What a member of the mesh may see of this node's graph. The node itself sees everything. Implements `Sight`."""
+    """What a member of the mesh may see of this node's graph.
+
+    The node itself sees everything. Implements `Sight`.
+    """
 
     def __init__(self, me: ThisNode, trust: MeshTrust, sender: Identity) -> None:
         self._me = me
@@ -28,7 +31,10 @@ class GrantedSight:
         self._own = me.is_ours(sender)
 
     def sees(self, action: Action, address: Address) -> bool:
-        """Whether a grant of the sender allows it now. What is left out of a list is not logged as refused."""
+        """Whether a grant of the sender allows it now.
+
+        What is left out of a list is not logged as refused.
+        """
         return self._own or self._book.probe(self._sender.tag, action, address).allowed
 
     def require(self, action: Action, r: Route[Any]) -> None:
@@ -76,7 +82,10 @@ class GrantedSight:
             raise missing_grant(self._sender, Action.META_READ, "", "query this mesh")
 
     def may_read(self, route: str) -> bool:
-        """Whether the sender may read the metadata of a route. There is none to read of an event without a route."""
+        """Whether the sender may read the metadata of a route.
+
+        There is none to read of an event without a route.
+        """
         return bool(route) and (self._reads_all or self.sees(Action.META_READ, Address.parse(route)))
 
     def may_read_address(self, address: Address) -> bool:
@@ -84,7 +93,9 @@ class GrantedSight:
         return self._reads_all or self.sees(Action.META_READ, address)
 
     def may_read_free_text(self) -> bool:
-        """Whether the sender may read texts that can name any route and hold any value, such as those of exceptions."""
+        """Whether the sender may read texts that can name any route and hold any value,
+        such as those of exceptions.
+        """
         opens_all = self._reads_all and self._has_everywhere(Action.PAYLOAD_OPEN)
         return opens_all or administers(self._book, self._sender)
 

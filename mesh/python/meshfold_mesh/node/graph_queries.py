@@ -27,7 +27,8 @@ from meshfold_security import Identity
 
 __all__ = ("answer_graph_queries",)
 
-#: Commands for which the mesh has calls of its own, whose answers are checked against the grants of their sender.
+#: Commands for which the mesh has calls of its own,
+#: whose answers are checked against the grants of their sender.
 _OWN_CALLS: Final[dict[type, str]] = {Audit: "AUDIT", Catalog: "ROWS", Latest: "LATEST", Trace: "WHY"}
 #: The longest watch. The answer must leave before the server stops to let it through.
 WATCH_S_MAX: Final = RESPONSE_S - 10.0

@@ -1,7 +1,7 @@
 """Answers the queries about events, grants and the audit log, which every node answers.
 
-The report of a node is made in `reporter.py`, and queries about its graph are in `graph_queries.py`. Each answer has only what the
-sender's grants allow it to see.
+The report of a node is made in `reporter.py`, and queries about its graph are in `graph_queries.py`.
+Each answer has only what the sender's grants allow it to see.
 """
 
 from __future__ import annotations

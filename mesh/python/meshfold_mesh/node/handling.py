@@ -49,8 +49,8 @@ Events = TypeVar("Events")
 class Handler(Consumer, Generic[Argument, Result]):
     """A function that a node calls for events or calls. Made by `Node.on` and `Node.serve`.
 
-    Calling it calls the function, as a test may. Only a handler of a route with `keep` has a task and a checkpoint. All else that it
-    has raises `WiringError` until its node is entered.
+    Calling it calls the function, as a test may. Only a handler of a route with `keep` has a task and a
+    checkpoint. All else that it has raises `WiringError` until its node is entered.
     """
 
     def __init__(
@@ -75,11 +75,13 @@ class Handler(Consumer, Generic[Argument, Result]):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """The events that were `handled`, are `waiting` or are in `dead_letters`, and the calls that have `failed`.
+        """The events that were `handled`, are `waiting` or are in `dead_letters`,
+        and the calls that have `failed`.
 
-        With `keep`, `handled`, `failed` and the counters of every `Consumer` survive restarts. `dropped` has the events that this
-        process has not delivered, by reason. On a live route, `given_up` counts those that would have become dead letters.
-        For `serve`: the calls that were `handled`, have `failed`, were `cancelled` or `declined`, or are `waiting` for their answer.
+        With `keep`, `handled`, `failed` and the counters of every `Consumer` survive restarts. `dropped` has
+        the events that this process has not delivered, by reason. On a live route, `given_up` counts those
+        that would have become dead letters. For `serve`: the calls that were `handled`, have `failed`, were
+        `cancelled` or `declined`, or are `waiting` for their answer.
         """
         return self._run.counters
 
@@ -93,7 +95,10 @@ class Handler(Consumer, Generic[Argument, Result]):
         return list(getattr(self._run, "tasks", list)())
 
     def ready(self, timeout: Duration = 15.0) -> Reply[Self]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Wait until the handler gets events, or with failover until a node runs it. Takes and raises what `Consumer.ready` does."""
+        """Wait until the handler gets events, or with failover until a node runs it.
+
+        Takes and raises what `Consumer.ready` does.
+        """
         return self._reply(self._wait_ready(to_seconds(timeout, "timeout")))
 
     async def _wait_ready(self, timeout_s: float) -> Self:
@@ -101,7 +106,10 @@ class Handler(Consumer, Generic[Argument, Result]):
         return self
 
     def close(self) -> Reply[None]:
-        """Stop handling events. Calls that run get five seconds to end, and then the offset is saved. Idempotent."""
+        """Stop handling events.
+
+        Calls that run get five seconds to end, and then the offset is saved. Idempotent.
+        """
         return self._run.close()
 
 
@@ -161,38 +169,49 @@ class HandlesEvents(Declares):
         by: Key = None,
         lease: Duration = LEASE_S,
     ) -> _OnDecorator[Any, Any]:
-        """Decorate a function that handles the events of a route. It works before and after the node is entered.
+        """Decorate a function that handles the events of a route.
 
-        The function gets the value, or the event if its parameter is annotated as `Event`. An `async def` runs in the node's event
-        loop, and a plain function in a thread. Events of one key are handled in order, one call after the other.
+        It works before and after the node is entered.
 
-        On a route with `keep` the handler is a consumer: its offset passes an event when the function has returned for it. After an
-        error the event is tried again, while other keys continue until about 4,096 events wait. If the function raises `Rejected`, or
-        `retry` is used up, the event becomes a dead letter: see `meshfold consumer show`. After a crash or a takeover, events can come
-        twice. What the function has published on durable routes is stored before the offset. Other routes do not hold up the offset,
-        unless `graph.publish` or a thread of your own has used them during a call.
-        On a live route a failure is counted, and a handler that is too slow loses the oldest events, which are counted, too.
-        A route with `latest=True` is handled like a live one, but each run begins with the newest stored value of each key.
-        If the producer disagrees on whether the route is durable, `meshfold status` has a problem.
-        Of several replicas, one at a time runs the handlers.
+        The function gets the value, or the event if its parameter is annotated as `Event`. An `async def`
+        runs in the node's event loop, and a plain function in a thread. Events of one key are handled in
+        order, one call after the other.
 
-        :param concurrency: how many calls may run at once, up to 1,024. Above 1, events without a key have no order
-        :param retry: how often an event is tried again. None: for ever on a durable route, with pauses from 0.1 to 30 seconds, and
-            never on a live one
-        :param batch: call the function with lists of up to so many. A list that fails is tried again in halves
-        :param linger: how long an event waits for a full batch: seconds, a `timedelta`, or a text such as `200ms`
-        :param name: as for `pipeline`; by default that of the function, or `on/{route}` for a lambda. `{route}` in it stands for the
-            route, so that one function can handle several. A handler with a new name has no offset
+        On a route with `keep` the handler is a consumer: its offset passes an event when the function has
+        returned for it. After an error the event is tried again, while other keys continue until about 4,096
+        events wait. If the function raises `Rejected`, or `retry` is used up, the event becomes a dead
+        letter: see `meshfold consumer show`. After a crash or a takeover, events can come twice. What the
+        function has published on durable routes is stored before the offset. Other routes do not hold up the
+        offset, unless `graph.publish` or a thread of your own has used them during a call. On a live route a
+        failure is counted, and a handler that is too slow loses the oldest events, which are counted, too. A
+        route with `latest=True` is handled like a live one, but each run begins with the newest stored value
+        of each key. If the producer disagrees on whether the route is durable, `meshfold status` has a
+        problem. Of several replicas, one at a time runs the handlers.
+
+        :param concurrency: how many calls may run at once, up to 1,024.
+            Above 1, events without a key have no order
+        :param retry: how often an event is tried again. None:
+            for ever on a durable route, with pauses from 0.1 to 30 seconds, and never on a live one
+        :param batch: call the function with lists of up to so many.
+            A list that fails is tried again in halves
+        :param linger: how long an event waits for a full batch:
+            seconds, a `timedelta`, or a text such as `200ms`
+        :param name: as for `pipeline`; by default that of the function, or `on/{route}` for a lambda.
+            `{route}` in it stands for the route, so that one function can handle several. A handler with a
+            new name has no offset
         :param since: where it begins without an offset, as for `pipeline`
-        :param failover: run it on one of the nodes that declare this name, with its offset and dead letters at the broker
-        :param partitions: split the keys into 1 to 64 partitions, which are spread over the nodes that declare this name. It implies
-            `failover`. Each has its own offset, dead letters and `concurrency`. A new number applies when all nodes declare it
+        :param failover: run it on one of the nodes that declare this name,
+            with its offset and dead letters at the broker
+        :param partitions: split the keys into 1 to 64 partitions, which are spread over the nodes that
+            declare this name. It implies `failover`. Each has its own offset, dead letters and `concurrency`.
+            A new number applies when all nodes declare it
         :param by: the key for `partitions` and for the order of events, as for `pipeline`
         :param lease: with failover, as for `pipeline`
-        :raises WiringError: if an option is invalid, `since`, `failover` or `partitions` is given for a route without `keep`, the function is a
-            generator or does not take one argument, or this node has a consumer with this name
-        :raises GrantDenied: if this node holds no grant with META_READ on the route. Without PAYLOAD_OPEN the handler waits. With
-            failover it needs that, and a role that `runs` the name
+        :raises WiringError: if an option is invalid, `since`, `failover` or `partitions` is given for a route
+            without `keep`, the function is a generator or does not take one argument, or this node has a
+            consumer with this name
+        :raises GrantDenied: if this node holds no grant with META_READ on the route. Without PAYLOAD_OPEN the
+            handler waits. With failover it needs that, and a role that `runs` the name
         """
         from meshfold_mesh.live.handler_spec import HandlerSpec
 

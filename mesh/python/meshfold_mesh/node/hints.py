@@ -1,8 +1,8 @@
 """`Hints`: warns in the log of mistakes that would otherwise only be silent, such as a typo in a route.
 
-A *look* follows some seconds after the start, and after each new reader. It asks the voters about routes that have brought nothing.
-A route whose producer has merely not started is no mistake, so a warning needs evidence: a similar name, or a producer that is
-not read. Each warning is given once.
+A *look* follows some seconds after the start, and after each new reader. It asks the voters about routes that
+have brought nothing. A route whose producer has merely not started is no mistake, so a warning needs
+evidence: a similar name, or a producer that is not read. Each warning is given once.
 """
 
 from __future__ import annotations
@@ -126,7 +126,8 @@ class Hints:
             for route in self._unread()[:ASKED_MAX]:
                 if (await self._find(route)).is_shared and not self._bridges.is_read(route.address):
                     self._warn(
-                        f"another node shares {route.text}, and something here waits for it, but this node does not read it; "
+                        f"another node shares {route.text}, and something here waits for it,"
+                        " but this node does not read it; "
                         "use node.on, node.stream or node.pipe, or call node.read"
                     )
 

@@ -64,7 +64,9 @@ class Peer:
         return structs.replace(report, rows=await self.rows(rows, timeout_s))
 
     async def rows(self, request: AskRows, timeout_s: float | None = None) -> Rows:
-        """Return the rows of all pages. They are from different moments, but those of one route are from the same.
+        """Return the rows of all pages.
+
+        They are from different moments, but those of one route are from the same.
 
         :param timeout_s: for each page
         :raises TooLarge: if there are too many pages
@@ -183,7 +185,9 @@ class Inspector:
     # What it asks the others
 
     async def peers(self, *, follow: bool = False) -> Peers:
-        """Return the nodes to ask. The node itself is not among them, unless it is quiet: then another process may run as it.
+        """Return the nodes to ask.
+
+        The node itself is not among them, unless it is quiet: then another process may run as it.
 
         :param follow: keep the member list up to date from now on, because it is needed again and again
         """
@@ -223,7 +227,8 @@ class Inspector:
     async def reports(self) -> Answers[Report]:
         """Return the reports of all `peers`, without rows.
 
-        A leader can change during the wait for a node that does not answer. So after such a wait, the others are asked again.
+        A leader can change during the wait for a node that does not answer.
+        So after such a wait, the others are asked again.
         """
 
         def report(peer: Peer) -> Awaitable[Report]:
@@ -251,7 +256,10 @@ class Inspector:
         take: TakeEvents,
         timeout_s: float,
     ) -> list[Gap]:
-        """Give a function the events of `Node.history` part by part, and return the gaps. Raises as that method."""
+        """Give a function the events of `Node.history` part by part, and return the gaps.
+
+        Raises as that method.
+        """
         from meshfold_mesh.store.past_gaps import TimeSpan
 
         return await self._store.routes.read_past(route, TimeSpan(since_ns, until_ns), take, timeout_s)

@@ -18,7 +18,8 @@ __all__ = ("ASKS_MAX", "LineageWalk")
 #: Queries to other nodes for the causes that one event has on one route. A large window would take too long.
 ASKS_MAX = 16
 
-#: Asks the node that made an event for its part of the tree. None if it has none. Raises a `MeshfoldError` if it does not answer.
+#: Asks the node that made an event for its part of the tree. None if it has none.
+#: Raises a `MeshfoldError` if it does not answer.
 AskProducer = Callable[[bytes, str, int], Awaitable[Cause | None]]
 
 
@@ -45,7 +46,8 @@ class LineageWalk:
     async def walk(self, event: str, depth: int = DEPTH_MAX, budget: int = EVENTS_MAX) -> Cause:
         """Return an event with its causes.
 
-        :param budget: the most events to visit. The causes of an event share it, so that one large window does not hide the others
+        :param budget: the most events to visit. The causes of an event share it, so that one large window
+            does not hide the others
         :raises WiringError: if `event` is not an event id
         """
         producer, _, _, _ = parse_event_id(event)

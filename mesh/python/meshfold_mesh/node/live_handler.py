@@ -26,7 +26,8 @@ PRODUCER_S: Final = 1.0
 class LiveHandler(Bridge):
     """See `Node.on`.
 
-    :param read: brings the route into the graph. It returns the bridge, or None if a reader of the store does that already
+    :param read: brings the route into the graph. It returns the bridge,
+        or None if a reader of the store does that already
     """
 
     def __init__(

@@ -1,4 +1,7 @@
-"""`LocalMesh`: server, authority and context of a mesh on this machine. `meshfold up` and the tests use it."""
+"""`LocalMesh`: server, authority and context of a mesh on this machine.
+
+`meshfold up` and the tests use it.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,9 @@ __all__ = ("LocalMesh",)
 
 
 class LocalMesh:
-    """Owns an embedded server and the context of a mesh. Stopping it ends both; the state stays in the folder.
+    """Owns an embedded server and the context of a mesh.
+
+    Stopping it ends both; the state stays in the folder.
 
     The mesh is open, for development: every node may read everything and lead every election.
 
@@ -28,8 +33,9 @@ class LocalMesh:
     :param name: the mesh's name, for `--context`
     :param voters: names of the voters: one, or an odd number, of which a majority has to run
     :param port: of the server; None lets the system pick one
-    :param sync_interval: `always` has the server sync each message to its disk before it acknowledges it. With a duration such as
-        `1s` storing is faster, but a power failure loses that much, and producers have to store it again from their outboxes
+    :param sync_interval: `always` has the server sync each message to its disk before it acknowledges it.
+        With a duration such as `1s` storing is faster, but a power failure loses that much, and producers
+        have to store it again from their outboxes
     """
 
     def __init__(
@@ -56,7 +62,8 @@ class LocalMesh:
         """Create or open the mesh, start the server, and write the context.
 
         :param via: URL for the nodes, instead of the server's
-        :raises ConfigError: if the folder cannot be used or is in use, the sync interval is invalid, or the server is not installed or does not start
+        :raises ConfigError: if the folder cannot be used or is in use, the sync interval is invalid, or the
+            server is not installed or does not start
         """
         self._lock.acquire()
         now_ms = time.time_ns() // 1_000_000
@@ -116,7 +123,10 @@ class LocalMesh:
         return Node.open(name, context=self.context.path)
 
     def grant(self, name: str, *capabilities: Capability) -> Grant:
-        """Issue a further grant to a node that is not open yet. For a running node, use `meshfold grant issue`."""
+        """Issue a further grant to a node that is not open yet.
+
+        For a running node, use `meshfold grant issue`.
+        """
         assert self.context is not None
         return grant_locally(self.context, name, capabilities, time.time_ns() // 1_000_000)
 

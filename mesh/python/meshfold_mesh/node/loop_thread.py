@@ -18,7 +18,10 @@ STOP_S: Final = 15.0
 
 
 class LoopThread:
-    """Runs an event loop in a new thread. The thread itself ends the last tasks and closes the loop, so no interrupt prevents that."""
+    """Runs an event loop in a new thread.
+
+    The thread itself ends the last tasks and closes the loop, so no interrupt prevents that.
+    """
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.new_event_loop()
@@ -43,7 +46,9 @@ class LoopThread:
             raise
 
     def end(self, closing: Coroutine[Any, Any, None], hurry: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run `closing`, and end the thread. Ctrl-C runs `hurry`, and is raised after the end. A further one is raised at once.
+        """Run `closing`, and end the thread.
+
+        Ctrl-C runs `hurry`, and is raised after the end. A further one is raised at once.
 
         :raises TransportTimeout: if it has not ended in time. It goes on then, as after a further Ctrl-C
         """

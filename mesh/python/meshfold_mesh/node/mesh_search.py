@@ -1,6 +1,7 @@
 """`MeshSearch`: asks all nodes for retained events, and puts their answers together.
 
-An event knows its causes, but not its effects. So every node is asked for those, once for each step away from the event.
+An event knows its causes, but not its effects. So every node is asked for those,
+once for each step away from the event.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ class MeshSearch:
         self._nodes[""] = partial(inspector.ask, None, FIND_EVENTS)
 
     async def _ask(self, request: FindEvents) -> dict[str, FoundEvent]:
-        """Return the events of all nodes by their ids. The word of the node that has made an event counts most."""
+        """Return the events of all nodes by their ids.
+
+        The word of the node that has made an event counts most.
+        """
 
         async def ask(name: str) -> list[FoundEvent]:
             try:

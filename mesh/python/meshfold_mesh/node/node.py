@@ -75,23 +75,28 @@ def _text(path: str | Path | None) -> str | None:
 class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory):
     """A member of a mesh: a local graph, and bridges that carry its routes.
 
-    Create one with `Node.open`, then enter it. With `async with` it runs in the current event loop. With `with` it runs in its own
-    event loop in a thread, and calls block. `run` and `lifespan` enter it, too. It can be entered once.
+    Create one with `Node.open`, then enter it. With `async with` it runs in the current event loop. With
+    `with` it runs in its own event loop in a thread, and calls block. `run` and `lifespan` enter it, too. It
+    can be entered once.
 
     Most programs need `publish`, `on`, `stream`, `pipe`, `serve` and `call`.
     Below them, `share` and `read` return bridges. Handlers, pipelines,
-    bridges and consumers can be declared before the node is entered. Entering then starts them, and raises their errors.
+    bridges and consumers can be declared before the node is entered.
+    Entering then starts them, and raises their errors.
 
-    A node that has joined once, and is no voter, needs no broker and no voter to start. Entering it waits for them for at most four seconds.
-    After that it records its durable routes, and connects in the background.
+    A node that has joined once, and is no voter, needs no broker and no voter to start. Entering it waits for
+    them for at most four seconds. After that it records its durable routes, and connects in the background.
 
-    If a part fails that the node cannot do without, the block is interrupted and raises that error, so that the program can be
-    restarted. For example, it raises `StoreUnavailable` if the disk of a voter fails for good.
+    If a part fails that the node cannot do without, the block is interrupted and raises that error, so
+    that the program can be restarted. For example, it raises `StoreUnavailable` if the disk of a voter
+    fails for good.
 
-    If an exception leaves the block, `meshfold status` says that the node has failed, until it runs again. Ctrl-C, `sys.exit(0)` and
-    the cancellation of the task are clean stops. So is every end of `operator`, and of a node that was made with `stays=False`.
+    If an exception leaves the block, `meshfold status` says that the node has failed, until it runs again.
+    Ctrl-C, `sys.exit(0)` and the cancellation of the task are clean stops. So is every end of `operator`, and
+    of a node that was made with `stays=False`.
 
-    Ctrl-C while a plain `with` closes drops the connection instead of waiting for the broker. The node still releases its folder.
+    Ctrl-C while a plain `with` closes drops the connection instead of waiting for the broker.
+    The node still releases its folder.
     """
 
     def __init__(
@@ -184,24 +189,28 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
     ) -> Node:
         """Find the mesh, and return a node of it. Entering the node connects it.
 
-        Options that are not given come from `MESHFOLD_*` and `NATS_*` variables, and then from the file `config`. If these have a
-        `health_listen`, health and metrics of all nodes of the process are served there.
+        Options that are not given come from `MESHFOLD_*` and `NATS_*` variables, and then from the
+        file `config`. If these have a `health_listen`, health and metrics of all nodes of the process
+        are served there.
 
         A node does not work after a fork: in the child every use of it and its graph raises `WiringError`.
 
         :param name: the node's name; None takes the name of the joined node, else `operator`
-        :param replicas: whether several processes may run under this name from one folder, as the workers of a web server do.
-            Each has its own keys and outbox, and the member's rights. One at a time runs the handlers. The first start of each
-            needs the voters
-        :param context: a context file or the name of a mesh; None takes `state_dir`, else `MESHFOLD_CONTEXT`, else the one
-            mesh that runs on this machine
-        :param config: a `meshfold.toml`; None takes `MESHFOLD_CONFIG`. One in the working directory is not read unless it is named
+        :param replicas: whether several processes may run under this name from one folder, as the workers of
+            a web server do. Each has its own keys and outbox, and the member's rights. One at a time runs the
+            handlers. The first start of each needs the voters
+        :param context: a context file or the name of a mesh;
+            None takes `state_dir`, else `MESHFOLD_CONTEXT`, else the one mesh that runs on this machine
+        :param config: a `meshfold.toml`; None takes `MESHFOLD_CONFIG`.
+            One in the working directory is not read unless it is named
         :param nats: the server's URL, or several joined by commas, instead of the URL in the context
         :param creds: a creds file, for servers that do not know the JWTs of this mesh
         :param state_dir: folder of a joined node, or of a mesh that `meshfold init` created
-        :param otlp: URL of an OTLP/HTTP receiver for traces, such as http://127.0.0.1:4318; None takes `OTEL_*` variables
-        :param wait: the time that a voter, the operator, or a node that is new in the mesh waits for a server that cannot be reached.
-            None: a voter waits until it can, the others raise `TransportClosed` at once
+        :param otlp: URL of an OTLP/HTTP receiver for traces, such as http://127.0.0.1:4318;
+            None takes `OTEL_*` variables
+        :param wait: the time that a voter, the operator, or a node that is new in the mesh waits for a
+            server that cannot be reached. None: a voter waits until it can, the others raise
+            `TransportClosed` at once
         :raises ConfigError: if no mesh is found, or a file, variable or option cannot be used
         """
         wait = None if wait is None else to_seconds(wait, "wait")
@@ -226,7 +235,10 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
 
     @property
     def name(self) -> str:
-        """The node's name. For a replica it is that of its member; commands show it with a suffix, as `shop~1a2b3c4d`."""
+        """The node's name.
+
+        For a replica it is that of its member; commands show it with a suffix, as `shop~1a2b3c4d`.
+        """
         return self._name if self._replica is None else self._replica.member
 
     @property
@@ -257,7 +269,8 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
     def report(self, *sections: str) -> Reply[Report]:
         """The state of this node, from which its health pages and metrics are made. It asks no other node.
 
-        :param sections: the lists of `Report.rows` to fill: `routes`, `flow`, `queues`, `bridges` or `outboxes`
+        :param sections: the lists of `Report.rows` to fill:
+            `routes`, `flow`, `queues`, `bridges` or `outboxes`
         :raises WiringError: if the node is not connected, or a section is unknown
         """
         for section in sections:
@@ -284,26 +297,31 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
     ) -> Bridge:
         """Publish a route of this graph to the mesh from now on. A request route also accepts write requests.
 
-        The events of a durable route are stored on this node's disk and at the broker, in order: see `Bridge.reached`. The route
-        declares whether and how long they are stored. If it is live here, but stored in the mesh, `meshfold status` has a problem.
+        The events of a durable route are stored on this node's disk and at the broker, in order: see
+        `Bridge.reached`. The route declares whether and how long they are stored. If it is live here, but
+        stored in the mesh, `meshfold status` has a problem.
 
-        :param express: never wait for more events. Otherwise events that follow a frame within 1 ms are sent together
+        :param express: never wait for more events.
+            Otherwise events that follow a frame within 1 ms are sent together
         :param fence: for a request route: accept only writers with the token of the current leader
-        :param flow: what happens when readers on other nodes that use `block` are slow. With `propagate` (the default) up to
-            65,536 events wait here. Then the overflow rule applies: `drop_oldest` (the default) drops and counts events,
-            `block` makes `publish` wait, `reject` makes it raise. With `isolate` events are sent without waiting for readers.
-            With `block`, publish with `apublish` or from another thread, because the node's event loop does the sending.
-            On a durable route up to 262,144 events wait for the outbox; then `reject` (the default) or `block` applies.
+        :param flow: what happens when readers on other nodes that use `block` are slow. With `propagate` (the
+            default) up to 65,536 events wait here. Then the overflow rule applies: `drop_oldest` (the
+            default) drops and counts events, `block` makes `publish` wait, `reject` makes it raise. With
+            `isolate` events are sent without waiting for readers. With `block`, publish with `apublish` or
+            from another thread, because the node's event loop does the sending. On a durable route up to
+            262,144 events wait for the outbox; then `reject` (the default) or `block` applies.
         :param outbox_bytes: for a route with `keep`: the space on this node's disk, 256 MiB by default
-        :param token: for a route with `latest=True`: the token of this node's leadership; values with a lower one are then ignored
-        :param grace: the time for which the route is sent without hearing a voter, if that is to be less than the mesh's grace
-            period; at least 15. A reader that was revoked meanwhile can read for that long. Afterwards events wait here
+        :param token: for a route with `latest=True`: the token of this node's leadership;
+            values with a lower one are then ignored
+        :param grace: the time for which the route is sent without hearing a voter, if that is to be less than
+            the mesh's grace period; at least 15. A reader that was revoked meanwhile can read for that long.
+            Afterwards events wait here
         :raises ConfigError: if `grace` is too short or too long
         :raises GrantDenied: if this node holds no grant with OWN on the route
-        :raises SchemaMismatch: if the schema is not compatible with one of the same version that the route was shared with. On a
-            durable route the voters find that, so `ready` raises it
-        :raises WiringError: if an option does not fit the route, the route takes no requests and has a fence, a bridge does not
-            support the flow, or this node has shared 16,384 routes
+        :raises SchemaMismatch: if the schema is not compatible with one of the same version that the route
+            was shared with. On a durable route the voters find that, so `ready` raises it
+        :raises WiringError: if an option does not fit the route, the route takes no requests and has a fence,
+            a bridge does not support the flow, or this node has shared 16,384 routes
         """
         grace = None if grace is None else to_seconds(grace, "grace")
         options = None
@@ -323,12 +341,15 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         return self._declare(f"the bridge of {r.text}", start)
 
     def store_payload(self, event: Event[Any], timeout: Duration = 30.0) -> Reply[None]:
-        """Copy the file of an event to the broker, encrypted, so that readers can open it while this node is offline.
+        """Copy the file of an event to the broker, encrypted,
+        so that readers can open it while this node is offline.
 
-        On return the broker has the event and all chunks. They count towards the route's `keep_bytes`, and expire with its events.
-        They are not in the outbox: if the broker loses them, readers need this node until you call this again.
+        On return the broker has the event and all chunks. They count towards the route's `keep_bytes`, and
+        expire with its events. They are not in the outbox: if the broker loses them, readers need this node
+        until you call this again.
 
-        :param event: from `graph.payloads.publish_file` or `forward`, on a route that is shared durably, but not as `latest`
+        :param event: from `graph.payloads.publish_file` or `forward`, on a route that is shared durably,
+            but not as `latest`
         :param timeout: the time without progress
         :raises WiringError: for any other event
         :raises TooLarge: if the file is larger than half of `keep_bytes`
@@ -346,22 +367,23 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         since: Literal["first", "last"] | int | datetime | None = None,
         latest: bool = False,
     ) -> Bridge:
-        """Read a route of another node into this graph: whole events with PAYLOAD_OPEN, else their metadata only.
+        """Read a route of another node into this graph:
+        whole events with PAYLOAD_OPEN, else their metadata only.
 
-        A live route is read at most once, and a durable one from the store. No offset is saved, so each run begins at `since`. To
-        continue after a restart, use `on` or `pipe`. If the producer disagrees on whether the route is durable, `meshfold status`
-        has a problem.
+        A live route is read at most once, and a durable one from the store. No offset is saved, so each run
+        begins at `since`. To continue after a restart, use `on` or `pipe`. If the producer disagrees on
+        whether the route is durable, `meshfold status` has a problem.
 
         The store is read as fast as this graph gives credit, so attach observers first. The reader gets
         what was stored since this node has had its right. Earlier events need `reads_since`.
 
-        :param since: for a route with `keep`: begin at the `first` (default) or `last` stored event, at the first
-            one with at least this sequence number, or at what the broker stored from this time on
-        :param latest: begin with the newest stored value of each key. It works on any durable route, and is implied if the route has
-            `latest=True`
+        :param since: for a route with `keep`: begin at the `first` (default) or `last` stored event, at the
+            first one with at least this sequence number, or at what the broker stored from this time on
+        :param latest: begin with the newest stored value of each key.
+            It works on any durable route, and is implied if the route has `latest=True`
         :raises GrantDenied: if this node holds no grant with META_READ on the route
-        :raises WiringError: if an option does not fit the route, this node reads the route with other options, or it reads
-            16,384 routes live
+        :raises WiringError: if an option does not fit the route, this node reads the route with other
+            options, or it reads 16,384 routes live
         """
         options = None
         if check_route(r).is_durable or latest or since is not None:
@@ -372,15 +394,18 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         return self._declare(f"the bridge of {r.text}", lambda session: session.read(r, options))
 
     def merge(self, r: Route[T], sites: Sequence[str | None], *, into: Route[T]) -> Bridge:
-        """Read the `latest` route `r` of several sites, and publish one value for each key on `into`, in this graph.
+        """Read the `latest` route `r` of several sites, and publish one value for each key on `into`,
+        in this graph.
 
-        The rule of `Schema.merged` decides. Without one, the first of `sites` that has a value owns the key. Nodes that have the same
-        events get the same values, in whichever order they arrived. If another value lost, the result is tainted COHERENCE_CONFLICT,
-        and this node's audit log names the losing event. Nothing stored is changed. Changes that follow each other quickly are coalesced.
+        The rule of `Schema.merged` decides. Without one, the first of `sites` that has a value owns the key.
+        Nodes that have the same events get the same values, in whichever order they arrived. If another value
+        lost, the result is tainted COHERENCE_CONFLICT, and this node's audit log names the losing event.
+        Nothing stored is changed. Changes that follow each other quickly are coalesced.
 
         :param sites: their names; None is this site
         :raises GrantDenied: if this node may not open the route of one of the sites
-        :raises WiringError: if a name is invalid, there is no site or one twice, or `into` is `r` or has a merge already
+        :raises WiringError: if a name is invalid, there is no site or one twice,
+            or `into` is `r` or has a merge already
         """
 
         def start(session: Session) -> Bridge:
@@ -390,11 +415,14 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         return self._declare(f"the merge into {into.text}", start)
 
     async def run_links(self) -> None:
-        """Run the links that the rules declare, until cancelled. This node's name must begin with `link-`. Enter it with `async with`.
+        """Run the links that the rules declare, until cancelled.
 
-        Of several such nodes one runs them, and the others stand by. Cancelling it or killing the process loses nothing. It waits
-        for the relay, the other sites, the broker and the voters; `meshfold link ls` says what it waits for. It writes to the
-        disk in the event loop, so give it a process of its own. `MESHFOLD_RELAY_*` name the login at the relay.
+        This node's name must begin with `link-`. Enter it with `async with`.
+
+        Of several such nodes one runs them, and the others stand by. Cancelling it or killing the process
+        loses nothing. It waits for the relay, the other sites, the broker and the voters; `meshfold link ls`
+        says what it waits for. It writes to the disk in the event loop, so give it a process of its own.
+        `MESHFOLD_RELAY_*` name the login at the relay.
 
         :raises ConfigError: if the node has another name, or these variables are invalid
         """
@@ -415,27 +443,32 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         correlation: str | None = None,
         parents: Iterable[Event[Any] | str] = (),
     ) -> Reply[WriteAnswer[T]]:
-        """Ask the node that shares the request route `r` to write `value`, and return the outcome. For a question, use `call`.
+        """Ask the node that shares the request route `r` to write `value`, and return the outcome.
 
-        The value is sealed to the owner, which checks the grant, its budget and the fence, and publishes the value on its request
-        route, at most once. Requests of this node for one route are accepted in the order of the calls. The owner runs its
-        device in a thread, or in its event loop while the device answers within half a millisecond.
+        For a question, use `call`.
 
-        :param timeout: the time in all; the owner waits four fifths of it for the device. It does not take the request
-            afterwards, also if the clocks differ
+        The value is sealed to the owner, which checks the grant, its budget and the fence, and publishes the
+        value on its request route, at most once. Requests of this node for one route are accepted in the
+        order of the calls. The owner runs its device in a thread, or in its event loop while the device
+        answers within half a millisecond.
+
+        :param timeout: the time in all; the owner waits four fifths of it for the device.
+            It does not take the request afterwards, also if the clocks differ
         :param node: the owner's name, if several nodes share the route
         :param token: the token of a leadership, if the route is shared with a fence
         :param key: partition key of the event, as `time`, `correlation` and `parents`
         :raises GrantDenied: if this node holds no grant with WRITE_REQUEST on the route
-        :raises TransportTimeout: if nobody shares the route; or if no answer came, and it is unknown whether the value was written
+        :raises TransportTimeout: if nobody shares the route;
+            or if no answer came, and it is unknown whether the value was written
         :raises EncodeError, SchemaMismatch: if the value does not fit the schema, here or at the owner
         :raises TooLarge: if the value is larger than 512 KiB
         :raises Fenced: if there was a newer leader
         :raises WouldBlock: if the owner has no credit for the event; nothing was written
-        :raises FrameRejected: with reason `limit` beyond the grant's budget, `fence` for a token that this node did not win; or if
-            the answer is not authentic
+        :raises FrameRejected: with reason `limit` beyond the grant's budget, `fence` for a token that this
+            node did not win; or if the answer is not authentic
         :raises ConfigError: if several nodes share the route and `node` is not given
-        :raises WiringError: if `r` is not a request route, has no fence for the token, or `time` exceeds 64 bits
+        :raises WiringError: if `r` is not a request route, has no fence for the token,
+            or `time` exceeds 64 bits
         """
         timeout = to_seconds(timeout, "timeout")
         client = self._running().clients.writes
@@ -455,12 +488,16 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
 
     @property
     def control_log(self) -> NodeLog:
-        """The control log of the mesh: small, linearizable and durable. Use it for settings and coordination, not for data."""
+        """The control log of the mesh: small, linearizable and durable.
+
+        Use it for settings and coordination, not for data.
+        """
         session = self._running
         return NodeLog(lambda: session().voter_client, lambda: session().voter.log_status(), self._reply)
 
     def election(self, name: str) -> Election:
-        """An election of the mesh: any node may be a candidate, one leads at a time, and each leader gets a fencing token.
+        """An election of the mesh: any node may be a candidate, one leads at a time,
+        and each leader gets a fencing token.
 
         :param name: `a-z 0-9 . _ / -`, at most 128 characters
         :raises WiringError: if the name is invalid
@@ -497,9 +534,12 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         timeout: Duration | None = None,
         **fields: str | int | None,
     ) -> Reply[Any]:
-        """Send a request to one node, and return its answer. The calls are declared in `meshfold_mesh.protocol`.
+        """Send a request to one node, and return its answer.
 
-        A name may stand for call and request: `status`, which returns a `Report`, or a command of `Graph.query` with its fields.
+        The calls are declared in `meshfold_mesh.protocol`.
+
+        A name may stand for call and request: `status`, which returns a `Report`, or a command of
+        `Graph.query` with its fields.
 
         :param node: its name; without it the voters answer their calls, and this node answers the others
         :param timeout: the time for each node that is asked; default: that of the call
@@ -519,7 +559,9 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
     def query_all(
         self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: Duration | None = None
     ) -> Reply[Answers[AnswerT]]:
-        """Send a request to all living members and every voter. A node that fails or does not answer is listed as `silent`.
+        """Send a request to all living members and every voter.
+
+        A node that fails or does not answer is listed as `silent`.
 
         :param timeout: the time for each node; default: that of the call
         """
@@ -556,7 +598,8 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
     def why(self, event_id: str) -> Reply[Cause]:
         """The causes of an event on all nodes and linked sites, as a tree.
 
-        If `known` is false, no node that answered remembers the event, and `silent` has the nodes that did not answer.
+        If `known` is false, no node that answered remembers the event,
+        and `silent` has the nodes that did not answer.
 
         :raises WiringError: if `event_id` is not an event id
         """
@@ -572,7 +615,8 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
     ) -> Reply[FoundLineage]:
         """The newest events that fit all that is given, each with its causes as `why` has them.
 
-        All nodes search what they retain, on the routes that this node may read. `silent` has those that did not answer.
+        All nodes search what they retain, on the routes that this node may read.
+        `silent` has those that did not answer.
 
         :param trace: a trace id, as 16 bytes or 32 hex digits
         :param limit: 1 to 256
@@ -585,7 +629,8 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         return self._reply(MeshSearch(self.inspector).lineage(wanted, limit))
 
     def effects(self, event_id: str) -> Reply[Effect]:
-        """What an event has caused on the nodes of this site, as a tree of at most 256 events that they still retain.
+        """What an event has caused on the nodes of this site,
+        as a tree of at most 256 events that they still retain.
 
         :raises WiringError: if `event_id` is not an event id
         """
@@ -594,7 +639,8 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         return self._reply(MeshSearch(self.inspector).effects(event_id))
 
     def audit_flow(self, *, values: bool = False) -> Reply[FlowAudit]:
-        """The accounting of every route at every other node that reads it: `offered = delivered + dropped + pending`.
+        """The accounting of every route at every other node that reads it:
+        `offered = delivered + dropped + pending`.
 
         :param values: add the latest value of each route that this node may open, as a short text in `latest`
         """

@@ -1,4 +1,7 @@
-"""`NodeEnds`: decides how a finished pipeline of `Node.pipe` runs. It may be used before the node is entered."""
+"""`NodeEnds`: decides how a finished pipeline of `Node.pipe` runs.
+
+It may be used before the node is entered.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ class NodeEnds(NamedTuple):
     is_replica: bool
 
     def publish(self, pipeline: FinishedPipeline, options: ConsumerArguments) -> Consumer:
-        """Run a pipeline that ends with `into`, `materialize` or `install`. Raises as `Node.pipe` describes."""
+        """Run a pipeline that ends with `into`, `materialize` or `install`.
+
+        Raises as `Node.pipe` describes.
+        """
         if any(route.has_history for route in pipeline.inputs):
             return self._consume(pipeline, options)
         if given := [name for name, value in options.items() if value not in (None, False)]:
@@ -55,8 +61,10 @@ class NodeEnds(NamedTuple):
 
         if not pipeline.outputs or is_private(pipeline.outputs[0]):
             raise WiringError(
-                f"{pipeline.label} has a durable input, but no output in the mesh, so a restart would lose its results",
-                fix="end it with a route of the mesh, or put it into one `@node.pipeline` with the stages that follow",
+                f"{pipeline.label} has a durable input, but no output in the mesh,"
+                " so a restart would lose its results",
+                fix="end it with a route of the mesh, or put it into one `@node.pipeline` with the stages"
+                " that follow",
                 item=pipeline.label,
             )
         name = pipeline.name or default_name(pipeline.outputs[0].text)
@@ -84,12 +92,14 @@ class NodeEnds(NamedTuple):
         if not is_stream:
             raise WiringError(
                 f"{stored[0].text} is durable, but `observe` has no offset, no retries and no dead letters",
-                fix="end the pipeline with .into(route) and handle that route with `node.on`, or use .stream()",
+                fix="end the pipeline with .into(route) and handle that route with `node.on`,"
+                " or use .stream()",
                 item="observe",
             )
         if pipeline.outputs:
             raise WiringError(
-                f"a stream reads {stored[0].text} from its beginning, so each run would publish on {pipeline.outputs[0].text} again",
+                f"a stream reads {stored[0].text} from its beginning,"
+                f" so each run would publish on {pipeline.outputs[0].text} again",
                 fix="end the pipeline with .into(route), and stream that route",
                 item=pipeline.outputs[0].text,
             )

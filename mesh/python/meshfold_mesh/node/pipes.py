@@ -1,4 +1,5 @@
-"""`Pipes`: runs the pipelines of `Node.pipe` and `Node.pipeline`, reads their inputs and shares their outputs.
+"""`Pipes`: runs the pipelines of `Node.pipe` and `Node.pipeline`,
+reads their inputs and shares their outputs.
 
 | a pipeline with | runs |
 |---|---|
@@ -50,7 +51,10 @@ def is_private(route: Route[Any]) -> bool:
 
 
 def withhold_retained(share: Bridge) -> None:
-    """Give new readers of a live route no earlier event. An actor that restarts would process it a second time."""
+    """Give new readers of a live route no earlier event.
+
+    An actor that restarts would process it a second time.
+    """
     if isinstance(share, OutgoingBridge):
         share.withhold_retained()
 
@@ -99,7 +103,8 @@ class Pipes:
             return False
         if private:
             raise WiringError(
-                f"each replica has its own {private[0].text}, and would publish every result on {pipeline.outputs[0].text}",
+                f"each replica has its own {private[0].text}, and would publish every result on"
+                f" {pipeline.outputs[0].text}",
                 fix="make it one pipeline whose inputs are routes of the mesh",
                 item=private[0].text,
             )
@@ -142,7 +147,9 @@ class Pipes:
         return LivePipeline(self._me.name, self._scope, pipeline.label, operator)
 
     def _connect(self, inputs: Sequence[Route[Any]], outputs: Sequence[Route[Any]]) -> None:
-        """Share outputs now, and read inputs in the next turn of the event loop, so that all pipelines get the first event."""
+        """Share outputs now, and read inputs in the next turn of the event loop,
+        so that all pipelines get the first event.
+        """
         remote = [route for route in inputs if not is_private(route) and route.address not in self._written]
         for route in remote:
             self._trust.require(Action.META_READ, route)
@@ -158,7 +165,10 @@ class Pipes:
             self._read(route)
 
     def replay(self, pipeline: FinishedPipeline, graph: Graph, operator: Operator) -> None:
-        """Feed a graph that has only this pipeline, until it is closed. Raises as `Pipeline.stream` of `Node.pipe`."""
+        """Feed a graph that has only this pipeline, until it is closed.
+
+        Raises as `Pipeline.stream` of `Node.pipe`.
+        """
         from meshfold_mesh.consumers.pipelines.read_time import is_read_time
 
         inputs = [route for route in dict.fromkeys(pipeline.inputs) if not is_read_time(route)]

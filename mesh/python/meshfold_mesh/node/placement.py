@@ -1,4 +1,6 @@
-"""`NodePlacement`: runs the part of a network that belongs to one node, and connects it to the other nodes."""
+"""`NodePlacement`: runs the part of a network that belongs to one node,
+and connects it to the other nodes.
+"""
 
 from __future__ import annotations
 
@@ -32,20 +34,25 @@ WINDOW_EVENTS: Final = 4096
 
 
 class NodePlacement:
-    """Places a network on a node: `Network(graph, name, placement=NodePlacement(node))`. Use one for each network.
+    """Places a network on a node: `Network(graph, name, placement=NodePlacement(node))`.
 
-    The node runs the actors that were added with its name as `on`, and those without `on`. The graph decides the rest:
+    Use one for each network.
 
-    - **In the function of `Node.pipeline`**, the network is part of that consumer. Its connections between nodes are durable routes,
-      which deliver each event once. Lossy connections are live.
-    - **In `node.graph`**, all connections are live, nothing is saved, and the network can be edited while it runs. Starting,
-      editing and stopping wait for the node, so in its event loop use `asyncio.to_thread`.
+    The node runs the actors that were added with its name as `on`, and those without `on`.
+    The graph decides the rest:
 
-    Without the grants to publish and read these routes, `Node.pipeline` or `Network.start` raises `GrantDenied`.
+    - **In the function of `Node.pipeline`**, the network is part of that consumer. Its connections between
+      nodes are durable routes, which deliver each event once. Lossy connections are live.
+    - **In `node.graph`**, all connections are live, nothing is saved, and the network can be edited while it
+      runs. Starting, editing and stopping wait for the node, so in its event loop use `asyncio.to_thread`.
 
-    :param capacity: in a consumer, an output waits while a reader lacks so many of its events, or 64 frames of byte streams.
-        Connections with `durable=True` do not wait for their reader. None: 4,096
-    :param keep: in a consumer, the retention of the routes of its outputs, with `keep_bytes`, as for `route`. None: seven days
+    Without the grants to publish and read these routes,
+    `Node.pipeline` or `Network.start` raises `GrantDenied`.
+
+    :param capacity: in a consumer, an output waits while a reader lacks so many of its events, or 64 frames
+        of byte streams. Connections with `durable=True` do not wait for their reader. None: 4,096
+    :param keep: in a consumer, the retention of the routes of its outputs, with `keep_bytes`,
+        as for `route`. None: seven days
     :raises WiringError: for a capacity below 1
     """
 
@@ -167,7 +174,10 @@ class NodePlacement:
         return self._node.share(r, flow=flow)
 
     def _close(self, now: Callable[[Route[Any], bool], bool]) -> None:
-        """Close some of the bridges that are no longer wanted. A node that has stopped has closed them itself."""
+        """Close some of the bridges that are no longer wanted.
+
+        A node that has stopped has closed them itself.
+        """
         if self._connected():
             self._require_outside()
         gone = [

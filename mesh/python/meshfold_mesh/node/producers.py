@@ -1,4 +1,6 @@
-"""`Producers`: finds the causes of an event, by asking their producers, in this mesh or through the links to other sites."""
+"""`Producers`: finds the causes of an event, by asking their producers,
+in this mesh or through the links to other sites.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +60,8 @@ class Producers:
         )
 
     async def _ask_producer(self, producer: bytes, event: str, depth: int) -> Cause | None:
-        """Return the part of the tree that a producer of this mesh has, or None if it does not run or knows nothing.
+        """Return the part of the tree that a producer of this mesh has,
+        or None if it does not run or knows nothing.
 
         :raises MeshfoldError: if it does not answer
         """
@@ -91,7 +94,9 @@ class Producers:
         return answer if answer.known or answer.route else None
 
     async def complete(self, tree: Cause, depth: int = DEPTH_MAX) -> Cause:
-        """Return a tree with what other sites know of its unknown events. Only the node that began a query waits for them.
+        """Return a tree with what other sites know of its unknown events.
+
+        Only the node that began a query waits for them.
 
         Also mark the events whose producer is silent.
         """

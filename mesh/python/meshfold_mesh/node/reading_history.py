@@ -56,15 +56,19 @@ class ReadsHistory(Declares):
         limit: int = EVENTS_MAX,
         timeout: Duration = "2m",
     ) -> Reply[History[T]]:
-        """Return the stored events of a durable route whose own times are from `since` up to `until`, which is not included.
+        """Return the stored events of a durable route whose own times are from `since` up to `until`,
+        which is not included.
 
-        It ends with what is stored at the call. Events that a producer has stored late are found, because all that is stored is
-        read. They do not enter the graph. What is missing is in `gaps` of the result, and is logged as a warning.
+        It ends with what is stored at the call. Events that a producer has stored late are found, because all
+        that is stored is read. They do not enter the graph. What is missing is in `gaps` of the result, and
+        is logged as a warning.
 
         :param limit: the most events to hold in memory. `export` has no limit
         :param timeout: how long to wait for the next part
-        :raises WiringError: if the route is not stored or keeps only its latest values, or `until` is before `since`
-        :raises GrantDenied: without the right to read it, or if all its events of this time are from before that right
+        :raises WiringError: if the route is not stored or keeps only its latest values,
+            or `until` is before `since`
+        :raises GrantDenied: without the right to read it,
+            or if all its events of this time are from before that right
         :raises SchemaMismatch, DecodeError: if none of its events of this time fits the schema
         :raises TooLarge: if there are more than `limit`
         :raises TransportTimeout, NoQuorum: if the broker or the voters do not answer
@@ -106,7 +110,8 @@ class ReadsHistory(Declares):
 
         The result has the number of `events`, and the `gaps`. After an error there is no new file.
 
-        :param progress: is called often, with the number of events so far and the share of the store that is read, from 0 to 1
+        :param progress: is called often, with the number of events so far and the share of the store that is
+            read, from 0 to 1
         :raises MeshfoldError: as `history` and `History.save`
         """
         span = _span_of(since, until)

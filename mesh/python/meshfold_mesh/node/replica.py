@@ -1,7 +1,8 @@
 """`ReplicaProcess`: what a node does beyond the usual if it is one of several processes under one name.
 
-It `prepare`s its folder before the node starts. While the node runs, one of the replicas also runs the handlers (`shared_handlers.py`),
-and one **visits** the replicas that are gone: it starts each as a node for a moment, until its outbox is sent.
+It `prepare`s its folder before the node starts. While the node runs, one of the replicas also runs the
+handlers (`shared_handlers.py`), and one **visits** the replicas that are gone: it starts each as a node for a
+moment, until its outbox is sent.
 
 Invariant: a folder is used by one process at a time, because every node locks its folder while it runs.
 """
@@ -139,7 +140,10 @@ class ReplicaProcess:
         self._member_is_unvisited = False
 
     async def _visit(self, name: str, context: Context, on_sent: Callable[[], Any]) -> None:
-        """A long backlog takes several visits. Between them, a process that has claimed the folder can start."""
+        """A long backlog takes several visits.
+
+        Between them, a process that has claimed the folder can start.
+        """
         async with self._run_node(name, context, stays=False) as (session, _):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(VISIT_S):

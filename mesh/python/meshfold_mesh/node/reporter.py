@@ -58,8 +58,8 @@ if TYPE_CHECKING:
 
 __all__ = ("Reporter",)
 
-#: From this number of rows on, their sums are used again, for a second for each of that many rows. Otherwise a console that
-#: asks every few seconds would take most of the node's time.
+#: From this number of rows on, their sums are used again, for a second for each of that many rows.
+#: Otherwise a console that asks every few seconds would take most of the node's time.
 MANY_ROWS: Final = 1000
 #: Tasks in a report for another member.
 TASKS_MAX: Final = 256
@@ -116,7 +116,10 @@ class Reporter:
         self._links = section
 
     async def own(self, sections: tuple[str, ...]) -> Report:
-        """Return the whole report with some sections of rows, for this process. It does not wait for other nodes."""
+        """Return the whole report with some sections of rows, for this process.
+
+        It does not wait for other nodes.
+        """
         identity = self._me.identity
         rows = await self._tables.whole(GrantedSight(self._me, self._trust, identity), AskRows(sections))
         report = await self.report(identity, AskReport(elections=False, members=True))

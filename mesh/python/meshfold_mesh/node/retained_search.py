@@ -20,7 +20,8 @@ from meshfold_security import Identity
 
 __all__ = ("answer_event_search",)
 
-#: Of the parents of an event among those that were asked for, and of the name of its operator. So an answer fits a message.
+#: Of the parents of an event among those that were asked for, and of the name of its operator.
+#: So an answer fits a message.
 PARENTS_MAX: Final = 8
 OPERATOR_CHARS_MAX: Final = 200
 

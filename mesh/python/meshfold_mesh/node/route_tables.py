@@ -1,4 +1,6 @@
-"""`RouteTables`: makes the rows of a node's routes, in pages for an asker, or all of them for the totals of its report."""
+"""`RouteTables`: makes the rows of a node's routes, in pages for an asker,
+or all of them for the totals of its report.
+"""
 
 from __future__ import annotations
 
@@ -116,7 +118,10 @@ class RouteTables:
 
 
 class _Tables:
-    """What one request is answered from, by the names of the routes. Each table is made when a section needs it."""
+    """What one request is answered from, by the names of the routes.
+
+    Each table is made when a section needs it.
+    """
 
     def __init__(
         self,
@@ -327,7 +332,9 @@ def _grouped(pairs: Iterable[tuple[K, T]]) -> dict[K, list[T]]:
 
 
 def _with_producers(directory: Directory, rows: list[FlowRow]) -> list[FlowRow]:
-    """Complete the rows of one reader with what only the node knows: the names of their producers, and whether these run."""
+    """Complete the rows of one reader with what only the node knows:
+    the names of their producers, and whether these run.
+    """
     newest = {(row.route, row.producer): row for row in rows}
     return [_with_producer(directory, row, newest=newest[row.route, row.producer] is row) for row in rows]
 

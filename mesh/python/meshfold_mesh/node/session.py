@@ -1,8 +1,8 @@
 """`Session`: the parts of a node between connect and close. It creates them, and orders their start and end.
 
-Start: restore the state on disk, connect, open the control log of a voter, answer queries, get keys, send heartbeats. A node
-that has joined once does not wait for what needs the mesh (`arrival.py`).
-End: flush the bridges, send a last heartbeat, drain the transport, save the state, close the control log.
+Start: restore the state on disk, connect, open the control log of a voter, answer queries, get keys, send
+heartbeats. A node that has joined once does not wait for what needs the mesh (`arrival.py`). End: flush the
+bridges, send a last heartbeat, drain the transport, save the state, close the control log.
 """
 
 from __future__ import annotations
@@ -183,7 +183,8 @@ class Session:
         )
         clock_check = ClockCheck(me, trust, requester, responder)
         self.voter = self._create_voter_role(clock_check)
-        # The live parts end in reverse order, so the bridges are flushed when the others have delivered what they still had.
+        # The live parts end in reverse order, so the bridges are flushed when the others have delivered what
+        # they still had.
         bridge_scope = stages.live.child("bridges")
         stages.live.defer(partial(_close_bridges, bridge_scope))
         self.presence = self._create_presence(clock_check)
@@ -419,7 +420,10 @@ class Session:
         return calls
 
     def shared(self, route: Route[Any]) -> Bridge | None:
-        """Return the open bridge that shares a route. For a route that is declared as durable, only one that stores it."""
+        """Return the open bridge that shares a route.
+
+        For a route that is declared as durable, only one that stores it.
+        """
         live = None if route.is_durable else self.bridges.outgoing.get(route.address)
         return self.store.shared(route.address) or (None if live is None or live.state == "closed" else live)
 
@@ -511,8 +515,8 @@ class Session:
     async def start(self, wait_s: float | None, *, needs_keys: bool, is_command: bool) -> None:
         """Connect and take part, or start alone. After an error, `close` ends what was started.
 
-        :param wait_s: seconds that a node which cannot start alone waits for a server that cannot be reached. None: a voter waits
-            until it can, others do not wait.
+        :param wait_s: seconds that a node which cannot start alone waits for a server that cannot be reached.
+            None: a voter waits until it can, others do not wait.
         :param needs_keys: False for a node that only sends queries; it also starts if no voter answers
         :param is_command: whether the node is of no use without its mesh
         :raises TransportClosed: if the broker cannot be reached
@@ -541,7 +545,10 @@ class Session:
             self.store.resume()
 
     def _can_start_alone(self) -> bool:
-        """Whether this node has joined its mesh, or has run in it. A voter is a part of what the others wait for."""
+        """Whether this node has joined its mesh, or has run in it.
+
+        A voter is a part of what the others wait for.
+        """
         me = self.me
         has_joined = bool(me.context.member or self.trust.policy.record.signatures)
         return has_joined and me.identity.tag not in self.trust.known_voters.replicas
@@ -585,7 +592,10 @@ class Session:
         self.presence.hints.look_soon()
 
     def _is_persistent(self) -> bool:
-        """Whether this node keeps state on disk. The operator may run many times at once; only one of them does."""
+        """Whether this node keeps state on disk.
+
+        The operator may run many times at once; only one of them does.
+        """
         me = self.me
         if me.quiet or me.identity.name != OPERATOR:
             return not me.quiet

@@ -1,7 +1,9 @@
-"""`SharedHandlers`: runs the handlers of a member, and its pipelines that publish, in one of its replicas at a time.
+"""`SharedHandlers`: runs the handlers of a member, and its pipelines that publish,
+in one of its replicas at a time.
 
-The replica that gets the lock also runs the member itself as a node, and gives it the handlers. So positions and dead letters stay in
-the member's folder and under its name, whichever process has them, and also if the member runs without replicas.
+The replica that gets the lock also runs the member itself as a node, and gives it the handlers. So positions
+and dead letters stay in the member's folder and under its name, whichever process has them, and also if the
+member runs without replicas.
 """
 
 from __future__ import annotations
@@ -55,7 +57,11 @@ class NodeBeside(NamedTuple):
 
 
 class _Finishing:
-    """Calls a handler. Waits for its result, and until what it has published is on the disk of its replica, or with failover at the broker."""
+    """Calls a handler.
+
+    Waits for its result, and until what it has published is on the disk of its replica,
+    or with failover at the broker.
+    """
 
     def __init__(
         self, function: Callable[[Any], object], store: LazyStore, argument: object, *, failover: bool
@@ -77,7 +83,10 @@ class _Finishing:
 
 
 class _SharedConsumer(Supervised, Consumer):
-    """A handler or a pipeline as one replica has it. It is ready immediately while another replica runs the handlers."""
+    """A handler or a pipeline as one replica has it.
+
+    It is ready immediately while another replica runs the handlers.
+    """
 
     def __init__(self, scope: Scope, what: str, start: Callable[[NodeBeside], Consumer]) -> None:
         super().__init__(scope, what)

@@ -17,12 +17,17 @@ PAYLOAD_BYTES_MAX: Final = 16 * 1024
 
 
 def short_value(value: Any) -> str:
-    """Return a value as text: numbers with four digits, objects as `name value, name value`, the first items of lists."""
+    """Return a value as text: numbers with four digits, objects as `name value, name value`,
+    the first items of lists.
+    """
     return _text(value)[:CHARS_MAX]
 
 
 def short_event(event: Event[Any] | None) -> str:
-    """Return the value of an event as text, or its size if it is large. Empty without an event, or if its payload is not here."""
+    """Return the value of an event as text, or its size if it is large.
+
+    Empty without an event, or if its payload is not here.
+    """
     if event is None:
         return ""
     size_bytes = event.payload_size

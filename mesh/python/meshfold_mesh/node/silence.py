@@ -1,7 +1,8 @@
-"""`silent_for` in the pipelines of a node: a node that is away, cut off or behind must not take that for the silence of others.
+"""`silent_for` in the pipelines of a node: a node that is away,
+cut off or behind must not take that for the silence of others.
 
-On durable inputs, each value sets a timer for its key, counted from its arrival. The timers follow a watermark: the read time
-(`consumers/pipelines/read_time.py`).
+On durable inputs, each value sets a timer for its key, counted from its arrival.
+The timers follow a watermark: the read time (`consumers/pipelines/read_time.py`).
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ class NodePipeline(Pipeline[T, Consumer]):
             return super().silent_for(duration)
         read_time = read_time_route(stored)
         timers = _Timers(partial(_hold, positive_ns(duration, "silent_for")), None, _report, None)
-        # The first stage makes a pair of each value, which tells it from the read times that enter at the second.
+        # The first stage makes a pair of each value,
+        # which tells it from the read times that enter at the second.
         return self.stage(
             Stage("with_key"),
             Stage("with_key", ports=(Port(0, read_time),)),

@@ -26,7 +26,10 @@ SUITE: Final = "AES-256-GCM"
 def span_attributes(
     context: Context, directory: Directory, book: GrantBook, subjects: Subjects, bridges: Bridges
 ) -> SpanAttributes:
-    """Return the functions that give the attributes. They run in the thread that exports spans, and change nothing."""
+    """Return the functions that give the attributes.
+
+    They run in the thread that exports spans, and change nothing.
+    """
     broker = urlsplit(context.url.partition(",")[0])
 
     @lru_cache(ROUTES_CACHED)

@@ -1,8 +1,9 @@
-"""The nodes with which this one exchanges heartbeats: owners of what it reads or writes, and users of what it owns.
+"""The nodes with which this one exchanges heartbeats:
+owners of what it reads or writes, and users of what it owns.
 
-The voters receive the heartbeats of all nodes, and introduce contacts to each other (`Discovery`). After that two contacts stay
-in touch by themselves. Each gets only the counters and grants that concern it, so traffic grows with the use of routes, and not
-with the number of nodes.
+The voters receive the heartbeats of all nodes, and introduce contacts to each other (`Discovery`). After that
+two contacts stay in touch by themselves. Each gets only the counters and grants that concern it, so traffic
+grows with the use of routes, and not with the number of nodes.
 """
 
 from __future__ import annotations
@@ -150,7 +151,10 @@ class Contacts:
         )
 
     def _forget(self, tag: bytes) -> None:
-        """Drop the heartbeat of a former contact. If it is silent or retired, nobody will tell how far it got."""
+        """Drop the heartbeat of a former contact.
+
+        If it is silent or retired, nobody will tell how far it got.
+        """
         directory = self._trust.directory
         identity = directory.lookup(tag)
         incarnation = directory.incarnation(tag)
@@ -187,7 +191,10 @@ class Contacts:
                 yield tag, sorted(use for use in uses if use.form)
 
     def follow(self, uses: list[RouteUse], heartbeat: Heartbeat) -> Heartbeat:
-        """Note that a node uses our routes without sending heartbeats. Return the part of ours that concerns it."""
+        """Note that a node uses our routes without sending heartbeats.
+
+        Return the part of ours that concerns it.
+        """
         uses = list(uses_among(uses, self._bridges.outgoing))
         for use in uses:
             if use.form == "m":

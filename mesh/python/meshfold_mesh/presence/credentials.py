@@ -1,7 +1,7 @@
 """Keeps the credentials of a node current: grants, identity and login, and with them its keys and the policy.
 
-The node asks the voters at its start, every ten minutes, when keys are missing, and when a voter says that its grants changed. A node
-without any grant asks more often, and takes part as soon as it gets one.
+The node asks the voters at its start, every ten minutes, when keys are missing, and when a voter says that
+its grants changed. A node without any grant asks more often, and takes part as soon as it gets one.
 """
 
 from __future__ import annotations
@@ -58,8 +58,8 @@ __all__ = ("Credentials",)
 #: Seconds that a starting node waits for a voter, and that a command does.
 KEYS_WAIT_S: Final = 60.0
 COMMAND_WAIT_S: Final = 20.0
-#: Timeout of one query, in seconds. For a single voter it doubles up to the maximum: a busy voter would otherwise spend its time
-#: on queries that were given up.
+#: Timeout of one query, in seconds. For a single voter it doubles up to the maximum:
+#: a busy voter would otherwise spend its time on queries that were given up.
 KEYS_ASK_S: Final = KEYS.timeout_s
 KEYS_ASK_S_MAX: Final = 16.0
 #: The same for a refresh. All nodes refresh at once when the voters change.
@@ -68,7 +68,8 @@ REFRESH_ASK_S: Final = 2.5
 FIRST_PAUSE_S: Final = 0.1
 #: Seconds that one of several voters waits for a majority.
 VOTERS_WAIT_S: Final = 300.0
-#: Seconds after which a starting node that no voter answers goes on with its saved keys, if the grace period allows that.
+#: Seconds after which a starting node that no voter answers goes on with its saved keys,
+#: if the grace period allows that.
 RESUME_S: Final = 3.0
 #: Seconds before the first repetition of a refresh that no voter answered. The pause doubles up to `RETRY_S`.
 AGAIN_S: Final = 0.5
@@ -78,7 +79,8 @@ REFRESH_S: Final = 600.0
 RETRY_S: Final = 30.0
 #: The same for a node without any grant.
 GRANTLESS_S: Final = 5.0
-#: If the server refuses the login, the node asks for a new one at once, and then after pauses that double up to the maximum.
+#: If the server refuses the login, the node asks for a new one at once,
+#: and then after pauses that double up to the maximum.
 REFUSED_S_MIN: Final = 0.5
 REFUSED_S_MAX: Final = 30.0
 #: Renewals of identities that wait for a full disk. Beyond that the oldest is dropped.
@@ -121,7 +123,8 @@ class Credentials:
         #: pause before the next login, if the server refused the last one
         self._refused_s = 0.0
         self._started = False
-        #: the pause before the next attempt, while no voter answers or credentials of a former issuer are in use; else 0
+        #: the pause before the next attempt, while no voter answers or credentials of a former issuer are
+        #: in use; else 0
         self._again_s = 0.0
         self._logging_in = asyncio.Lock()
         #: what is in use and not on disk yet: hashes of grants, and the functions that save identities
@@ -258,10 +261,12 @@ class Credentials:
         return structs.replace(request, possession=Possession(challenge, proof, incarnation))
 
     async def _install(self, answer: MemberKeys) -> bool:
-        """Apply a voter's answer: keys, policy, grants, issuers, login. Return whether the login has new rights.
+        """Apply a voter's answer: keys, policy, grants, issuers, login.
 
-        Everything is applied before anything is awaited, so that a revocation that arrives meanwhile finds the new grants. Then
-        it is saved.
+        Return whether the login has new rights.
+
+        Everything is applied before anything is awaited, so that a revocation that arrives meanwhile finds
+        the new grants. Then it is saved.
         """
         me = self._me
         trust = self._trust
@@ -305,7 +310,8 @@ class Credentials:
     def _drop_expired(self, *, confirmed: Collection[bytes]) -> None:
         """Stop using and showing the grants that have expired. The next save removes their files.
 
-        :param confirmed: records of the grants that a voter still accepts. They stay, because our clock may be ahead
+        :param confirmed: records of the grants that a voter still accepts.
+            They stay, because our clock may be ahead
         """
         me = self._me
         now_ms = me.clock.now_ms()
@@ -343,7 +349,8 @@ class Credentials:
             changed |= await asyncio.to_thread(save_logins, answer.login, answer.narrow, grace_ms // 1000)
             self._problems.clear("login")
         except FrameRejected as error:
-            # The clock of the voter that signed it may be wrong. The rest of the answer is used, and the old login.
+            # The clock of the voter that signed it may be wrong.
+            # The rest of the answer is used, and the old login.
             self._incomplete = True
             self._problems.report("login", f"the login that a voter sent was not taken: {error}")
         # Only now, so that a crash leaves a grant or the one that replaces it.
@@ -415,7 +422,8 @@ class Credentials:
             if isinstance(error, TRANSIENT):
                 self._again_s = again_s
             if isinstance(error, GrantRevoked):
-                # A node without grants cannot open the policy that revokes them, so it applies the revocation itself.
+                # A node without grants cannot open the policy that revokes them,
+                # so it applies the revocation itself.
                 policy = self._trust.book.policy
                 revoked = policy.revoked | frozenset(me.grants)
                 self._trust.book.set_policy(replace(policy, revoked=revoked))
@@ -423,7 +431,8 @@ class Credentials:
                 me.grants.clear()
                 self._keyring.forget_past()
             elif type(error) is GrantDenied:
-                # No grant is left, and none will be renewed. So the node asks as often as one that never had any.
+                # No grant is left, and none will be renewed.
+                # So the node asks as often as one that never had any.
                 self._drop_expired(confirmed=())
             # For a node without a grant this error is the normal answer.
             self._incomplete = True
@@ -451,7 +460,10 @@ class Credentials:
             self._takes_part = True
 
     def _on_policy(self, record: PolicyRecord) -> None:
-        """Drop our grants that a newer policy revokes. Refresh if it has other voters or another grace period."""
+        """Drop our grants that a newer policy revokes.
+
+        Refresh if it has other voters or another grace period.
+        """
         me = self._me
         if self._started and self._terms != (record.voters, record.grace_ms):
             self.refresh_soon()

@@ -98,7 +98,10 @@ class Discovery:
                 waiting.set_result(None)
 
     def seek(self) -> None:
-        """Ask the voters soon, because this node uses or owns one more route. Call it in the node's event loop."""
+        """Ask the voters soon, because this node uses or owns one more route.
+
+        Call it in the node's event loop.
+        """
         self._wake.set()
 
     def seek_owner(self, address: Address) -> None:
@@ -174,7 +177,10 @@ class Discovery:
     async def _ask_any(
         self, call: Call[RequestT, _View], request: RequestT, timeout_s: float | None = None
     ) -> _View:
-        """The answer of the first voter whose clock is right, or else of any. Each voter receives all heartbeats."""
+        """The answer of the first voter whose clock is right, or else of any.
+
+        Each voter receives all heartbeats.
+        """
         answer = None
         for left in reversed(range(len(self._trust.voters))):
             try:
@@ -199,11 +205,16 @@ class Discovery:
         return self._trust.directory.admit(member.identity) if member.identity else None
 
     async def find_task(self, producer: bytes) -> ProducingTask:
-        """Return the task with a producer id, and the node that has run it last. Raises as `VoterClient.ask`."""
+        """Return the task with a producer id, and the node that has run it last.
+
+        Raises as `VoterClient.ask`.
+        """
         return await self._voter_client.ask(CONSUMER_PRODUCER, FindProducer(producer))
 
     async def everyone(self) -> Everyone:
-        """Return the members as the voters know them. If no voter answers, those that this node or its folder knows.
+        """Return the members as the voters know them.
+
+        If no voter answers, those that this node or its folder knows.
 
         :raises GrantDenied: if this node holds no grant
         """

@@ -1,7 +1,7 @@
 """Receives the heartbeats of other nodes, and applies what their senders are entitled to say.
 
-What a sender may say is checked for each whole heartbeat, and again when its grants or the policy change. Of changes, only the
-routes that are new are checked.
+What a sender may say is checked for each whole heartbeat, and again when its grants or the policy change.
+Of changes, only the routes that are new are checked.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ __all__ = ("HeartbeatReceiver",)
 
 #: Reasons for which a frame is refused whose stamp is too far from our clock.
 WRONG_TIME: Final = frozenset(("clock", "age"))
-#: Bytes of heartbeats that are decoded of one node: at once, and again each second. Decoding takes longer than sending a copy. The
-#: counters of 20,000 routes may change twice a second.
+#: Bytes of heartbeats that are decoded of one node: at once, and again each second.
+#: Decoding takes longer than sending a copy. The counters of 20,000 routes may change twice a second.
 READ_BYTES_MAX: Final = 32 * 1024 * 1024
 READ_BYTES_PER_S: Final = 4 * CONTROL_BYTES_MAX
 #: Checking a route of a heartbeat again counts as so many bytes.
@@ -59,7 +59,8 @@ class _Followed:
     stream: HeartbeatReader
     #: bytes of its first message, which has the grants
     size: int
-    #: the sender's standing when it was entitled to all of the heartbeat, and until when that counts; None if it was not
+    #: the sender's standing when it was entitled to all of the heartbeat, and until when that counts;
+    #: None if it was not
     standing: object = None
     until_ms: int = 0
 
@@ -120,7 +121,10 @@ class HeartbeatReceiver:
             self._scope.isolate("subscribing to heartbeats", self.start())
 
     def _subjects(self) -> set[str]:
-        """A voter receives all heartbeats. Other nodes receive those of the voters, those sent to them, and their own."""
+        """A voter receives all heartbeats.
+
+        Other nodes receive those of the voters, those sent to them, and their own.
+        """
         subjects = self._connection.subjects
         own = self._me.identity.tag
         if self._me.quiet:
@@ -130,7 +134,10 @@ class HeartbeatReceiver:
         return {subjects.voter_beats, subjects.node("h", own), subjects.beats_to(own)}
 
     def echo_age_s(self) -> float | None:
-        """Seconds since one of our own heartbeats came back, which proves that our messages arrive. None if none did yet."""
+        """Seconds since one of our own heartbeats came back, which proves that our messages arrive.
+
+        None if none did yet.
+        """
         return None if self._echo_ns is None else (self._me.clock.mono_ns() - self._echo_ns) / 1e9
 
     def _on_message(self, message: Message) -> None:
@@ -186,7 +193,10 @@ class HeartbeatReceiver:
             del self._followed[message.subject]
 
     def _ask_for_whole(self, subject: str) -> None:
-        """Ask the sender on a subject for a whole heartbeat. That needs no signature: it changes nothing but the size."""
+        """Ask the sender on a subject for a whole heartbeat.
+
+        That needs no signature: it changes nothing but the size.
+        """
         subjects = self._connection.subjects
         with contextlib.suppress(TransportClosed):
             to = subjects.beat(self._me.identity.tag, subjects.sender_of_beat(subject))
@@ -267,7 +277,10 @@ class HeartbeatReceiver:
         return sender, opened.header, heartbeat
 
     def apply(self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat) -> bool:
-        """Check and apply the heartbeat of another incarnation than ours. Return whether all of it was accepted."""
+        """Check and apply the heartbeat of another incarnation than ours.
+
+        Return whether all of it was accepted.
+        """
         self._trust.add_grants(sender, heartbeat.grants)
         try:
             entitled = self._entitled(sender, heartbeat)
@@ -309,8 +322,8 @@ class HeartbeatReceiver:
     def _entitled(self, sender: Identity, heartbeat: Heartbeat) -> Heartbeat:
         """The heartbeat without what only others may say: the same object if it has nothing of that.
 
-        Only the owner of a route has its counters and schema, only a node that may use a route is its user, and only a voter
-        knows the state of the control log.
+        Only the owner of a route has its counters and schema, only a node that may use a route is its user,
+        and only a voter knows the state of the control log.
 
         :raises FrameRejected: with reason `route` if it names something else than a route
         """

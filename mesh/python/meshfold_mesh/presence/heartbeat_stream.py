@@ -6,8 +6,9 @@
 | changes | counters, routes or uses changed, and every `SIGN_MS` | what changed, signed |
 | pulse | nothing changed | the next link of a hash chain whose anchor was signed last |
 
-A message names at most a page of routes. The others follow at once as changes, and the heartbeat counts when all have arrived.
-A recipient that cannot follow, because it has just started or lost a message, asks for a whole heartbeat.
+A message names at most a page of routes. The others follow at once as changes, and the heartbeat counts when
+all have arrived. A recipient that cannot follow, because it has just started or lost a message, asks for a
+whole heartbeat.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ from meshfold_security.hash_chain import HashChain, steps_between
 
 __all__ = ("NAMES_MAX", "PULSE", "RESYNC", "HeartbeatReader", "HeartbeatWriter")
 
-#: First bytes of a pulse, and of the request for a whole heartbeat. A signed heartbeat begins with a smaller number.
+#: First bytes of a pulse, and of the request for a whole heartbeat.
+#: A signed heartbeat begins with a smaller number.
 PULSE: Final = b"MP\x01"
 RESYNC: Final = b"MR\x01"
 #: Age at which the signature is renewed. Pulses are accepted only while the signed heartbeat would be.
@@ -126,7 +128,10 @@ def _changes(last: Heartbeat, now: Heartbeat, base: bytes) -> Heartbeat:
 
 @dataclass(slots=True)
 class _Collected:
-    """What the messages since the last complete heartbeat have changed. The dicts of None are ordered sets."""
+    """What the messages since the last complete heartbeat have changed.
+
+    The dicts of None are ordered sets.
+    """
 
     routes: dict[str, Tally] = field(default_factory=dict[str, Tally])
     shared: dict[str, None] = field(default_factory=dict[str, None])
@@ -152,7 +157,8 @@ class HeartbeatReader:
     )
 
     def __init__(self, first: Heartbeat, signed_ms: int) -> None:
-        #: the newest complete heartbeat, as if it had been sent in one message. A list that has not changed stays the same object.
+        #: the newest complete heartbeat, as if it had been sent in one message.
+        #: A list that has not changed stays the same object.
         self.heartbeat = structs.replace(first, routes=[], reads=[], gone=[], more=False)
         #: how it differs from the one before; None while messages of the next one are missing
         self.difference: Difference | None = None
@@ -167,7 +173,8 @@ class HeartbeatReader:
     def take_changes(self, changes: Heartbeat, signed_ms: int) -> bool:
         """Apply verified changes. Return False if they follow a message that was lost.
 
-        :raises FrameRejected: with reason `limit` if the heartbeat names too many routes; only a whole one is followed then
+        :raises FrameRejected: with reason `limit` if the heartbeat names too many routes;
+            only a whole one is followed then
         """
         if changes.base != self._anchor:
             return False
@@ -220,7 +227,9 @@ class HeartbeatReader:
         )
 
     def take_pulse(self, pulse: bytes, now_ms: int) -> bool:
-        """Apply a pulse. Return False if it is not a new one of the last signed heartbeat, or that is too old.
+        """Apply a pulse.
+
+        Return False if it is not a new one of the last signed heartbeat, or that is too old.
 
         :param now_ms: the wall clock
         """

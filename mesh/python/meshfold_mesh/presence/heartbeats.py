@@ -1,7 +1,9 @@
-"""Heartbeats: twice a second a node says that it is alive, which grants it holds, and how far each shared route got.
+"""Heartbeats: twice a second a node says that it is alive, which grants it holds,
+and how far each shared route got.
 
-The voters receive whole heartbeats, contacts only what concerns them (`Contacts`). The permissions of the broker let nobody else
-subscribe. They are sealed under a key that all members have, and carry only what has changed (`heartbeat_stream`).
+The voters receive whole heartbeats, contacts only what concerns them (`Contacts`). The permissions of the
+broker let nobody else subscribe. They are sealed under a key that all members have, and carry only what has
+changed (`heartbeat_stream`).
 """
 
 from __future__ import annotations
@@ -39,7 +41,8 @@ __all__ = ("Heartbeats",)
 #: Heartbeats before their time that other nodes can cause: at once, and again each second.
 EARLY_MAX: Final = 16
 EARLY_PER_S: Final = 2
-#: Routes in the whole heartbeats that the recipients on a subject can ask for. Half of what they read, so they still hear us.
+#: Routes in the whole heartbeats that the recipients on a subject can ask for.
+#: Half of what they read, so they still hear us.
 RESYNC_NAMES_MAX: Final = 4 * NAMES_MAX
 RESYNC_NAMES_PER_S: Final = 8192
 DELAYS_MAX: Final = 30
@@ -116,14 +119,20 @@ class Heartbeats:
             self.beat_soon()
 
     def beat_soon(self) -> None:
-        """Send a heartbeat before its time, because a node waits for it. Does nothing if that happened too often."""
+        """Send a heartbeat before its time, because a node waits for it.
+
+        Does nothing if that happened too often.
+        """
         if self._soon is None:
             with contextlib.suppress(FrameRejected):
                 self._early.spend(b"", 1, self._me.clock.mono_ns())
                 self._soon = self._scope.call_soon(self._try_beat)
 
     def resync(self, subject: str) -> None:
-        """Send the next heartbeat on a subject whole, because a recipient cannot follow. Does nothing if that happened too often."""
+        """Send the next heartbeat on a subject whole, because a recipient cannot follow.
+
+        Does nothing if that happened too often.
+        """
         for subjects in [subjects for subjects in self._streams if subject in subjects]:
             with contextlib.suppress(FrameRejected):
                 names = self._streams[subjects].names
@@ -185,7 +194,8 @@ class Heartbeats:
         return introduce(self._me.identity, frame)
 
     async def answer(self, sender: Identity, request: FollowOwner) -> Followed:
-        """Answer `heartbeat`: our last one, as far as it concerns a node that uses our routes and sends none itself.
+        """Answer `heartbeat`: our last one, as far as it concerns a node that uses our routes and
+        sends none itself.
 
         :raises FrameRejected: with reason `route` if it names something else than a route
         """
@@ -201,7 +211,10 @@ class Heartbeats:
                 self._beat(closing=not self.failure)
 
     def _send_failure(self) -> None:
-        """Tell the voters, and nobody else, why this node ends. It has no routes, because they may be the cause."""
+        """Tell the voters, and nobody else, why this node ends.
+
+        It has no routes, because they may be the cause.
+        """
         if not self.failure or not self._connection.transport.connected:
             return
         heartbeat = Heartbeat(

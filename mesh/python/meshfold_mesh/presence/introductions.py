@@ -1,7 +1,7 @@
 """Asks the voters for the contacts of a node, a page of routes at a time.
 
-Each round asks about the routes that are new, about the used ones that have no owner, and about the next page of all routes in
-turn. So a node whose routes stay the same sends one query in a round, however many it has.
+Each round asks about the routes that are new, about the used ones that have no owner, and about the next page
+of all routes in turn. So a node whose routes stay the same sends one query in a round, however many it has.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ __all__ = ("Introductions",)
 
 
 class Introductions:
-    """Keeps `Contacts.introduced` up to date. A name is the address of a shared route, or a use as `FORM ADDRESS`.
+    """Keeps `Contacts.introduced` up to date.
+
+    A name is the address of a shared route, or a use as `FORM ADDRESS`.
 
     :param ask: sends a query to a voter
     """
@@ -65,7 +67,9 @@ class Introductions:
         self._answered.clear()
 
     def unsettled(self) -> bool:
-        """Whether the next round should follow soon: a voter has left out routes, or a used one has no living owner."""
+        """Whether the next round should follow soon:
+        a voter has left out routes, or a used one has no living owner.
+        """
         return self._incomplete or bool(self._without_owner())
 
     def _without_owner(self) -> set[str]:
@@ -85,7 +89,9 @@ class Introductions:
         return [name for name in names if name not in self._answered]
 
     async def run_round(self) -> None:
-        """Ask the voters, and introduce the contacts that they name. If none answers, introduce the saved ones.
+        """Ask the voters, and introduce the contacts that they name.
+
+        If none answers, introduce the saved ones.
 
         :raises MeshfoldError: the error that a voter answered with
         """
@@ -121,7 +127,10 @@ class Introductions:
         return rows
 
     def _introduce(self, asked: list[str], rows: list[Contact]) -> None:
-        """Verify and save contacts. They replace those that were introduced for the names that were asked about."""
+        """Verify and save contacts.
+
+        They replace those that were introduced for the names that were asked about.
+        """
         introduced = self._still_introduced(set(asked))
         identities: dict[bytes, bytes] = {}
         for row in rows:

@@ -1,7 +1,8 @@
 """A node that cannot reach the voters gets new keys through a contact that can.
 
-Otherwise the next key rotation would end the routes between the two. The contact needs no trust: the voters sign the policy, and
-seal the key packet to its recipient. It could pass on an old policy, so a relayed one does not extend the grace period.
+Otherwise the next key rotation would end the routes between the two. The contact needs no trust: the voters
+sign the policy, and seal the key packet to its recipient. It could pass on an old policy, so a relayed one
+does not extend the grace period.
 """
 
 from __future__ import annotations

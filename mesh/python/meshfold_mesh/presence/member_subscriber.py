@@ -1,4 +1,7 @@
-"""This node's copy of the member list. It is fetched whole when it is first needed; after that only changes are sent."""
+"""This node's copy of the member list.
+
+It is fetched whole when it is first needed; after that only changes are sent.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,10 @@ class MemberSubscriber:
         self._following: asyncio.Task[object] | None = None
 
     def subscribe(self) -> None:
-        """Have changes sent for the next `SUBSCRIBED_S`. Meanwhile `everyone` sends no query, and may be a second behind."""
+        """Have changes sent for the next `SUBSCRIBED_S`.
+
+        Meanwhile `everyone` sends no query, and may be a second behind.
+        """
         self._until_s = self._scope.loop.time() + SUBSCRIBED_S
         if self._following is None or self._following.done():
             self._following = self._scope.spawn("following the member list", self._follow())

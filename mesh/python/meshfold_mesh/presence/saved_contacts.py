@@ -1,4 +1,6 @@
-"""The contacts that the voters introduced, in the file `contacts`. With it, nodes find each other while no voter answers.
+"""The contacts that the voters introduced, in the file `contacts`.
+
+With it, nodes find each other while no voter answers.
 
 Of two contacts, at least the one that started later was told of the other. Its heartbeat introduces it.
 """
@@ -26,7 +28,10 @@ CONTACTS_MAX: Final = 256
 
 
 def _read(path: Path) -> dict[str, Contact]:
-    """The rows of a file by tag. A missing or damaged file has none: the voters introduce the contacts again."""
+    """The rows of a file by tag.
+
+    A missing or damaged file has none: the voters introduce the contacts again.
+    """
     try:
         return msgspec.json.decode(path.read_bytes(), type=dict[str, Contact])
     except (OSError, msgspec.MsgspecError):
@@ -51,7 +56,9 @@ class SavedContacts:
                 self._files.writer.put(self._files.folder / FILE, msgspec.json.encode(self.rows))
 
     def nearby(self) -> list[Identity]:
-        """The nodes of this state folder and their contacts, which can be asked while no voter says who is alive."""
+        """The nodes of this state folder and their contacts,
+        which can be asked while no voter says who is alive.
+        """
         identities = list[Identity]()
         for folder in (self._me.context.state_dir, *self._me.context.state_dir.glob("nodes/*")):
             own = [path.read_bytes() for path in folder.glob("identity")]

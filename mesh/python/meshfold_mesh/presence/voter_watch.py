@@ -59,7 +59,8 @@ class VoterWatch:
             return
         left_ms = self._trust.policy.record.grace_ms - age_ms
         effect = (
-            f"its grace period ends in {duration_text(left_ms)}; until then a revoked reader may still read its routes"
+            f"its grace period ends in {duration_text(left_ms)}; until then a revoked reader may still"
+            " read its routes"
             if left_ms > 0
             else "its grace period has ended, so it sends nothing"
         )
@@ -87,7 +88,8 @@ class VoterWatch:
             self._away_s = None
         elif self._away_s is None and not majority and now_s - self._disconnected_s >= AWAY_S:
             _log.warning(
-                "%s does not hear %s, so nothing is granted or revoked; its routes stop after the grace period of %s",
+                "%s does not hear %s, so nothing is granted or revoked; its routes stop after the grace"
+                " period of %s",
                 self._me.name,
                 f"the voter{'s' * (len(away) > 1)} {', '.join(away)}",
                 duration_text(trust.policy.record.grace_ms),

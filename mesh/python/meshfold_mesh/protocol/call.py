@@ -1,7 +1,8 @@
 """`Call`: the declaration of a command that one node sends to another.
 
-Nodes of different versions can be mixed, because unknown fields are ignored in answers and in requests that only ask. A request
-that changes the mesh is refused if it has an unknown field: the field might have limited the change.
+Nodes of different versions can be mixed, because unknown fields are ignored in answers and in requests that
+only ask. A request that changes the mesh is refused if it has an unknown field: the field might have
+limited the change.
 """
 
 from __future__ import annotations
@@ -32,13 +33,17 @@ Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 
 class Record(msgspec.Struct, frozen=True):
-    """The base class of answers, of requests that only ask, and of their parts. Unknown fields are ignored."""
+    """The base class of answers, of requests that only ask, and of their parts.
+
+    Unknown fields are ignored.
+    """
 
 
 class ChangeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The base class of requests that change the mesh, and of their parts. Unknown fields are refused.
 
-    Fields with their default are not sent, so an older node refuses only a request that uses what it does not know.
+    Fields with their default are not sent, so an older node refuses only a request that uses what it
+    does not know.
     """
 
 
@@ -60,19 +65,24 @@ class Call(Generic[RequestT, AnswerT]):
     request: type[RequestT]
     answer: type[AnswerT]
     _: KW_ONLY
-    #: `node`: the node that is asked. `voter`: any voter. `leader`: the voter that leads; the others raise `NotLeader`.
+    #: `node`: the node that is asked. `voter`: any voter. `leader`: the voter that leads;
+    #: the others raise `NotLeader`.
     answered_by: Literal["node", "voter", "leader"]
     #: seconds to wait for one node, unless the caller gives another time
     timeout_s: float
-    #: whether executing the same request twice does no harm; if not, it is never sent again once it may have arrived
+    #: whether executing the same request twice does no harm;
+    #: if not, it is never sent again once it may have arrived
     repeatable: bool
-    #: whether it changes grants, keys, members or other state that nodes share; then `request` is a `ChangeRequest`
+    #: whether it changes grants, keys, members or other state that nodes share;
+    #: then `request` is a `ChangeRequest`
     changes_mesh: bool
-    #: whether the answer is about routes; it then carries the grants of its sender, against which it is checked
+    #: whether the answer is about routes; it then carries the grants of its sender,
+    #: against which it is checked
     about_routes: bool = False
     #: whether its handler limits the requests that it works on; they then take no place from other commands
     has_own_limits: bool = False
-    #: whether it is sent several times a second; it then leaves out the grants that its secure channel has carried before
+    #: whether it is sent several times a second; it then leaves out the grants that its secure channel has
+    #: carried before
     is_frequent: bool = False
 
     def __post_init__(self) -> None:
@@ -85,7 +95,8 @@ class Call(Generic[RequestT, AnswerT]):
     def decode_request(self, data: bytes | msgspec.Raw) -> RequestT:
         """Decode a request from JSON.
 
-        :raises FrameRejected: with reason `format` if it is malformed, or changes the mesh and has an unknown field
+        :raises FrameRejected: with reason `format` if it is malformed,
+            or changes the mesh and has an unknown field
         """
         try:
             return msgspec.json.decode(data, type=self.request)

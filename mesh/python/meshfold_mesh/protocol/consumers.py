@@ -1,7 +1,8 @@
 """What nodes, voters and commands say to each other about consumers, of whichever kind.
 
-Each task reports its progress to the voters, so that it can be listed while it does not run. A command to skip, rewind or reset waits
-there, too, until a checkpoint of the task has its effect. Dead letters are in the checkpoint, so only a running task answers about them.
+Each task reports its progress to the voters, so that it can be listed while it does not run. A command to
+skip, rewind or reset waits there, too, until a checkpoint of the task has its effect. Dead letters are in the
+checkpoint, so only a running task answers about them.
 """
 
 from __future__ import annotations
@@ -147,7 +148,10 @@ class RegisterTask(ChangeRequest, frozen=True):
 
 
 class SetTasks(ChangeRequest, frozen=True):
-    """The query `consumer_tasks`: a consumer with failover has only these tasks from now on. Each gets the command that waits."""
+    """The query `consumer_tasks`: a consumer with failover has only these tasks from now on.
+
+    Each gets the command that waits.
+    """
 
     name: ElectionName
     tasks: Annotated[list[_Task], msgspec.Meta(min_length=1, max_length=64)]
@@ -156,7 +160,9 @@ class SetTasks(ChangeRequest, frozen=True):
 
 
 class MoveTask(ChangeRequest, frozen=True):
-    """The query `consumer_move`: a checkpoint moves between the sender's disk and the broker, and with it the command that waits."""
+    """The query `consumer_move`: a checkpoint moves between the sender's disk and the broker,
+    and with it the command that waits.
+    """
 
     #: with the token of the sender's lease
     task: RegisterTask
@@ -214,7 +220,10 @@ class ConsumerName(ChangeRequest, frozen=True):
 
 
 class SubmitCommand(ChangeRequest, frozen=True):
-    """The query `consumer_command`, for each task of a consumer. It is refused while another command waits."""
+    """The query `consumer_command`, for each task of a consumer.
+
+    It is refused while another command waits.
+    """
 
     consumer: ConsumerName
     id: _Id
@@ -231,7 +240,10 @@ class FindProducer(Record, frozen=True):
 
 
 class ProducingTask(Record, frozen=True):
-    """The node that has run it last, with its id in hex, and `NAME/TASK` if the sender may list it. All are empty if there is none."""
+    """The node that has run it last, with its id in hex, and `NAME/TASK` if the sender may list it.
+
+    All are empty if there is none.
+    """
 
     node: Name = ""
     node_id: Name = ""
@@ -299,7 +311,10 @@ class RunningTasks(Record, frozen=True):
 
 
 class SyncTask(ChangeRequest, frozen=True):
-    """The query `consumer_sync`: tells the node of a task that a command waits at the voters. It answers with the last result."""
+    """The query `consumer_sync`: tells the node of a task that a command waits at the voters.
+
+    It answers with the last result.
+    """
 
     name: ElectionName
     task: _Task
@@ -318,7 +333,9 @@ class ChangeLetters(ChangeRequest, frozen=True):
 
 
 class ChangedLetters(Record, frozen=True):
-    """How many dead letters were changed, with their events, and how many stay because they cannot be redriven."""
+    """How many dead letters were changed, with their events,
+    and how many stay because they cannot be redriven.
+    """
 
     letters: Count = 0
     events: Count = 0

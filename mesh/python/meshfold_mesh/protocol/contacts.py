@@ -37,7 +37,8 @@ class ContactPage(Record, frozen=True):
     contacts: list[Contact]
     #: the `after` of the next page; empty on the last one
     next: bytes
-    #: False if routes were left out, because the sender has no grant for them or names too many new ones at once
+    #: False if routes were left out, because the sender has no grant for them or names too many
+    #: new ones at once
     complete: bool
     #: whether the voter's clock is wrong. Then it may refuse all heartbeats, and another voter knows more.
     wrong_clock: bool

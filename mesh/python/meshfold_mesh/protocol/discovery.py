@@ -69,7 +69,10 @@ class FindRoute(Record, frozen=True):
 
 
 class FoundRoute(Record, frozen=True):
-    """Whether a living node shares the route. If not, shared ones that differ in one part, and that the sender may read."""
+    """Whether a living node shares the route.
+
+    If not, shared ones that differ in one part, and that the sender may read.
+    """
 
     is_shared: bool
     similar: Annotated[

@@ -1,4 +1,6 @@
-"""The search for retained events on all nodes: by route, trace or correlation id, and for the effects of an event."""
+"""The search for retained events on all nodes: by route, trace or correlation id,
+and for the effects of an event.
+"""
 
 from __future__ import annotations
 
@@ -73,9 +75,11 @@ class Effect(Record, frozen=True, kw_only=True):
     operator: str | None
     time: int | None
     effects: list[Effect]
-    #: False if the event above it in the tree is not its parent, because those in between are no longer retained
+    #: False if the event above it in the tree is not its parent,
+    #: because those in between are no longer retained
     direct: bool = True
-    #: at the root: whether effects were left out because there are too many, and the nodes that did not answer
+    #: at the root: whether effects were left out because there are too many,
+    #: and the nodes that did not answer
     cut: bool = False
     silent: list[str] = []
 

@@ -1,4 +1,7 @@
-"""The types of the numbers and texts in reports. A member may lie, so each has bounds, within which no sum or quotient fails."""
+"""The types of the numbers and texts in reports.
+
+A member may lie, so each has bounds, within which no sum or quotient fails.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,8 @@ Figure = Annotated[int, msgspec.Meta(ge=-FIGURE_MAX - 1, le=FIGURE_MAX)]
 Measure = Annotated[float, msgspec.Meta(ge=0, le=1e18)]
 #: Of a node, a route, a task or a reason.
 Name = Annotated[str, msgspec.Meta(max_length=1024)]
-#: The name of an election, a consumer or a task. Its characters are limited, so that a member cannot hide a sentence in it.
+#: The name of an election, a consumer or a task. Its characters are limited,
+#: so that a member cannot hide a sentence in it.
 ElectionName = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9._/-]{1,128}\Z")]
 _VERSION_CHARS: Final = r"A-Za-z0-9_.:+!~/@-"
 _VERSION_CHARS_MAX: Final = 96
@@ -45,5 +49,8 @@ def as_version_text(text: str) -> str:
 
 
 def clamp(number: int) -> int:
-    """Return the nearest `Figure`. Otherwise a producer that claims huge counters would spoil the reports of its readers."""
+    """Return the nearest `Figure`.
+
+    Otherwise a producer that claims huge counters would spoil the reports of its readers.
+    """
     return max(-FIGURE_MAX, min(number, FIGURE_MAX))

@@ -35,7 +35,8 @@ BACKLOG_S_MAX: Final = 10
 #: A queue inside a node is a backlog if it has more events than this, and more than arrive in a second.
 WAITING_MAX: Final = 10
 DAY_MS: Final = 86_400_000
-#: For each kind in `Report.expires_ms`: its name, so many days before its end it should have been renewed, and what to do then.
+#: For each kind in `Report.expires_ms`: its name, so many days before its end it should have been renewed,
+#: and what to do then.
 _OVERDUE: Final = {
     "issuer": ("the term of the issuers", 45, "start the voters that are away, and check their clocks"),
     "identity": ("its identity", 45, "check that it reaches a voter"),
@@ -64,12 +65,14 @@ _LISTED_KINDS: Final = frozenset(
 def findings(
     reports: Mapping[str, Report], silent: Iterable[str] = (), voters: Collection[str] | None = None
 ) -> list[Problem]:
-    """Return the problems that some reports show, each once: errors first, and then in the order of their texts.
+    """Return the problems that some reports show, each once:
+    errors first, and then in the order of their texts.
 
     :param reports: by the name of their node
     :param silent: the nodes that did not answer, each as its name, a colon and the reason
-    :param voters: the names of the voters, from their signed identities. Only they may speak of other nodes. None if these are
-        the reports of one's own nodes: then they are believed, and nothing is concluded about the rest of the mesh
+    :param voters: the names of the voters, from their signed identities. Only they may speak of other nodes.
+        None if these are the reports of one's own nodes: then they are believed, and nothing is concluded
+        about the rest of the mesh
     """
     problems = [
         Problem(ProblemKind.UNANSWERED, text.partition(":")[0], "", f"no answer from {text}")
@@ -94,7 +97,10 @@ def findings(
 
 
 def _distinct(problems: list[Problem]) -> Iterator[Problem]:
-    """Yield each problem once, as an error if any report says so. Those that would read the same get their subjects."""
+    """Yield each problem once, as an error if any report says so.
+
+    Those that would read the same get their subjects.
+    """
     unique: dict[tuple[str, str], Problem] = {}
     for problem in problems:
         key = (problem.subject, problem.line)
@@ -193,7 +199,10 @@ def _of_dead_letters(report: Report) -> Iterator[Problem]:
             label = task_label(row.work, row.task)
             text = f"{report.name}: the consumer {label} has dead letters: {count}"
             node = "" if row.failover else f" --node {report.name}"
-            fix = f"see `meshfold consumer show {row.work}{node}`, then use `consumer redrive` or `consumer discard`"
+            fix = (
+                f"see `meshfold consumer show {row.work}{node}`, then use `consumer redrive` or"
+                " `consumer discard`"
+            )
             if row.gauges.get("dead_letters_full"):
                 text += "; its dead-letter store is full, so it waits until some are redriven or discarded"
             yield Problem(ProblemKind.DEAD_LETTERS, report.name, label, text, fix)
@@ -304,8 +313,14 @@ def _idle_task(saved: SavedTask, reports: Mapping[str, Report], *, all_answered:
             text,
             "unless it is starting, see the problems of these nodes",
         )
-    text = f"no node is known to run {saved.task}: unless one is starting, start a node that declares the consumer"
-    fix = f"only if the consumer has ended for good, remove its state: `meshfold route purge {saved.journal} --yes`"
+    text = (
+        f"no node is known to run {saved.task}: unless one is starting,"
+        " start a node that declares the consumer"
+    )
+    fix = (
+        "only if the consumer has ended for good, remove its state:"
+        f" `meshfold route purge {saved.journal} --yes`"
+    )
     return Problem(ProblemKind.IDLE_TASK, "", saved.task, text, fix if all_answered else "")
 
 

@@ -141,14 +141,20 @@ def reader_of(row: FlowRow | QueueRow) -> str:
 
 
 def behind_text(row: FlowRow | Reading | Traffic) -> str:
-    """Return how far a reader of the store is behind, such as `19 min behind`. The text is empty if it is up to date."""
+    """Return how far a reader of the store is behind, such as `19 min behind`.
+
+    The text is empty if it is up to date.
+    """
     if row.behind_unknown:
         return "an unknown time behind"
     return f"{duration_text(int(row.behind_s * 1000))} behind" if row.behind_s >= BEHIND_S_MIN else ""
 
 
 def refetched_text(row: FlowRow | Reading) -> str:
-    """Return a text such as `, of which 2 came later`. It counts dropped events that were then fetched as latest values."""
+    """Return a text such as `, of which 2 came later`.
+
+    It counts dropped events that were then fetched as latest values.
+    """
     return f", of which {row.refetched} came later" if row.refetched else ""
 
 
@@ -200,7 +206,9 @@ def _reading(reader: str, flow: Sequence[FlowRow], queues: Sequence[QueueRow]) -
 
 
 def totals_of(flow: Sequence[FlowRow], queues: Sequence[QueueRow] = ()) -> FlowTotals:
-    """Add up the rows of one reader. It measures the rate of a whole route, so the running producers get equal shares.
+    """Add up the rows of one reader.
+
+    It measures the rate of a whole route, so the running producers get equal shares.
 
     :param queues: their backlogs and losses are added
     """

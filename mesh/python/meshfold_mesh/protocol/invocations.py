@@ -1,4 +1,7 @@
-"""The command that carries the calls of applications (`Node.call`). Their values travel in it, encoded by their schemas."""
+"""The command that carries the calls of applications (`Node.call`).
+
+Their values travel in it, encoded by their schemas.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,8 @@ class InvocationRequest(Record, frozen=True, omit_defaults=True):
 
     address: RouteName
     request: TypedValue
-    #: how long the caller still waits, and until when by the server's wall clock, as far as the caller knows that
+    #: how long the caller still waits, and until when by the server's wall clock,
+    #: as far as the caller knows that
     left_s: Annotated[float, msgspec.Meta(ge=0, le=TIMEOUT_S_MAX)]
     deadline_ms: _Milliseconds
     #: the caller's span, as in the W3C header
@@ -40,7 +44,10 @@ class InvocationRequest(Record, frozen=True, omit_defaults=True):
 
 
 class InvocationOutcome(Record, frozen=True, omit_defaults=True):
-    """What became of a call. Only after `not_served`, `busy` and `late` may it be sent again: the function has not run."""
+    """What became of a call.
+
+    Only after `not_served`, `busy` and `late` may it be sent again: the function has not run.
+    """
 
     state: Literal["answered", "raised", "cancelled", "not_served", "busy", "late"]
     #: the server's wall clock

@@ -81,7 +81,9 @@ class ShredKey(ChangeRequest, frozen=True):
 
 
 class Shredding(Record, frozen=True):
-    """A shredded epoch, with the names of the grantees that have erased it, and of those that have not said so."""
+    """A shredded epoch, with the names of the grantees that have erased it,
+    and of those that have not said so.
+    """
 
     route: str
     epoch: int
@@ -101,8 +103,8 @@ class FetchEarlierKey(Record, frozen=True):
 class EarlierKey(Record, frozen=True):
     """The keys of a route for an epoch that has ended, or why there are none.
 
-    `before_right`: it ended before the sender got its right. `gone`: the key was shredded, or the voters have never had it.
-    `not_ended`: the key comes in a key packet, if it exists.
+    `before_right`: it ended before the sender got its right. `gone`: the key was shredded, or the voters have
+    never had it. `not_ended`: the key comes in a key packet, if it exists.
     """
 
     result: Literal["given", "before_right", "gone", "not_ended"]

@@ -1,4 +1,7 @@
-"""Who leads the control log and each election, from the reports of the voters. Other nodes only speak for themselves."""
+"""Who leads the control log and each election, from the reports of the voters.
+
+Other nodes only speak for themselves.
+"""
 
 from __future__ import annotations
 
@@ -76,6 +79,9 @@ def _newest(rows: list[GroupRow]) -> GroupState:
 
 
 def _has_ended(group: GroupState, reports: Mapping[str, Report]) -> bool:
-    """Whether the leader of an election says that it does not lead, as after a restart. The voters learn that later."""
+    """Whether the leader of an election says that it does not lead, as after a restart.
+
+    The voters learn that later.
+    """
     report = reports.get(group.leader or "")
     return report is not None and group.group not in report.leads

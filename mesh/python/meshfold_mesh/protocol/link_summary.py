@@ -1,4 +1,7 @@
-"""`LinkSummary`: one link in the report of the node that runs it. Its size does not depend on the number of routes."""
+"""`LinkSummary`: one link in the report of the node that runs it.
+
+Its size does not depend on the number of routes.
+"""
 
 from __future__ import annotations
 

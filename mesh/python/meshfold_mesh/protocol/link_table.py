@@ -37,7 +37,8 @@ class LinkTable(Record, frozen=True, kw_only=True, omit_defaults=True):
     listen: str = ""
     sends: tuple[str, ...] = ()
     accepts: tuple[str, ...] = (">",)
-    #: the calls and write requests that those sites may make here, and the routes whose lazy payloads they may fetch
+    #: the calls and write requests that those sites may make here,
+    #: and the routes whose lazy payloads they may fetch
     serves: tuple[str, ...] = ()
     payloads: tuple[str, ...] = ()
     spans: bool = False

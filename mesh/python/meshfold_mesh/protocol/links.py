@@ -1,4 +1,6 @@
-"""The calls about links: those of operators and of a link's node to the voters, and those that the link's node answers."""
+"""The calls about links: those of operators and of a link's node to the voters,
+and those that the link's node answers.
+"""
 
 from __future__ import annotations
 
@@ -138,7 +140,8 @@ class LinkedSite(Record, frozen=True, kw_only=True, omit_defaults=True):
     our_name: str
     #: the enrol key from which the key of this site's end is derived
     key_id: int
-    #: if this site has joined that one: what it shows there to be admitted, and the relay that the token named
+    #: if this site has joined that one: what it shows there to be admitted,
+    #: and the relay that the token named
     application: bytes = b""
     relay: str = ""
     #: of the meshes that have had this name before. What they have sent stays readable

@@ -1,4 +1,7 @@
-"""Calls that list, approve, retire and remove members, and manage the tokens by which nodes join. Ids are in hex."""
+"""Calls that list, approve, retire and remove members, and manage the tokens by which nodes join.
+
+Ids are in hex.
+"""
 
 from __future__ import annotations
 

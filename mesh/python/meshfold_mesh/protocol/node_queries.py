@@ -54,7 +54,10 @@ class AskGraph(Record, frozen=True, omit_defaults=True):
 
 
 class AskLatest(Record, frozen=True):
-    """Asks for the latest event of a route, in the node's graph and those of its tasks. It needs PAYLOAD_OPEN."""
+    """Asks for the latest event of a route, in the node's graph and those of its tasks.
+
+    It needs PAYLOAD_OPEN.
+    """
 
     route: str
 
@@ -90,7 +93,10 @@ class LatestEvent(Record, frozen=True):
 
 
 class AskExplain(Record, frozen=True):
-    """Asks which grant allows or denies a member an action. About another member it needs KEY_ADMIN on the route."""
+    """Asks which grant allows or denies a member an action.
+
+    About another member it needs KEY_ADMIN on the route.
+    """
 
     route: str
     action: str = "META_READ"
@@ -124,7 +130,10 @@ class RecentRefusals(Record, frozen=True):
 
 
 class ExceptionRow(Record, frozen=True):
-    """Exceptions of one class that one source has raised at one line. Of observers and operators, only the texts are known."""
+    """Exceptions of one class that one source has raised at one line.
+
+    Of observers and operators, only the texts are known.
+    """
 
     source: Text
     text: Text
@@ -135,7 +144,10 @@ class ExceptionRow(Record, frozen=True):
 
 
 class RecentExceptions(Record, frozen=True):
-    """The last exceptions of a node, the newest first. They can hold any value, so the asker must be allowed to read everything."""
+    """The last exceptions of a node, the newest first.
+
+    They can hold any value, so the asker must be allowed to read everything.
+    """
 
     exceptions: Annotated[list[ExceptionRow], msgspec.Meta(max_length=EXCEPTION_ROWS_MAX)]
 
@@ -173,7 +185,10 @@ class AskPosition(Record, frozen=True):
 
 
 class ReadPosition(Record, frozen=True):
-    """The number of the last event that a node has read, and whether it finds nothing more. None if it does not read."""
+    """The number of the last event that a node has read, and whether it finds nothing more.
+
+    None if it does not read.
+    """
 
     seq: Figure | None
     idle: bool

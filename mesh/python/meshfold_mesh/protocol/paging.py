@@ -20,7 +20,8 @@ T = TypeVar("T")
 ROUTES_MAX: Final = 16_384
 #: Routes of other nodes that a node remembers to have written to.
 WRITTEN_MAX: Final = 1024
-#: Entries of one list in one message. With the longest addresses and all grants of a node, they fit a control message.
+#: Entries of one list in one message. With the longest addresses and all grants of a node,
+#: they fit a control message.
 PAGE_ROUTES_MAX: Final = 256
 
 #: Seconds that each row adds to the time for a listing, and the most that all rows add.
@@ -39,7 +40,8 @@ def pages(entries: list[T]) -> Iterator[list[T]]:
 
 
 class ListingDeadline:
-    """The time that a node has for all pages of one listing: that of two pages, and more for each row that it has sent.
+    """The time that a node has for all pages of one listing:
+    that of two pages, and more for each row that it has sent.
 
     :param now_s: a monotonic clock
     :param page_s: the timeout of one page

@@ -1,4 +1,6 @@
-"""Calls between voters that sign the policy and share its keys, and `SignedChange`, the answer to a change of the policy."""
+"""Calls between voters that sign the policy and share its keys, and `SignedChange`,
+the answer to a change of the policy.
+"""
 
 from __future__ import annotations
 

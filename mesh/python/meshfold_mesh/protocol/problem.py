@@ -62,7 +62,8 @@ class ProblemKind(StrEnum):
     CONSUMERS = "consumers"
 
 
-#: Problems of one kind that a report lists. Those of routes tend to come by the thousand, and to have one cause.
+#: Problems of one kind that a report lists. Those of routes tend to come by the thousand,
+#: and to have one cause.
 LISTED_MAX: Final = 64
 ROUTES_LISTED_MAX: Final = 8
 #: Characters of the texts of one kind in a report.
@@ -109,7 +110,10 @@ class Problem(Record, frozen=True):
 
 
 def lines_of(problems: Iterable[Problem], severity: Severity) -> list[str]:
-    """Return the lines of the problems with a severity. Nodes that did not answer are left out: every command lists them."""
+    """Return the lines of the problems with a severity.
+
+    Nodes that did not answer are left out: every command lists them.
+    """
     return [
         problem.line
         for problem in problems
@@ -139,7 +143,8 @@ def shortlist(
             listed.append(Problem(kind, node, "", text, "", severity, count))
     for (kind, severity), count in forgotten.items():
         text = (
-            f"{node}: {count} reports of {_NOUNS[severity]} of the kind `{kind}` were dropped, because too many were"
+            f"{node}: {count} reports of {_NOUNS[severity]} of the kind `{kind}` were dropped,"
+            " because too many were"
             " open. It is not known whether they still hold"
         )
         listed.append(Problem(kind, node, "", text, "", severity))
@@ -149,7 +154,8 @@ def shortlist(
 def without_free_text(node: str, problems: Iterable[Problem]) -> list[Problem]:
     """Return the problems of a report for somebody who may not read everything.
 
-    A free text, such as that of an exception, can name any route and hold any value. Such problems are only counted.
+    A free text, such as that of an exception, can name any route and hold any value.
+    Such problems are only counted.
     """
     shown: list[Problem] = []
     withheld = Counter[tuple[str, Severity]]()

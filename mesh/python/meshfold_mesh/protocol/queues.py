@@ -1,4 +1,7 @@
-"""The queries between a consumer and the host of its queue, and their answers. Each can be repeated without harm."""
+"""The queries between a consumer and the host of its queue, and their answers.
+
+Each can be repeated without harm.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +76,8 @@ class LeaseQuery(MemberQuery, frozen=True):
     results: _Description = b""
     #: of the queue that gave the following tickets
     incarnation: bytes = b""
-    #: the leases that the consumer knows: of jobs that it has not handed to the user's code, and of those that it has
+    #: the leases that the consumer knows: of jobs that it has not handed to the user's code,
+    #: and of those that it has
     waiting: _Tickets = []
     running: _Tickets = []
 
@@ -130,7 +134,10 @@ class SettleQuery(MemberQuery, frozen=True):
 
 
 class Settled(Record, frozen=True):
-    """The tickets whose leases had ended, and those whose results were refused. All other outcomes are committed."""
+    """The tickets whose leases had ended, and those whose results were refused.
+
+    All other outcomes are committed.
+    """
 
     expired: list[int]
     refused: list[int] = []
@@ -141,13 +148,16 @@ class QueueSnapshot(Record, frozen=True):
 
     :param node: the node that runs it
     :param route: the route of its jobs
-    :param depth: jobs that wait or are leased. If it is `capacity` or more, further jobs may wait in the route
-    :param delayed: how many of them wait for their time, or behind a backoff. With several groups, the highest such number
+    :param depth: jobs that wait or are leased. If it is `capacity` or more,
+        further jobs may wait in the route
+    :param delayed: how many of them wait for their time, or behind a backoff.
+        With several groups, the highest such number
     :param oldest_age: seconds since the oldest of them entered the queue
     :param dead: the number of dead letters
-    :param dead_letters: the newest 100 of them, each with its `event` id, `group`, `reason`, `attempts` and `at_ms`
-    :param counters: those of `TaskStatus`, jobs that `expired` or were `redriven`, `cancelled` or `purged`, and
-        `cancellations_dropped`: those that had to make room for newer ones
+    :param dead_letters: the newest 100 of them, each with its `event` id, `group`, `reason`,
+        `attempts` and `at_ms`
+    :param counters: those of `TaskStatus`, jobs that `expired` or were `redriven`, `cancelled` or `purged`,
+        and `cancellations_dropped`: those that had to make room for newer ones
     """
 
     name: str

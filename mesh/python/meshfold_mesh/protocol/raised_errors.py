@@ -1,7 +1,7 @@
 """How any exception of a served function travels to its caller.
 
-The server may lie. So the caller imports nothing and calls no `__init__`: it only uses a class of exceptions that it has already,
-and gives it bounded numbers and texts.
+The server may lie. So the caller imports nothing and calls no `__init__`:
+it only uses a class of exceptions that it has already, and gives it bounded numbers and texts.
 """
 
 from __future__ import annotations
@@ -108,7 +108,10 @@ def _text_of(error: BaseException) -> str | None:
 
 
 def _loaded_classes(names: list[str]) -> list[type[Exception]]:
-    """Return the classes with these names, in their order. Each is looked for among the subclasses of those that follow it."""
+    """Return the classes with these names, in their order.
+
+    Each is looked for among the subclasses of those that follow it.
+    """
     loaded: list[type[Exception]] = [Exception]
     for name in reversed(names):
         subclasses = (kind for base in loaded for kind in reversed(base.__subclasses__()))

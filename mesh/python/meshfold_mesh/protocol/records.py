@@ -1,4 +1,5 @@
-"""The control messages of nodes: heartbeats, credit, queries, write requests and answers, as JSON inside sealed frames.
+"""The control messages of nodes: heartbeats, credit, queries, write requests and answers,
+as JSON inside sealed frames.
 
 Unknown fields are refused: all nodes of a mesh speak one version of the protocol.
 """
@@ -76,7 +77,8 @@ class Tally(msgspec.Struct, array_like=True, frozen=True):
 class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
     """Says that a node is alive, which grants it holds, and which routes it shares and uses.
 
-    A message has at most a page of each list. The heartbeat that a recipient puts together from them has all routes.
+    A message has at most a page of each list. The heartbeat that a recipient puts together from them
+    has all routes.
     """
 
     #: must be the name in its signed identity
@@ -84,13 +86,15 @@ class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
     grants: list[bytes]
     pid: int
     counter: int
-    #: incarnations that the sender has heard, by hex tag; a recipient that finds its own knows that it is heard
+    #: incarnations that the sender has heard, by hex tag;
+    #: a recipient that finds its own knows that it is heard
     heard: dict[str, bytes]
     routes: Page[Tally]
     #: routes that it uses, as `FORM ADDRESS`: `m` metadata, `d` whole events, `w` write requests
     reads: Page[RouteName]
     groups: list[GroupRow] = []
-    #: from a voter: tags of the members that run twice. A copy that has never heard the other one learns of it here
+    #: from a voter: tags of the members that run twice.
+    #: A copy that has never heard the other one learns of it here
     clones: Page[bytes] = []
     #: start record of this incarnation (SR1); empty if the node keeps no state on disk
     start: bytes = b""
@@ -102,7 +106,8 @@ class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
     closing: bool = False
     #: anchor of the hash chain whose links repeat this heartbeat
     anchor: bytes = b""
-    #: if not empty, this has only `groups`, and the `routes` and `reads` that differ from the message with that anchor
+    #: if not empty, this has only `groups`, and the `routes` and `reads` that differ from the message
+    #: with that anchor
     base: bytes = b""
     #: with `base`: the addresses and uses that the sender names no more
     gone: Page[RouteName] = []
@@ -125,7 +130,8 @@ class Difference(NamedTuple):
 
 
 class Credit(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """How many events and bytes a reader accepts from one incarnation of a producer, beyond the event with number `at`.
+    """How many events and bytes a reader accepts from one incarnation of a producer,
+    beyond the event with number `at`.
 
     With `events` None the reader no longer limits the producer.
     """
@@ -146,7 +152,8 @@ class Query(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     grants: list[bytes] = []
     #: the recipient's nonce, needed if its clock and the sender's differ too much (`FreshnessNonce`)
     nonce: bytes = b""
-    #: record of the sender's newest wrapping key, to which the answer is sealed; empty if it is the one in its identity
+    #: record of the sender's newest wrapping key, to which the answer is sealed;
+    #: empty if it is the one in its identity
     wrap: bytes = b""
     #: the sender's key for a new secure channel; empty if it wants none
     share: bytes = b""

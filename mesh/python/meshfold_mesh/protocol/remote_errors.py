@@ -1,6 +1,8 @@
-"""How an error travels from the node that raised it to the node that asked: with its code, its fields and its fix.
+"""How an error travels from the node that raised it to the node that asked:
+with its code, its fields and its fix.
 
-The sender may lie, so what arrives is cut to size, and no field can take the place of an attribute of the error.
+The sender may lie, so what arrives is cut to size,
+and no field can take the place of an attribute of the error.
 """
 
 from __future__ import annotations
@@ -28,12 +30,16 @@ ITEMS_MAX: Final = 16
 _CLASSES: Final[dict[str, type[MeshfoldError]]] = {
     getattr(errors, name).code: getattr(errors, name) for name in errors.__all__
 }
-#: Attributes of every error, and fields by which a node's own connection says that a request was not delivered.
+#: Attributes of every error, and fields by which a node's own connection says that a request was
+#: not delivered.
 _RESERVED: Final = frozenset((*dir(MeshfoldError("")), "no_responders", "login"))
 
 
 class ErrorRecord(Record, frozen=True, omit_defaults=True):
-    """An error in an answer. Fields keep numbers, texts, truth values and None. Lists arrive as tuples, anything else as text."""
+    """An error in an answer.
+
+    Fields keep numbers, texts, truth values and None. Lists arrive as tuples, anything else as text.
+    """
 
     code: str
     what: str = ""
@@ -51,7 +57,8 @@ class ErrorRecord(Record, frozen=True, omit_defaults=True):
     def to_error(self) -> MeshfoldError:
         """Return the error as its own class, so that callers catch it like a local one.
 
-        An error of a newer version is of the base class of its component, and keeps its `code` and `retryable`.
+        An error of a newer version is of the base class of its component,
+        and keeps its `code` and `retryable`.
         """
         fields = bounded_fields(self.fields)
         if self.code == FrameRejected.code:

@@ -1,7 +1,8 @@
 """Replicas: several processes under the name of one member.
 
 Nouns
-- A **replica** is a member of its own, with its own keys. Its name is that of **its member**, `~`, and eight hex digits of its tag.
+- A **replica** is a member of its own, with its own keys.
+  Its name is that of **its member**, `~`, and eight hex digits of its tag.
 - A member and its replicas are a **family**.
 
 Invariants

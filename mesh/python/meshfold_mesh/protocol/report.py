@@ -1,7 +1,9 @@
-"""`Report`: the state of one node. `findings` judges it, and the commands, the console and the health pages show it.
+"""`Report`: the state of one node.
 
-Its size does not depend on the number of routes: it has their totals and their first problems. Their rows are asked for in
-pages (`route_rows`). A node leaves out the routes whose metadata the asker may not read.
+`findings` judges it, and the commands, the console and the health pages show it.
+
+Its size does not depend on the number of routes: it has their totals and their first problems. Their rows are
+asked for in pages (`route_rows`). A node leaves out the routes whose metadata the asker may not read.
 """
 
 from __future__ import annotations
@@ -126,7 +128,8 @@ class Report(Record, frozen=True, kw_only=True):
     grants_expire_ms: Figure | None
     #: when the first credential of each kind expires
     expires_ms: Counts
-    #: when what it connects with ends: its `login`, and `nats_credentials` and a `tls_certificate` if it was given any
+    #: when what it connects with ends: its `login`,
+    #: and `nats_credentials` and a `tls_certificate` if it was given any
     connection_ends_ms: Counts = {}
 
     #: what the node itself has noticed. `findings` adds what follows from the figures
@@ -142,8 +145,8 @@ class Report(Record, frozen=True, kw_only=True):
     transport: Counts = {}
     spans: Counts = {}
 
-    #: the number of routes that it shares, and the sums of those that it reads. These and the backlogs among its
-    #: problems can be a second old for each thousand routes
+    #: the number of routes that it shares, and the sums of those that it reads.
+    #: These and the backlogs among its problems can be a second old for each thousand routes
     shared: Figure = 0
     totals: FlowTotals = FlowTotals()
     #: the tasks that it runs. Another member gets a limited number, those with dead letters or losses first
@@ -151,7 +154,8 @@ class Report(Record, frozen=True, kw_only=True):
     connectors: list[ConnectorRow] = []
     #: the names of the consumers that it declares, whether they run, wait or have failed
     declares: list[ElectionName] = []
-    #: the elections in which it is a candidate, with the seconds since it last knew of a leader, and those that it leads
+    #: the elections in which it is a candidate, with the seconds since it last knew of a leader,
+    #: and those that it leads
     campaigns: dict[ElectionName, Measure] = {}
     leads: list[ElectionName] = []
 

@@ -49,9 +49,11 @@ class RouteRow(Record, frozen=True, kw_only=True):
 
 
 class FlowRow(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """What one reader has got of one incarnation of a producer: `offered = delivered + dropped + pending + unexplained`.
+    """What one reader has got of one incarnation of a producer:
+    `offered = delivered + dropped + pending + unexplained`.
 
-    A reader that has heard no producer has one row, in which `producer` and `incarnation` are empty. So has a consumer of a route with placeholders.
+    A reader that has heard no producer has one row, in which `producer` and `incarnation` are empty.
+    So has a consumer of a route with placeholders.
     """
 
     route: Name
@@ -83,7 +85,8 @@ class FlowRow(Record, frozen=True, kw_only=True, omit_defaults=True):
     behind_s: Measure
     behind_unknown: bool
     silent: bool | None = None
-    #: for a reader of the store: the id of the node that stored the newest batch, and whether it heard of a clean stop
+    #: for a reader of the store: the id of the node that stored the newest batch,
+    #: and whether it heard of a clean stop
     sender: Name | None = None
     stopped_cleanly: bool | None = None
     #: `WORK/TASK`, if a task reads the route
@@ -95,7 +98,10 @@ class FlowRow(Record, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class QueueRow(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """The readers of one kind inside a node, such as streams or windows. They are summed, because there may be any number."""
+    """The readers of one kind inside a node, such as streams or windows.
+
+    They are summed, because there may be any number.
+    """
 
     route: Name
     #: the name of the node
@@ -138,7 +144,10 @@ class BridgeRow(Record, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class OutboxRow(Record, frozen=True, kw_only=True):
-    """The outboxes of a durable route at its producer. `backlog`, `unsent` and `unconfirmed` count batches."""
+    """The outboxes of a durable route at its producer.
+
+    `backlog`, `unsent` and `unconfirmed` count batches.
+    """
 
     route: Name
     events: Figure

@@ -42,10 +42,15 @@ def is_mirror(pattern: str) -> bool:
 
 
 def mirror_of(address: Address, site: str) -> Route[bytes]:
-    """Return the route that stores what a site sent of one of its routes. A mirror that a site forwards keeps its name."""
+    """Return the route that stores what a site sent of one of its routes.
+
+    A mirror that a site forwards keeps its name.
+    """
     return Route(address if is_mirror(address.text) else address.at_site(site), Schema.bytes())
 
 
 def account_of(address: str, node: str) -> str:
-    """Return whose quota of the store a node uses for a route: its own, or `@SITE` for what another site has sent."""
+    """Return whose quota of the store a node uses for a route:
+    its own, or `@SITE` for what another site has sent.
+    """
     return "@" + address.rpartition(".")[2] if is_mirror(address) else node

@@ -96,7 +96,8 @@ CREDIT_BYTES: Final = 4 * 1024 * 1024
 FOLLOWED_MAX: Final = 64
 #: Writers that a new reader is told at once.
 WRITERS_TOLD_MAX: Final = 16
-#: The largest batch of a pull consumer, and the seconds without a request after which the server removes the consumer.
+#: The largest batch of a pull consumer, and the seconds without a request after which the server
+#: removes the consumer.
 PULL_ENTRIES_MAX: Final = 8192
 PULL_BYTES_MAX: Final = 64 * 1024 * 1024
 PULL_UNUSED_S: Final = 60
@@ -107,7 +108,10 @@ _Tag = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 
 
 class Retention(Record, frozen=True):
-    """How much of a route the store keeps. Beyond any limit the oldest entries are removed. None is no limit."""
+    """How much of a route the store keeps.
+
+    Beyond any limit the oldest entries are removed. None is no limit.
+    """
 
     age_s: Annotated[float, msgspec.Meta(gt=0, le=1e10)] | None = None
     size_bytes: Annotated[int, msgspec.Meta(ge=SIZE_BYTES_MIN, le=2**50)] = SIZE_BYTES
@@ -194,13 +198,17 @@ class Declared(Record, frozen=True):
 
 
 class FollowRoutes(Record, frozen=True):
-    """The query `durable_follow`: deliver routes to a subject in the sender's inbox. They may have placeholders."""
+    """The query `durable_follow`: deliver routes to a subject in the sender's inbox.
+
+    They may have placeholders.
+    """
 
     routes: Annotated[list[str], msgspec.Meta(min_length=1, max_length=FOLLOWED_MAX)]
     #: the last token of that subject
     inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
     after: Anchor
-    #: where to begin if `after` is not in the stream, by the broker's clock; 0 is the first entry, None the newest
+    #: where to begin if `after` is not in the stream, by the broker's clock;
+    #: 0 is the first entry, None the newest
     since_ns: Count | None
     #: a backlog of more entries gets a pull consumer; None always gets a push consumer
     pushed_max: Count | None = None
@@ -209,7 +217,9 @@ class FollowRoutes(Record, frozen=True):
 
 
 class PullEntries(Record, frozen=True):
-    """The query `durable_pull`: let the sender's pull consumer deliver a batch, to the subject `inbox.batch` in the sender's inbox."""
+    """The query `durable_pull`: let the sender's pull consumer deliver a batch, to the subject `inbox.batch`
+    in the sender's inbox.
+    """
 
     stream: Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_-]{1,255}\Z")]
     #: as in the query that has created the consumer
@@ -232,9 +242,11 @@ class RouteState(Record, frozen=True):
     size_bytes: int
     #: the number of the newest entry that was removed because of the retention
     expired_seq: int
-    #: the highest number that an owner has named when it trimmed the route; it stays when the broker loses data
+    #: the highest number that an owner has named when it trimmed the route;
+    #: it stays when the broker loses data
     mark: int = 0
-    #: the events that were removed in this generation of the stream, and the last entry that `events` includes
+    #: the events that were removed in this generation of the stream,
+    #: and the last entry that `events` includes
     expired_events: Count = 0
     newest: Anchor = Anchor()
     generation: str = ""
@@ -253,7 +265,10 @@ class RouteState(Record, frozen=True):
         return isinstance(declared, int) and declared > version
 
     def events_after(self, passed: int, generation: str) -> int | None:
-        """Return how many events follow the first `passed`, also expired ones. None if those were counted in another generation."""
+        """Return how many events follow the first `passed`, also expired ones.
+
+        None if those were counted in another generation.
+        """
         if generation not in ("", self.generation):
             return None
         return max(0, self.expired_events + self.events - passed)
@@ -314,7 +329,10 @@ class RoutePage(Record, frozen=True):
 
 
 class AskGeneration(Record, frozen=True):
-    """The queries `durable_generation` and `durable_quota`. They name a route that the sender owns, or for the first may read."""
+    """The queries `durable_generation` and `durable_quota`.
+
+    They name a route that the sender owns, or for the first may read.
+    """
 
     route: str
 
@@ -348,21 +366,24 @@ class Prove(Record, frozen=True):
     after: Count
     #: if given, the answer is `pending` only if the stream has an entry with this digest there
     digest: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
-    #: whether the asker cannot go on until the proof `is_saved`, so that the voters should not wait for their next checkpoint
+    #: whether the asker cannot go on until the proof `is_saved`,
+    #: so that the voters should not wait for their next checkpoint
     is_urgent: bool = False
 
 
 class Proof(Record, frozen=True):
     """The result of that search.
 
-    `pending`: the voters have not come to the entry yet. `more`: ask again with `after`. `expired`: the retention has removed it.
+    `pending`: the voters have not come to the entry yet. `more`: ask again with `after`. `expired`:
+    the retention has removed it.
     """
 
     result: Literal["found", "none", "pending", "more", "expired"]
     writer: Writer | None = None
     attestation: bytes = b""
     after: int = 0
-    #: whether the control log has counted the attestation. Only then do the voters notice every loss of it, or of its entries
+    #: whether the control log has counted the attestation.
+    #: Only then do the voters notice every loss of it, or of its entries
     is_saved: bool = False
 
 
@@ -392,7 +413,9 @@ class Checked(Record, frozen=True):
 
 
 class Trim(ChangeRequest, frozen=True):
-    """The query `durable_trim`: remove the entries of a state before a number, unless the generation has changed."""
+    """The query `durable_trim`: remove the entries of a state before a number,
+    unless the generation has changed.
+    """
 
     route: str
     before_seq: Count
@@ -483,7 +506,8 @@ class Acknowledge(ChangeRequest, frozen=True):
     seq: Count
     #: `read` only asks whether the producer waits for `stored`
     level: Literal["read", "stored", "replicated"]
-    #: the timestamp of a snapshot, if `seq` counts its parts instead. A link cannot see which events they replace
+    #: the timestamp of a snapshot, if `seq` counts its parts instead.
+    #: A link cannot see which events they replace
     snapshot: int = 0
     #: those that have the events, if the sender's consumer has partitions
     partitions: AcknowledgingPartitions | None = None
@@ -497,7 +521,9 @@ class Acknowledged(Record, frozen=True):
 
 
 class FetchChunk(Record, frozen=True):
-    """The query `durable_chunk`: let the broker send the first message with a chunk, after a number, to the sender's inbox."""
+    """The query `durable_chunk`: let the broker send the first message with a chunk, after a number,
+    to the sender's inbox.
+    """
 
     chunk: ChunkQuery
     producer: _Tag

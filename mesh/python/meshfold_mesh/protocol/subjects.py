@@ -10,8 +10,8 @@
 | `r` | Raft messages of the voters | `e` | join requests |
 | `v` | the voter list | `sp` | stored chunks of lazy payloads |
 
-Invariants: a subject has escaped tokens only, so no name can add a token or a wildcard. Received subjects are parsed strictly, and
-refused as `route` if they are invalid.
+Invariants: a subject has escaped tokens only, so no name can add a token or a wildcard.
+Received subjects are parsed strictly, and refused as `route` if they are invalid.
 """
 
 from __future__ import annotations

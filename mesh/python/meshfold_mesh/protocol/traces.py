@@ -56,7 +56,10 @@ class Span(Record, frozen=True, kw_only=True):
 
 
 class Trace(Record, frozen=True):
-    """The spans of a trace, oldest first, and the event by which it was found. `trace_id` is None if it is unknown."""
+    """The spans of a trace, oldest first, and the event by which it was found.
+
+    `trace_id` is None if it is unknown.
+    """
 
     trace_id: Name | None
     event: Name | None
@@ -103,7 +106,10 @@ class AskNewSpans(Record, frozen=True):
 
 
 class NewSpans(Record, frozen=True):
-    """The next spans of a node. `place` counts all that this run of it has recorded up to the last of them."""
+    """The next spans of a node.
+
+    `place` counts all that this run of it has recorded up to the last of them.
+    """
 
     run: Name
     place: Figure

@@ -1,6 +1,7 @@
 """Calls that change the voters and their grace period.
 
-A `voter_state` is an encoded `VoterState`: signed voter lists, proposals and certificates, which the recipient verifies.
+A `voter_state` is an encoded `VoterState`: signed voter lists, proposals and certificates,
+which the recipient verifies.
 """
 
 from __future__ import annotations
@@ -92,7 +93,9 @@ class VoterProgress(Record, frozen=True):
 
 
 class LeaderPosition(ChangeRequest, frozen=True):
-    """What a voter must know before it takes part in a change: the leader's log up to an index, and its voter lists."""
+    """What a voter must know before it takes part in a change:
+    the leader's log up to an index, and its voter lists.
+    """
 
     index: Count
     voter_state: bytes

@@ -22,5 +22,6 @@ class WriteOutcome(Record, frozen=True, omit_defaults=True):
     value: bytes | None = None
     schema_id: bytes = b""
     description: bytes = b""
-    #: whether that is another schema than the owner's requests have, because the device reports another quantity
+    #: whether that is another schema than the owner's requests have,
+    #: because the device reports another quantity
     observed: bool = False

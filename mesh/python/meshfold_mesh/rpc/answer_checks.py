@@ -1,7 +1,7 @@
 """Checks the answers to queries. Any member may answer anything, so no answer is used before this.
 
-Its call has given an answer its form. It must also be about its sender, and of routes it may only contain what the grants of the
-sender allow. `Requester.ask` checks every answer.
+Its call has given an answer its form. It must also be about its sender, and of routes it may only contain
+what the grants of the sender allow. `Requester.ask` checks every answer.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ _NEEDED: Final = {"share": _OWNING, "out": _OWNING, "read": _READING, "in": _REA
 def check_answer(answer: AnswerT, sender: Identity, book: GrantBook) -> AnswerT:
     """Return an answer without the rows of routes for which its sender has no grant.
 
-    :raises FrameRejected: with reason `format` if it is nested too deeply, `member` if it names another node as its sender, or
-        `grant` if it is about a route for which its sender has no grant
+    :raises FrameRejected: with reason `format` if it is nested too deeply, `member` if it names another node
+        as its sender, or `grant` if it is about a route for which its sender has no grant
     """
     return cast("AnswerT", _Checks(sender, book).checked(answer))
 

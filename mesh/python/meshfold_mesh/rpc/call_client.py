@@ -1,6 +1,7 @@
 """`CallClient`: finds the servers of a call, asks the one that has least to do, and returns its answer.
 
-Invariant: a request is sent again only if its function has not run. The server says so, or the broker, if the server is not connected.
+Invariant: a request is sent again only if its function has not run.
+The server says so, or the broker, if the server is not connected.
 """
 
 from __future__ import annotations
@@ -138,7 +139,9 @@ class CallClient:
     async def pass_on(
         self, address: Address, invocation: InvocationRequest, timeout_s: float, search_s: float
     ) -> InvocationOutcome:
-        """Make a call for another site, and return its outcome as it is. It waits for an answer without a limit.
+        """Make a call for another site, and return its outcome as it is.
+
+        It waits for an answer without a limit.
 
         :param search_s: the time to find a server
         """
@@ -163,7 +166,9 @@ class CallClient:
     async def _outcome(
         self, called: _Called, request: _Request, search_end_s: float = math.inf
     ) -> InvocationOutcome:
-        """Return the outcome of the first server that runs the function, or `not_served` if none has taken it by a time."""
+        """Return the outcome of the first server that runs the function,
+        or `not_served` if none has taken it by a time.
+        """
         loop = asyncio.get_running_loop()
         pause_s = LOOK_S_MIN
         while loop.time() < search_end_s:
@@ -241,7 +246,8 @@ class CallClient:
             if self._me.is_ours(server.identity):
                 outcome = await self._responder.answer_self(INVOKE, invocation)
             else:
-                # The caller's own timeout comes first, so that a slow function does not end the secure channel.
+                # The caller's own timeout comes first,
+                # so that a slow function does not end the secure channel.
                 outcome = await self._requester.ask(server.identity, INVOKE, invocation, left_s + 1)
         except TransportTimeout as error:
             if error.fields.get("no_responders"):

@@ -31,7 +31,9 @@ class CallRoute(Generic[Request, Answer]):
         return "/".join(address.tokens[2:5]) + ("" if address.site is None else f"@{address.site}")
 
     def at_site(self, site: str) -> CallRoute[Request, Answer]:
-        """Return this call at another site. It crosses the link with its deadline, and never begins after that.
+        """Return this call at another site.
+
+        It crosses the link with its deadline, and never begins after that.
 
         >>> call("press/control/stop", None, bool).at_site("oslo")
         <CallRoute press/control/stop@oslo from NoneType to bool>
@@ -74,7 +76,8 @@ def call(path: str, request: Any, answer: Any) -> CallRoute[Any, Any]:
 
 
     :param path: `OWNER/FAMILY/NAME`, as for a route. The node named `OWNER` may serve it without a rule
-    :param request: the type of the request, or a `Schema`, or None. Compatible versions understand each other, as on a route
+    :param request: the type of the request, or a `Schema`, or None.
+        Compatible versions understand each other, as on a route
     :param answer: the same for the answer
     :raises WiringError: if the path is not valid, or has a placeholder
     :raises SchemaMismatch: if a type is not supported

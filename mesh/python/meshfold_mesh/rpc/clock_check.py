@@ -1,7 +1,7 @@
 """Compares this machine's clock with those of other nodes, and reports it if it is wrong.
 
-A node asks the voters. A voter asks the other voters, and a single voter the members that it hears. The median decides which
-clock is wrong. Without an answer the clock counts as right.
+A node asks the voters. A voter asks the other voters, and a single voter the members that it hears.
+The median decides which clock is wrong. Without an answer the clock counts as right.
 
 A node whose heartbeats are refused for their time is asked, too: either its clock is wrong or ours.
 """
@@ -124,7 +124,8 @@ class ClockCheck:
     async def compare(self) -> None:
         """Compare the clocks now. Nodes that do not answer are left out."""
         suspects = dict(self._suspects)
-        # A single voter whose clock is wrong refuses every heartbeat, so it has only the suspects to compare with.
+        # A single voter whose clock is wrong refuses every heartbeat,
+        # so it has only the suspects to compare with.
         members = self._directory.present()
         others = self._others or [*suspects.values(), *members][: MEMBERS_MAX + len(suspects)]
         asked = {other.tag: other for other in (*others, *suspects.values())}
@@ -171,12 +172,18 @@ class ClockCheck:
 
     @property
     def confirmed(self) -> bool:
-        """Whether most others have the same time. Irreversible actions that depend on the time wait for that."""
+        """Whether most others have the same time.
+
+        Irreversible actions that depend on the time wait for that.
+        """
         offset_ms = self.offset_ms
         return offset_ms is not None and abs(offset_ms) < WARN_MS
 
     def problems(self) -> list[Problem]:
-        """What is wrong with our clock. If it is right: whose heartbeats are refused because of their clock."""
+        """What is wrong with our clock.
+
+        If it is right: whose heartbeats are refused because of their clock.
+        """
         if ours := self.problem():
             return [Problem(ProblemKind.CLOCK, self._name, "", ours)]
         return [
@@ -184,7 +191,8 @@ class ClockCheck:
                 ProblemKind.CLOCK,
                 other.name,
                 "",
-                f"the clock of {other.name} is {offset_text(-other.offset_ms)} that of {self._name}: set it, best by NTP;"
+                f"the clock of {other.name} is {offset_text(-other.offset_ms)} that of {self._name}:"
+                " set it, best by NTP;"
                 " until then its live events are refused",
             )
             for other in self._differing.values()

@@ -1,7 +1,7 @@
 """`NodeLog`: the control log as any node can use it, through queries to the voters.
 
-Reads are linearizable: the voter that answers proves that it leads. Each change has an id, so repeating it after a lost answer
-does not apply it twice.
+Reads are linearizable: the voter that answers proves that it leads.
+Each change has an id, so repeating it after a lost answer does not apply it twice.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ TRANSIENT: Final = (TransportTimeout, TransportClosed, NotLeader)
 class NodeLog:
     """The control log for users of a node. Each call returns a `Reply`: await it, or call its `result()`.
 
-    Keys of applications are `app/OWNER/...`. A node may write the keys of its own name, and those of other owners if its
-    role `publishes` `OWNER/>`.
+    Keys of applications are `app/OWNER/...`. A node may write the keys of its own name, and those of other
+    owners if its role `publishes` `OWNER/>`.
     """
 
     def __init__(
@@ -77,7 +77,8 @@ class NodeLog:
     def put(self, key: str, value: bytes) -> Reply[int]:
         """Write a value and return the index of the change, which is committed and fsynced on return.
 
-        After `TransportTimeout` or `NoQuorum` it is unknown whether the change was applied. It is never applied twice.
+        After `TransportTimeout` or `NoQuorum` it is unknown whether the change was applied.
+        It is never applied twice.
 
         :raises GrantDenied: if this node may not write the key
         :raises NoQuorum: if it could not be stored
@@ -92,7 +93,10 @@ class NodeLog:
         return self._run(self._submit(Op.DELETE, key))
 
     def compare_and_set(self, key: str, value: bytes, version: int) -> Reply[int | None]:
-        """Write only if the key's version is `version` (0: absent). Return the index, or None. Raises as `put`."""
+        """Write only if the key's version is `version` (0: absent).
+
+        Return the index, or None. Raises as `put`.
+        """
         return self._run(self._submit(Op.COMPARE_AND_SET, key, value, version))
 
     def snapshot(self, prefix: str) -> Reply[Mapping[str, Versioned]]:
@@ -104,9 +108,11 @@ class NodeLog:
         return self._run(self._snapshot(prefix))
 
     async def watch(self, prefix: str, *, after: int = 0) -> AsyncIterator[Change]:
-        """Yield the committed changes after an index, of keys that begin with `prefix`: in order, without gaps.
+        """Yield the committed changes after an index, of keys that begin with `prefix`:
+        in order, without gaps.
 
-        It continues after an outage of the voters. If they no longer have the oldest changes, the current values come first.
+        It continues after an outage of the voters.
+        If they no longer have the oldest changes, the current values come first.
 
         :raises GrantDenied: if this node may not read those keys
         """

@@ -31,7 +31,10 @@ class _Waiting(NamedTuple):
 
 
 class DeviceReplies:
-    """Observes the binding of one request route. Requests are published one at a time, between `expect` and `outcome`."""
+    """Observes the binding of one request route.
+
+    Requests are published one at a time, between `expect` and `outcome`.
+    """
 
     def __init__(self, graph: Graph, route: Route[Any], scope: Scope) -> None:
         self._graph = graph
@@ -81,7 +84,10 @@ class DeviceReplies:
                 self._scope.call_soon_threadsafe(waiting.came.set)
 
     def outcome(self, write: str) -> WriteOutcome | None:
-        """The answer to the request that was just published. None if the device has not replied yet: call `wait` then."""
+        """The answer to the request that was just published.
+
+        None if the device has not replied yet: call `wait` then.
+        """
         events = self._caused_by(write)
         if not events and self._shadow is not None:
             self._waiting[write] = _Waiting(deque(maxlen=REPLIES_MAX), asyncio.Event())

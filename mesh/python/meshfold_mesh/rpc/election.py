@@ -65,7 +65,9 @@ class MeshElectorate:
         self._leases: dict[tuple[str, int], Holding] = {}
 
     def campaigns(self) -> dict[str, float]:
-        """The elections in which this node is a candidate, with the seconds since it last knew of a leader."""
+        """The elections in which this node is a candidate,
+        with the seconds since it last knew of a leader.
+        """
         now_s = time.monotonic()
         self._campaigns = {
             name: campaign for name, campaign in self._campaigns.items() if campaign.ends_s > now_s
@@ -75,7 +77,8 @@ class MeshElectorate:
     def leads(self) -> list[str]:
         """The elections whose lease this node holds.
 
-        The voters may name it for longer, because a new leader of the voters extends every lease that it finds in the log.
+        The voters may name it for longer, because a new leader of the voters extends every lease that it
+        finds in the log.
         """
         self._forget_ended()
         return sorted({name for name, _ in self._leases})
@@ -142,8 +145,8 @@ class MeshElectorate:
 class Election:
     """One election of the mesh. At most one node leads it at a time, as long as clocks run at the same rate.
 
-    A lease allows this node to act, but a paused process may act after its lease ended. Only a fence at the sink
-    (`meshfold.consensus.Fence`) stops that, so pass `lease.token` with every write.
+    A lease allows this node to act, but a paused process may act after its lease ended.
+    Only a fence at the sink (`meshfold.consensus.Fence`) stops that, so pass `lease.token` with every write.
     """
 
     def __init__(
@@ -170,12 +173,13 @@ class Election:
     def lead(self, *, lease: Duration = LEASE_S, barrier: Iterable[FencedSink] = ()) -> Leading:
         """Lead while a block runs: `async with election.lead() as lease`, or `with`.
 
-        Before the block runs, this node has won the election, and the sinks of `barrier` have accepted its token, so a former
-        leader can write no more. The lease is given back at the end. If it is lost earlier, an `async` block is cancelled; a
-        plain block continues and should check `lease.valid`.
+        Before the block runs, this node has won the election, and the sinks of `barrier` have accepted its
+        token, so a former leader can write no more. The lease is given back at the end. If it is lost
+        earlier, an `async` block is cancelled; a plain block continues and should check `lease.valid`.
 
-        :param lease: the time without an answer from the voters after which leadership ends, from 0.2 to 60. Others wait for
-            this time after this node died, and this node may pause for less than it and go on to lead.
+        :param lease: the time without an answer from the voters after which leadership ends, from 0.2
+            to 60. Others wait for this time after this node died, and this node may pause for less than it
+            and go on to lead.
         :param barrier: sinks that must accept the token first, such as a `Fence`
         :raises ConfigError: for a shorter or longer lease
         :raises NotLeader: from the block, if the lease was lost before its end
@@ -206,7 +210,10 @@ class Election:
         return self._lease
 
     def resign(self) -> Reply[bool]:
-        """Give back the lease that `campaign` won, so that others need not wait for its end. Return whether it was held."""
+        """Give back the lease that `campaign` won, so that others need not wait for its end.
+
+        Return whether it was held.
+        """
         return self._run(self._resign())
 
     async def _resign(self) -> bool:

@@ -1,4 +1,7 @@
-"""`LinkRunner`: finds the node that runs the links. Calls, write requests and payloads of other sites go through it."""
+"""`LinkRunner`: finds the node that runs the links.
+
+Calls, write requests and payloads of other sites go through it.
+"""
 
 from __future__ import annotations
 

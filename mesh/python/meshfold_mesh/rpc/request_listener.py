@@ -1,8 +1,8 @@
 """Receives sealed requests: opens each, has it worked on, and answers it.
 
-Invariants: a request that is not authentic, or exceeds a limit, is counted and not answered. Every other one is answered, an
-error by its `ErrorRecord`. An answer is only sent to the inbox of the sender, because this node may publish on subjects that the
-sender may not.
+Invariants: a request that is not authentic, or exceeds a limit, is counted and not answered. Every other one
+is answered, an error by its `ErrorRecord`. An answer is only sent to the inbox of the sender, because this
+node may publish on subjects that the sender may not.
 """
 
 from __future__ import annotations
@@ -167,7 +167,8 @@ class RequestListener(Generic[Request]):
     def _decode(self, sender: Identity, body: bytes) -> Request:
         request = decode(body, self._record)
         if request.wrap:
-            # This node may not know the sender's newest wrapping key, without which the sender cannot open the answer.
+            # This node may not know the sender's newest wrapping key,
+            # without which the sender cannot open the answer.
             self._trust.directory.take_wrap(sender.tag, request.wrap)
         return request
 
@@ -276,5 +277,8 @@ class RequestListener(Generic[Request]):
 
 
 def _header(data: bytes) -> bytes:
-    """A request from its header on. That has the tags of recipient and sender at the same place in boxes and on channels."""
+    """A request from its header on.
+
+    That has the tags of recipient and sender at the same place in boxes and on channels.
+    """
     return data if data.startswith(REQUEST) else Introduced.parse(data).sealed

@@ -3,11 +3,12 @@
 The first request to a node is a signed box, which also sets up a secure channel. Later ones use the channel
 (`meshfold_security.channel`).
 
-A box is fresh if its stamp is close to the recipient's clock. Where the clocks differ too much, the recipient answers with
-a nonce, and the query is sent again with it. An answer is bound to its query.
+A box is fresh if its stamp is close to the recipient's clock. Where the clocks differ too much, the recipient
+answers with a nonce, and the query is sent again with it. An answer is bound to its query.
 
-A recipient that replaced its wrapping key cannot open a message to the old one. It answers with the record of the new key
-(WR1), unsealed, and the query is sent again. Heartbeats announce the new key, too, but a node that was away has not heard it.
+A recipient that replaced its wrapping key cannot open a message to the old one. It answers with the record of
+the new key (WR1), unsealed, and the query is sent again. Heartbeats announce the new key, too, but a node
+that was away has not heard it.
 """
 
 from __future__ import annotations
@@ -83,7 +84,8 @@ class Requester:
         The answer contains only what the recipient may know (`answer_checks`).
 
         :param timeout_s: default: that of the call
-        :param as_voter: use the subject on which the node answers only while it is a voter, and which every login allows
+        :param as_voter: use the subject on which the node answers only while it is a voter,
+            and which every login allows
         """
         query = Query(call.name, embed(request), [grant.raw for grant in self._me.grants.values()])
         subjects = self._connection.subjects
@@ -143,7 +145,10 @@ class Requester:
         sent_ms: int,
         is_frequent: bool,
     ) -> AnswerMessage | None:
-        """Send a request on a channel. Return None if the recipient does not know the channel, and has done nothing."""
+        """Send a request on a channel.
+
+        Return None if the recipient does not know the channel, and has done nothing.
+        """
         sealing = self._sealing
         grants = record.grants
         shown = is_frequent and self._shown.get(channel) == grants
@@ -152,7 +157,8 @@ class Requester:
         try:
             data = (await self._connection.transport.request(subject, request, timeout_s=timeout_s)).data
         except TransportTimeout:
-            # A channel with answers in the meantime is only slow. Boxes are larger, and would delay everything further.
+            # A channel with answers in the meantime is only slow.
+            # Boxes are larger, and would delay everything further.
             if self._answered_ms.get(channel, sent_ms) <= sent_ms:
                 sealing.channels.drop_outgoing(channel)
             raise

@@ -22,7 +22,8 @@ from meshfold_security import Identity
 __all__ = ("Handlers", "Responder")
 
 
-#: Queries that a node works on at once: of all nodes, and of one. Further ones are refused, counted as `limit`.
+#: Queries that a node works on at once: of all nodes, and of one.
+#: Further ones are refused, counted as `limit`.
 QUERIES_MAX: Final = 256
 QUERIES_EACH_MAX: Final = 64
 
@@ -80,11 +81,16 @@ class Responder:
     def serve(
         self, call: Call[RequestT, AnswerT], handler: Callable[[Identity, RequestT], Awaitable[AnswerT]]
     ) -> None:
-        """Answer a call with `handler(sender, request)` from now on. A `MeshfoldError` that it raises is raised at the sender."""
+        """Answer a call with `handler(sender, request)` from now on.
+
+        A `MeshfoldError` that it raises is raised at the sender.
+        """
         self._served[call.name] = _Served(call, handler)
 
     async def answer_self(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
-        """Answer a request of this node itself, without the broker. It is checked like that of any other node.
+        """Answer a request of this node itself, without the broker.
+
+        It is checked like that of any other node.
 
         :raises ConfigError: if this node does not serve the call
         """

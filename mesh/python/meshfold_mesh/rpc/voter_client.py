@@ -37,7 +37,10 @@ Prove = Callable[[Identity, RequestT, bytes], RequestT]
 
 
 class VoterClient:
-    """Sends queries to the voters of the mesh. If this node is one of them, its own handlers answer without the broker."""
+    """Sends queries to the voters of the mesh.
+
+    If this node is one of them, its own handlers answer without the broker.
+    """
 
     def __init__(
         self,
@@ -141,15 +144,18 @@ class VoterClient:
         timeout_s: float | None = None,
         prove: Prove[RequestT] | None = None,
     ) -> AnswerT:
-        """Ask until a voter answers, over elections among them: for `ASK_S_MAX`, and each voter at least once.
+        """Ask until a voter answers, over elections among them:
+        for `ASK_S_MAX`, and each voter at least once.
 
-        If a voter does not answer at once, the next one is asked as well, so the voters may receive a repeatable call twice. Any
-        other call is sent only when a leader has answered, and never again once it may have been executed.
-        A mesh that never had more than one voter is asked once, as by `ask_once`.
+        If a voter does not answer at once, the next one is asked as well, so the voters may receive a
+        repeatable call twice. Any other call is sent only when a leader has answered, and never again once it
+        may have been executed. A mesh that never had more than one voter is asked once, as by `ask_once`.
 
-        :param timeout_s: for the first query to each voter; it doubles with each further one, up to `ASK_S_MAX`
+        :param timeout_s: for the first query to each voter;
+            it doubles with each further one, up to `ASK_S_MAX`
         :raises NoQuorum: if no majority of several voters answered in time
-        :raises TransportTimeout: if a call that is not repeatable was sent and not answered; it may have been executed
+        :raises TransportTimeout: if a call that is not repeatable was sent and not answered;
+            it may have been executed
         :raises MeshfoldError: as `ask_once`
         """
         timeout_s = call.timeout_s if timeout_s is None else timeout_s
@@ -207,5 +213,7 @@ class VoterClient:
 
 
 def _did_nothing(error: MeshfoldError) -> bool:
-    """Whether an error proves that a request was not executed: its voter does not lead, or is not connected."""
+    """Whether an error proves that a request was not executed:
+    its voter does not lead, or is not connected.
+    """
     return isinstance(error, NotLeader) or bool(error.fields.get("no_responders"))

@@ -1,4 +1,6 @@
-"""`VoterPoll`: asks several voters in turn until one answers, also while they elect a leader or one of them is dead."""
+"""`VoterPoll`: asks several voters in turn until one answers,
+also while they elect a leader or one of them is dead.
+"""
 
 from __future__ import annotations
 

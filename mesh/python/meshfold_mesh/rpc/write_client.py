@@ -59,8 +59,9 @@ _OUTCOME: Final = msgspec.json.Decoder(WriteOutcome)
 class WriteAnswer(Generic[T]):
     """The outcome of a write request.
 
-    `state` is `acknowledged` or `refused` if the device answered; `reported` if it only published a report that the request
-    caused; else `taken`: the request is an event at its owner, and no device reacted in time.
+    `state` is `acknowledged` or `refused` if the device answered; `reported` if it only published a
+    report that the request caused; else `taken`: the request is an event at its owner, and no device
+    reacted in time.
     """
 
     #: id of the event that the request became, for `Node.why`
@@ -77,7 +78,8 @@ class WriteAnswer(Generic[T]):
 
         If the binding has an `observation_schema`, the value has that schema, and a JSON record is a dict.
 
-        :raises SchemaMismatch, DecodeError: if the caller's schema cannot read it. The request was written all the same
+        :raises SchemaMismatch, DecodeError: if the caller's schema cannot read it.
+            The request was written all the same
         """
         if self._unreadable is not None:
             raise self._unreadable.with_traceback(None)
@@ -299,7 +301,8 @@ def _within(write: Write, seconds: float, owner_now_ms: int) -> Write:
 def _no_owner(r: Route[Any], node: str | None) -> TransportTimeout:
     return TransportTimeout(
         f"no node that answered shares {r.text}{'' if node is None else f' as {node}'}; nothing was asked",
-        fix="check with `meshfold status` that its owner runs and can be reached; the owner must call node.share(route)",
+        fix="check with `meshfold status` that its owner runs and can be reached;"
+        " the owner must call node.share(route)",
         subject=r.text,
     )
 

@@ -1,13 +1,14 @@
 """The owner's side of write requests: who may write, in which order, and what is answered.
 
-An accepted request becomes an event of the owner's request route, like a local one. The answer has the device's
-acknowledgement; if there is none in time, the first report that the request caused; else only that it was taken.
+An accepted request becomes an event of the owner's request route, like a local one. The answer has the
+device's acknowledgement; if there is none in time, the first report that the request caused; else only
+that it was taken.
 
-A request is published in a thread, because the device may block. Handing it over takes longer than a quick device does. So
-after many quick requests they are published in the event loop, until they become slow.
+A request is published in a thread, because the device may block. Handing it over takes longer than a quick
+device does. So after many quick requests they are published in the event loop, until they become slow.
 
-Invariants: sender, grant, budget and fence are checked for every request; requests of one writer are accepted in the order
-in which they were sent; a refused request changes nothing; none is accepted after its deadline.
+Invariants: sender, grant, budget and fence are checked for every request; requests of one writer are accepted
+in the order in which they were sent; a refused request changes nothing; none is accepted after its deadline.
 """
 
 from __future__ import annotations
@@ -51,15 +52,17 @@ from meshfold_security.leadership import check_leadership
 
 __all__ = ("WriteServer",)
 
-#: Requests of one route that a node works on at once: of all writers, and of one. Further ones are refused, counted as `limit`.
+#: Requests of one route that a node works on at once: of all writers, and of one.
+#: Further ones are refused, counted as `limit`.
 WRITES_MAX: Final = 256
 WRITES_EACH_MAX: Final = 64
 #: The newest requests whose end is remembered, for `left_s`.
 ENDS_MAX: Final = 1024
 #: The longest wait for the device. The answer must leave before the server stops to let it through.
 WAIT_S_MAX: Final = RESPONSE_S - 10.0
-#: Requests are published in the event loop while the score of the route is at least `QUICK_MIN`. A request that takes less than
-#: `QUICK_S` adds 1, up to twice that score. Another one costs `PENALTY`, and one above `SLOW_S` the whole score.
+#: Requests are published in the event loop while the score of the route is at least `QUICK_MIN`. A request
+#: that takes less than `QUICK_S` adds 1, up to twice that score. Another one costs `PENALTY`, and one above
+#: `SLOW_S` the whole score.
 QUICK_MIN: Final = 32
 QUICK_S: Final = 0.0005
 PENALTY: Final = 4
@@ -101,7 +104,8 @@ class WriteServer:
         self._refused: Counter[str] = Counter()
         self._publishing = asyncio.Lock()
         self._quick = 0
-        #: when the wait for the device ends, by the monotonic clock: of the request that is being published, and by event id
+        #: when the wait for the device ends, by the monotonic clock:
+        #: of the request that is being published, and by event id
         self._publishing_end_ms = math.inf
         self._ends_ms: OrderedDict[str, float] = OrderedDict()
         self._device = DeviceReplies(me.graph, route, scope)
@@ -113,13 +117,18 @@ class WriteServer:
         return {"taken": self._taken, "refused": dict(self._refused)}
 
     def left_s(self, request: Event[Any]) -> float:
-        """Return for how long the asker of a new request still waits for the device. Infinite if it was published directly."""
+        """Return for how long the asker of a new request still waits for the device.
+
+        Infinite if it was published directly.
+        """
         # In this order, because a thread may finish publishing in between.
         publishing_end_ms = self._publishing_end_ms
         return (self._ends_ms.get(request.id, publishing_end_ms) - self._me.clock.mono_ms()) / 1000
 
     async def start(self, scope: Scope) -> None:
-        """Take the requests of other nodes until the scope closes. The broker has confirmed the subscription on return.
+        """Take the requests of other nodes until the scope closes.
+
+        The broker has confirmed the subscription on return.
 
         :raises GrantDenied: if the broker's permissions do not allow it
         """
@@ -153,7 +162,8 @@ class WriteServer:
         """Publish the value on the local route and return the outcome, or what must be awaited for it.
 
         :raises GrantDenied: if the writer holds no WRITE_REQUEST on the route
-        :raises FrameRejected: with reason `limit` beyond the grant's budget, `fence` for a token that the writer did not win
+        :raises FrameRejected: with reason `limit` beyond the grant's budget,
+            `fence` for a token that the writer did not win
         :raises SchemaMismatch, DecodeError: if the value does not fit the route
         :raises Fenced: if the route has a fence, and a higher token was seen, or the request has none
         :raises WouldBlock: if there is no credit for the event

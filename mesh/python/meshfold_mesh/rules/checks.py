@@ -1,6 +1,7 @@
 """The `[[checks]]` of a file: what the nodes of a role can do, and what they cannot.
 
-A check is about the nodes, so it counts their other roles, too. It leaves out that every node has the routes of its own name.
+A check is about the nodes, so it counts their other roles, too.
+It leaves out that every node has the routes of its own name.
 """
 
 from __future__ import annotations
@@ -49,7 +50,10 @@ class Finding(NamedTuple):
 
 
 def may_be_one_node(name: str, other: str) -> bool:
-    """Whether one node could match two names of `[nodes]`. Two names with `*` are compared by their beginnings and ends."""
+    """Whether one node could match two names of `[nodes]`.
+
+    Two names with `*` are compared by their beginnings and ends.
+    """
     if "*" not in name or "*" not in other:
         return fnmatchcase(name, other) or fnmatchcase(other, name)
     starts = sorted(text.partition("*")[0] for text in (name, other))
@@ -58,7 +62,10 @@ def may_be_one_node(name: str, other: str) -> bool:
 
 
 def check_can(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding]:
-    """Find the nodes of a role that do not have all of a right. That they have it only until some day is a note."""
+    """Find the nodes of a role that do not have all of a right.
+
+    That they have it only until some day is a note.
+    """
     for name in role.nodes or ("*",):
         node = name.replace("*", _ANY)[:48]
         wanted = right.capabilities(node)[0].pattern
@@ -79,8 +86,8 @@ def check_can(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding]:
 def check_cannot(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding]:
     """Find the rights by which a node of a role has some of a right.
 
-    `line-7/>` and `*/kiln/reading` have `line-7/kiln/reading` in common, although neither is a part of the other. That fails only if
-    `line-7` is a name of `[nodes]`. Otherwise it is a note.
+    `line-7/>` and `*/kiln/reading` have `line-7/kiln/reading` in common, although neither is a part of the
+    other. That fails only if `line-7` is a name of `[nodes]`. Otherwise it is a note.
     """
     names = [name for other in rules.roles for name in other.nodes]
     for name in role.nodes or (_ANY,):
@@ -104,7 +111,10 @@ def check_cannot(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding
 
 
 def _held(role: Role, node: str) -> Iterator[tuple[str, Capability]]:
-    """The capabilities of a role, each with its right in words. Those for the node's own routes are left out."""
+    """The capabilities of a role, each with its right in words.
+
+    Those for the node's own routes are left out.
+    """
     for right in role.rights:
         if not right.target.startswith(f"{SELF}/"):
             for capability in right.capabilities(node):

@@ -1,4 +1,7 @@
-"""Finds the line of a value in a TOML text. The parser of the standard library knows lines only for errors of syntax."""
+"""Finds the line of a value in a TOML text.
+
+The parser of the standard library knows lines only for errors of syntax.
+"""
 
 from __future__ import annotations
 

@@ -25,7 +25,10 @@ def link_pattern(route: str, start: str = EVENTS) -> str:
 
 
 def carrying_rights(table: LinkTable) -> Iterator[Capability]:
-    """With REPLAY_READ a node may fetch sealed frames. The keys of a mirror only reveal the sealed frames in it."""
+    """With REPLAY_READ a node may fetch sealed frames.
+
+    The keys of a mirror only reveal the sealed frames in it.
+    """
     forwarding = Action.REPLAY_READ | Action.META_READ | Action.PAYLOAD_OPEN
     sending = Action.REPLAY_READ if table.blind else Action.REPLAY_READ | Action.META_READ
     for pattern in _for_all(table, table.leaving):

@@ -24,7 +24,8 @@ __all__ = ("RULES_BYTES_MAX", "parse_rules")
 
 
 RULES_BYTES_MAX: Final = 64 * 1024
-#: The subjects in the login of one node may take so many bytes for its roles. A NATS server refuses a much longer login.
+#: The subjects in the login of one node may take so many bytes for its roles.
+#: A NATS server refuses a much longer login.
 LOGIN_BYTES_MAX: Final = 28 * 1024
 DORMANT_S_MAX: Final = 100 * 366 * 86_400.0
 _ROLE_KEYS: Final = (*VERBS, "admin", "reads_since", "until", "store", "dormant_after")
@@ -34,7 +35,8 @@ def parse_rules(text: str, source: str = "rules.toml") -> MeshRules:
     """Return the rules of a text.
 
     :param source: the name of the file, for errors
-    :raises ConfigError: if the text is not valid, or one of its checks fails. The message begins with `SOURCE:LINE`
+    :raises ConfigError: if the text is not valid, or one of its checks fails.
+        The message begins with `SOURCE:LINE`
     """
     if len(text.encode(errors="replace")) > RULES_BYTES_MAX:
         raise ConfigError(
@@ -178,7 +180,10 @@ class _Parser(Document):
 
 
 def _login_bytes(role: Role) -> int:
-    """An estimate from above. An owner has ten subjects for a pattern and others have three, each with the mesh's id."""
+    """An estimate from above.
+
+    An owner has ten subjects for a pattern and others have three, each with the mesh's id.
+    """
     return sum(
         (10 if capability.actions & Action.OWN else 3) * (len(capability.pattern) + 48)
         for capability in set(role.capabilities("x" * 48))

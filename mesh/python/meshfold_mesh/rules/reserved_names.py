@@ -1,4 +1,7 @@
-"""The owners under which the mesh keeps its own routes. A node owns the routes of its name, so no node may have one of these."""
+"""The owners under which the mesh keeps its own routes.
+
+A node owns the routes of its name, so no node may have one of these.
+"""
 
 from __future__ import annotations
 

@@ -61,7 +61,10 @@ class Role:
     dormant_after_ms: int | None = None
 
     def has(self, node: str) -> bool:
-        """Whether a node has this role. The end of a link needs a name that begins with `link-`: a blind one must get no keys."""
+        """Whether a node has this role.
+
+        The end of a link needs a name that begins with `link-`: a blind one must get no keys.
+        """
         is_link = node.startswith(LINK_PREFIX)
         return any(fnmatchcase(node, name) and is_link == name.startswith(LINK_PREFIX) for name in self.nodes)
 

@@ -1,7 +1,7 @@
 """What each verb of the rules allows, and the way back from a refused action to the line that would allow it.
 
-Users write a route as `OWNER/FAMILY/STREAM`. The verb decides which addresses that means. Only a route for which a program has
-chosen a plane or a layer is written in full, as Meshfold prints it.
+Users write a route as `OWNER/FAMILY/STREAM`. The verb decides which addresses that means.
+Only a route for which a program has chosen a plane or a layer is written in full, as Meshfold prints it.
 """
 
 from __future__ import annotations
@@ -91,7 +91,9 @@ def capabilities_of(verb: Verb, target: str) -> tuple[Capability, ...]:
 
 
 def route_pattern(route: str, start: str = EVENTS) -> str:
-    """Return the pattern of a route as users write it. It covers all variants of the route. `@SITE` or `@*` may follow it.
+    """Return the pattern of a route as users write it.
+
+    It covers all variants of the route. `@SITE` or `@*` may follow it.
 
     :raises WiringError: if the text is no such route
     """

@@ -1,4 +1,7 @@
-"""`Collector`: the sealed frames of a durable route or of a mirror, verified, with vouchers, and each once. It decrypts none."""
+"""`Collector`: the sealed frames of a durable route or of a mirror, verified, with vouchers, and each once.
+
+It decrypts none.
+"""
 
 from __future__ import annotations
 
@@ -52,13 +55,16 @@ class _Place(msgspec.Struct, array_like=True):
 def first_place(route: Route[Any], *, is_new: bool) -> bytes:
     """Return the place of a new lane.
 
-    :param is_new: whether the route is newer than the link, so that all its events that have expired count as skipped
+    :param is_new: whether the route is newer than the link,
+        so that all its events that have expired count as skipped
     """
     return encode(_Place(Position(passed={route.address: Passed("", 0, 0)} if is_new else {})))
 
 
 class Collector:
-    """Collects the frames of one route. After an error or a cancellation, make a new one from the last `place`.
+    """Collects the frames of one route.
+
+    After an error or a cancellation, make a new one from the last `place`.
 
     :param recipient: the name of the other site
     :param peer: the fingerprint of the other site, whose own frames are not sent back
@@ -102,7 +108,9 @@ class Collector:
 
     @property
     def skipped(self) -> int:
-        """Events that were published, and will never be collected: they have expired in the store, or it has lost them."""
+        """Events that were published, and will never be collected:
+        they have expired in the store, or it has lost them.
+        """
         return min(2**60, self._place.skipped + self._place.store.missed)
 
     async def unread(self) -> int:
@@ -124,7 +132,10 @@ class Collector:
         self._missing.count(route, entry, events)
 
     def _learn_from_consumer(self) -> None:
-        """The answer that creates a consumer says what has expired before its first entry. That finds whole runs, too."""
+        """The answer that creates a consumer says what has expired before its first entry.
+
+        That finds whole runs, too.
+        """
         following = self.entries.following
         if following is not self._following and self.entries.is_open:
             self._following = following

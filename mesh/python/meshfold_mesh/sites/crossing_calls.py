@@ -1,7 +1,8 @@
 """`CrossingCalls`: calls, write requests and lazy payloads that cross a link.
 
-The asker's end checks the asker's grant on the route with the other site's name. The other end checks what its rules let that site do,
-and then asks its own mesh, with the time that is left. Both ends see these values.
+The asker's end checks the asker's grant on the route with the other site's name. The other end
+checks what its rules let that site do, and then asks its own mesh, with the time that is left. Both
+ends see these values.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ _WRITE: Final = Question("write", SiteWrite, SiteWritten)
 _PAYLOAD: Final = Question("payload", SiteChunk, ChunkPart, urgent=False)
 #: Bytes of a payload in one answer. On a slow line, a part that comes too late is sent again.
 PART_BYTES: Final = 64 * 1024
-#: The part of the time that the other site has to find a server. The rest lets the caller learn that the call has not run.
+#: The part of the time that the other site has to find a server.
+#: The rest lets the caller learn that the call has not run.
 SEARCH_SHARE: Final = 0.8
 
 

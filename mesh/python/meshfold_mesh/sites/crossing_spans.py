@@ -1,7 +1,8 @@
-"""`CrossingSpans`: the spans of a site travel on a durable route, so they arrive after an outage, with their own times.
+"""`CrossingSpans`: the spans of a site travel on a durable route, so they arrive after an outage,
+with their own times.
 
-The node that runs the links collects them from the nodes of its mesh. It gets only those of routes whose metadata it may read. At the
-other site, that node exports them, and keeps the newest for `meshfold trace`.
+The node that runs the links collects them from the nodes of its mesh. It gets only those of routes whose
+metadata it may read. At the other site, that node exports them, and keeps the newest for `meshfold trace`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""`Door`: a connection to a relay, for all sites that have joined one link, or for one site that this one has joined."""
+"""`Door`: a connection to a relay, for all sites that have joined one link,
+or for one site that this one has joined.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +58,10 @@ class DoorPlan(NamedTuple):
 
 
 def with_servers(doors: Collection[DoorPlan]) -> dict[DoorPlan, DoorPlan]:
-    """Return the final plan of each door. Of the doors of a link that listens, one runs the server for all."""
+    """Return the final plan of each door.
+
+    Of the doors of a link that listens, one runs the server for all.
+    """
     final = {door: door for door in doors}
     for link in sorted({door.link for door in doors if door.listen}):
         subjects = {
@@ -72,7 +77,10 @@ def _own_url(table: LinkTable) -> str:
 
 
 def trusted_relays(plan: LinkPlan) -> set[str]:
-    """Return the relays that our own rules name, or the only one that we use. Another site could name any in its token."""
+    """Return the relays that our own rules name, or the only one that we use.
+
+    Another site could name any in its token.
+    """
     own = {link.table.name: _own_url(link.table) for link in plan.links}
     named = set(own.values()) - {""}
     used = named | {site.relay for site in plan.sites if own.get(site.link) == ""}
@@ -127,7 +135,8 @@ class Door:
         if not problem:
             self.scope.clear(subject)
         elif self._plan.theirs is None:
-            # A site that has joined may be offline for as long as the rules say. One that others join has to be there.
+            # A site that has joined may be offline for as long as the rules say.
+            # One that others join has to be there.
             self.scope.report(subject, f"the {subject} of the link {self._plan.link}: {problem}")
 
     async def _connect(self, access: RelayAccess) -> None:

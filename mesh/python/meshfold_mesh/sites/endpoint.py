@@ -106,7 +106,10 @@ class Endpoint:
 
     @property
     def meetings(self) -> int:
-        """How often the ends have met anew, because one of them had started. Notes that were on their way then are lost."""
+        """How often the ends have met anew, because one of them had started.
+
+        Notes that were on their way then are lost.
+        """
         return self._line.meetings
 
     def present(self, now: Now) -> bool:
@@ -156,12 +159,16 @@ class Endpoint:
     def post(
         self, kind: str, body: bytes, now: Now, *, within_ms: int | None = None, urgent: bool = True
     ) -> bool:
-        """Send a note with the next `poll`. Return False if the other end is away, the budget is spent or the queue is full.
+        """Send a note with the next `poll`.
+
+        Return False if the other end is away, the budget is spent or the queue is full.
 
         Notes of one urgency arrive in order, and at most once.
 
-        :param within_ms: the other end drops it after this time, whatever its wall clock shows and however long the relay holds it
-        :param urgent: whether it goes before all events. Otherwise it takes turns with the routes that have no priority
+        :param within_ms: the other end drops it after this time, whatever its wall clock shows and however
+            long the relay holds it
+        :param urgent: whether it goes before all events.
+            Otherwise it takes turns with the routes that have no priority
         """
         until_ms = None if within_ms is None else now.mono_ms + within_ms
         deadline_ms = None if until_ms is None else self._line.peer_clock.at(until_ms)
@@ -275,7 +282,8 @@ class Endpoint:
         lowest = ORDINARY if any(sender.rank is not None for sender in senders) else 0
         ordinary = ranks.setdefault(max([(lowest, True), *ranks]), deque())
         if meeting.other_notes:
-            # Before or behind the lanes, as the count of packets has it, so that neither waits for the other to finish.
+            # Before or behind the lanes, as the count of packets has it,
+            # so that neither waits for the other to finish.
             ordinary.insert(self._tunnel.sent % (len(ordinary) + 1), meeting.other_notes)
         for rank, turns in ranks.items():
             share = ORDINARY_SHARE if rank == (ORDINARY, True) else 1

@@ -1,7 +1,9 @@
-"""`SiteExchange`: questions to the other end of a link, and its answers. They travel as notes, beside the events.
+"""`SiteExchange`: questions to the other end of a link, and its answers.
 
-Invariants: a question is sent once. Its handler does not begin after the asker's deadline, whatever the wall clocks show and however
-long the relay holds it.
+They travel as notes, beside the events.
+
+Invariants: a question is sent once. Its handler does not begin after the asker's deadline, whatever the wall
+clocks show and however long the relay holds it.
 """
 
 from __future__ import annotations
@@ -84,7 +86,10 @@ class SiteExchange:
     def serve(
         self, question: Question[RequestT, AnswerT], handler: Callable[[RequestT, float], Awaitable[AnswerT]]
     ) -> None:
-        """Answer a question with `handler(request, seconds left)`. A `MeshfoldError` that it raises is raised at the asker."""
+        """Answer a question with `handler(request, seconds left)`.
+
+        A `MeshfoldError` that it raises is raised at the asker.
+        """
         self._served[question.name] = question, handler
 
     async def ask(
@@ -92,7 +97,8 @@ class SiteExchange:
     ) -> AnswerT:
         """Return the other site's answer.
 
-        :raises TransportTimeout: if there is none in time; `may_have_run` is false if the question has not left
+        :raises TransportTimeout: if there is none in time;
+            `may_have_run` is false if the question has not left
         :raises MeshfoldError: what the other end has raised
         """
         number = next(self._numbers)

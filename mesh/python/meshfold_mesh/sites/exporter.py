@@ -1,4 +1,6 @@
-"""`LaneExporter`: fills an outgoing lane from this mesh's store, and tells producers what the other site has."""
+"""`LaneExporter`: fills an outgoing lane from this mesh's store,
+and tells producers what the other site has.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +80,9 @@ class LaneExporter:
         return lag_ms > STALE_INTERVALS * rules.interval_ms
 
     async def fill(self, working: Callable[[], None]) -> None:
-        """Add frames to the lane until cancelled, or until they should wait in the store. Raises as `Collector.collect`.
+        """Add frames to the lane until cancelled, or until they should wait in the store.
+
+        Raises as `Collector.collect`.
 
         :param working: is called after each step
         """

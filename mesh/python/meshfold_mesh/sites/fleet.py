@@ -1,6 +1,7 @@
 """`LinkFleet`: the links that run in this process. It makes them equal to the plan of the voters.
 
-A link whose table or site has changed starts again, and the others do not notice it. One that fails does not stop the others.
+A link whose table or site has changed starts again, and the others do not notice it.
+One that fails does not stop the others.
 """
 
 from __future__ import annotations
@@ -191,12 +192,18 @@ class LinkFleet:
             link.journal.totals.listed = link.settings.rules.routes
 
     def _leaving_starts(self) -> set[str]:
-        """Return patterns that cover what leaves. What has arrived from fifty sites is not listed unless it is forwarded."""
+        """Return patterns that cover what leaves.
+
+        What has arrived from fifty sites is not listed unless it is forwarded.
+        """
         patterns = (pattern for link in self.links.values() for pattern in link.settings.rules.routes)
         return {".".join((*pattern.split(".")[:2], ">")) for pattern in patterns}
 
     async def _check_store(self) -> None:
-        """Have the voters check the stream. That is done once in each interval, so a loss is found within two."""
+        """Have the voters check the stream.
+
+        That is done once in each interval, so a loss is found within two.
+        """
         while True:
             intervals_s = (link.settings.rules.interval_s for link in self.links.values())
             await asyncio.sleep(min(intervals_s, default=RETRY_S))

@@ -31,7 +31,10 @@ FILE_BYTES_MAX: Final = 1024 * 1024
 
 
 class LinkSettings(msgspec.Struct, frozen=True):
-    """What an end runs with. It leaves a copy in `link.json`, with which its journal can be checked while it does not run."""
+    """What an end runs with.
+
+    It leaves a copy in `link.json`, with which its journal can be checked while it does not run.
+    """
 
     site: str
     #: the table of the rules

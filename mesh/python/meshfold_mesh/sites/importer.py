@@ -26,8 +26,8 @@ from meshfold_security.voucher import Voucher
 
 __all__ = ("LaneImporter",)
 
-#: Entries that are tracked until the voters have counted them. Of further ones, only the last of each connection to the broker is:
-#: a broker loses the end of its stream.
+#: Entries that are tracked until the voters have counted them.
+#: Of further ones, only the last of each connection to the broker is: a broker loses the end of its stream.
 ENTRIES_MAX: Final = 256
 #: Seconds that the voters have to say how full a mirror is.
 ASK_S: Final = 1.0
@@ -64,7 +64,10 @@ class LaneImporter:
         return list(self._lane.entries)
 
     def check(self, asked: list[tuple[int, bytes]], checked: Checked) -> None:
-        """Take the voters' answer about `unchecked`. Store the journal again if the broker has lost anything."""
+        """Take the voters' answer about `unchecked`.
+
+        Store the journal again if the broker has lost anything.
+        """
         lane = self._lane
         if lane.place != checked.generation.encode():
             self._declare_again()
@@ -109,7 +112,10 @@ class LaneImporter:
             await self._store(declared, working)
 
     def _takes_new_schema(self, voucher: bytes) -> bool:
-        """Give the mirror the schema of a parcel, so that commands can show its values. Return whether it was another one."""
+        """Give the mirror the schema of a parcel, so that commands can show its values.
+
+        Return whether it was another one.
+        """
         before = self.mirror.schema.id
         if voucher != self._voucher:
             self._voucher = voucher
@@ -123,7 +129,8 @@ class LaneImporter:
         lane = self._lane
         journal = self._journal
         payloads = not self._lane.route.endswith(METADATA)
-        # Readers detect duplicates by the original frames, so the batches of a mirror only need numbers that are new.
+        # Readers detect duplicates by the original frames,
+        # so the batches of a mirror only need numbers that are new.
         origin = Origin.logical(b"link", os.urandom(8))
         numbers = itertools.count(1)
         while self._declared:

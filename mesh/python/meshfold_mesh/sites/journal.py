@@ -46,12 +46,14 @@ CREATE TABLE IF NOT EXISTS totals (key INTEGER PRIMARY KEY, state BLOB);
 class LinkTotals(msgspec.Struct):
     """The figures of one end, over all its runs."""
 
-    #: everything that was sent, the frames in it that were sent for the first time, and the messages that were repairs
+    #: everything that was sent, the frames in it that were sent for the first time,
+    #: and the messages that were repairs
     sent_bytes: int = 0
     frame_bytes: int = 0
     repair_bytes: int = 0
     received_bytes: int = 0
-    #: how often the ends disagreed about a lane, and how often a route was put into a store that had lost data
+    #: how often the ends disagreed about a lane, and how often a route was put into a store
+    #: that had lost data
     resets: int = 0
     refills: int = 0
     #: refused messages by reason
@@ -91,7 +93,8 @@ def _is_well_formed(parcel: Parcel) -> bool:
 class LinkJournal:
     """Changes become durable together, at `commit`. After an error it must be opened again.
 
-    Ages are measured by a clock of its own, which counts only the time for which an end has run. No step of the wall clock moves it.
+    Ages are measured by a clock of its own, which counts only the time for which an end has run.
+    No step of the wall clock moves it.
     """
 
     def __init__(self, db: sqlite3.Connection) -> None:
@@ -170,7 +173,9 @@ class LinkJournal:
         return self.entry(lane, lane.done)[0] if lane.done > lane.floor.parcels else lane.floor
 
     def lag_ms(self, lane: Lane) -> int:
-        """Return how long the oldest parcel has waited: for a receipt, or on its way into this mesh's store."""
+        """Return how long the oldest parcel has waited:
+        for a receipt, or on its way into this mesh's store.
+        """
         now_ms = self.now_ms
         oldest = (max(lane.theirs.parcels, lane.floor.parcels) if lane.outgoing else lane.done) + 1
         since_ms = self.entry(lane, oldest)[1] if oldest <= lane.head.parcels else now_ms
@@ -237,7 +242,10 @@ class LinkJournal:
         return self._db.execute(query, (lane.key, number)).fetchone() is not None
 
     def unstored(self, lane: Lane) -> int | None:
-        """Return the number of the next parcel to store in the mesh. Those that overtake come first, as they arrived."""
+        """Return the number of the next parcel to store in the mesh.
+
+        Those that overtake come first, as they arrived.
+        """
         while lane.done < lane.head.parcels and self._has_overtaken(lane, lane.done + 1):
             lane.done += 1
         query = "SELECT number FROM overtaking WHERE lane = ? AND stored = 0 ORDER BY rowid LIMIT 1"
@@ -246,9 +254,11 @@ class LinkJournal:
         return lane.done + 1 if lane.done < lane.head.parcels else None
 
     def joined(self, lane: Lane, first: int) -> tuple[range, Parcel]:
-        """Return a parcel from `unstored`, joined with those that can share its batch in the mirror, and their numbers.
+        """Return a parcel from `unstored`, joined with those that can share its batch in the mirror,
+        and their numbers.
 
-        A voucher is several times a small frame, so a backlog would otherwise take much more space there than here.
+        A voucher is several times a small frame, so a backlog would otherwise take much more space
+        there than here.
         """
         parcels = [self.parcel(lane, first)]
         size_bytes = len(parcels[0].frames)
@@ -280,7 +290,11 @@ class LinkJournal:
         lane.entries = []
 
     def restart(self, lane: Lane, lane_id: bytes, floor: Mark) -> int:
-        """Go on from a mark. Only early parcels behind it stay, if the chain is the same. Return the events that overtook before it."""
+        """Go on from a mark.
+
+        Only early parcels behind it stay, if the chain is the same.
+        Return the events that overtook before it.
+        """
         last = floor.parcels if lane_id == lane.id else 2**62
         events = 0
         while (number := lane.early.first) is not None and number <= last:
@@ -299,14 +313,20 @@ class LinkJournal:
         self._db.execute("DELETE FROM runs WHERE lane = ? AND high <= ?", (lane.key, last))
 
     def rechain(self, lane: Lane) -> None:
-        """Compute the marks anew from the parcels. Otherwise the ends could never agree about a damaged one."""
+        """Compute the marks anew from the parcels.
+
+        Otherwise the ends could never agree about a damaged one.
+        """
         last = lane.head.parcels
         lane.head = lane.floor
         for number in range(lane.floor.parcels + 1, last + 1):
             self._append(lane, self.parcel(lane, number), self.entry(lane, number)[1])
 
     def prune(self, lane: Lane, before_ms: int, keep_bytes: int) -> None:
-        """Remove the oldest parcels beyond the limits. Only its age removes an undelivered one, and only at the sender."""
+        """Remove the oldest parcels beyond the limits.
+
+        Only its age removes an undelivered one, and only at the sender.
+        """
         last = lane.head.parcels if lane.outgoing else lane.done
         for number in range(lane.floor.parcels + 1, min(last, lane.floor.parcels + PRUNED_MAX) + 1):
             mark, at_ms = self.entry(lane, number)
@@ -325,7 +345,10 @@ class LinkJournal:
         )
 
     def make_room(self, limit_bytes: int, wanted_bytes: int) -> None:
-        """Free about `wanted_bytes`, as far as the incoming lanes exceed a limit. Only stored parcels go, from the largest lanes."""
+        """Free about `wanted_bytes`, as far as the incoming lanes exceed a limit.
+
+        Only stored parcels go, from the largest lanes.
+        """
         lanes = self.incoming.values()
         excess_bytes = min(wanted_bytes, sum(lane.size_bytes for lane in lanes) - limit_bytes)
         while excess_bytes > 0 and (stored := [lane for lane in lanes if lane.done > lane.floor.parcels]):

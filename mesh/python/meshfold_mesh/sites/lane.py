@@ -33,7 +33,10 @@ class Statement(msgspec.Struct, frozen=True):
 
 
 class EarlyParcels(msgspec.Struct):
-    """Parcels that reached the receiver ahead of missing ones. They have no mark yet. The sender knows only their `events`."""
+    """Parcels that reached the receiver ahead of missing ones.
+
+    They have no mark yet. The sender knows only their `events`.
+    """
 
     numbers: Seen = msgspec.field(default_factory=Seen)
     events: int = 0
@@ -61,7 +64,10 @@ class EarlyParcels(msgspec.Struct):
 
 
 class Lane(msgspec.Struct):
-    """One route in one direction. The journal has its parcels after `floor`, up to `head`, and the early ones."""
+    """One route in one direction.
+
+    The journal has its parcels after `floor`, up to `head`, and the early ones.
+    """
 
     key: int
     route: str

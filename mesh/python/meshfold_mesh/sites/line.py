@@ -1,4 +1,6 @@
-"""`Line`: carries messages to the other end, once and in order, at the rate of the path. It has no socket, clock or task.
+"""`Line`: carries messages to the other end, once and in order, at the rate of the path.
+
+It has no socket, clock or task.
 
 It goes on over reconnects and new keys. When an end starts again, both forget what was on its way.
 """
@@ -82,7 +84,10 @@ class Line:
         return self._tunnel.connected and self._liveness.is_present(now.mono_ms, self._patience_ms)
 
     def receive(self, message: bytes, now: Now) -> list[Message]:
-        """Take any bytes from the path, and return the messages that are next in order. Invalid bytes are counted by reason."""
+        """Take any bytes from the path, and return the messages that are next in order.
+
+        Invalid bytes are counted by reason.
+        """
         try:
             if message == KNOCK:
                 self._knocked = True

@@ -57,7 +57,9 @@ class PlannedEnd(NamedTuple):
 
 
 def _journal_quota_bytes(table: LinkTable) -> int | None:
-    """The other site and each one that it forwards have a quota of their own in the store, but share the journal."""
+    """The other site and each one that it forwards have a quota of their own in the store,
+    but share the journal.
+    """
     if table.store_bytes is None:
         return None
     return max(JOURNAL_QUOTA_BYTES_MIN, table.store_bytes * (1 + len(table.origins)))
@@ -239,6 +241,9 @@ class SiteLink:
                 self.importers[name].wake.set()
 
     def home_of(self, tag: bytes) -> Address | None:
-        """Return the address that the other site has for the route that has a tag here. None if it has sent no such route."""
+        """Return the address that the other site has for the route that has a tag here.
+
+        None if it has sent no such route.
+        """
         lanes = (name for name, importer in self.importers.items() if importer.mirror.tag == tag)
         return next((_parse(address_of(name)) for name in lanes), None)

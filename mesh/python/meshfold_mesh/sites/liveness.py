@@ -12,7 +12,8 @@ __all__ = ("CALL_INTERVALS_MAX", "SILENT_INTERVALS", "Liveness")
 #: Intervals of silence before a call: after traffic, and at most.
 CALL_INTERVALS: Final = 10
 CALL_INTERVALS_MAX: Final = 60
-#: Intervals of silence after traffic, after which the other end is away. A lane that lags by as much is behind.
+#: Intervals of silence after traffic, after which the other end is away.
+#: A lane that lags by as much is behind.
 SILENT_INTERVALS: Final = 30
 
 

@@ -37,7 +37,10 @@ FULL_S: Final = 0.05
 
 
 class _SiteValues(LatestRead):
-    """The latest events of one site. They are decoded in a graph of their own, so observers of the route do not get them."""
+    """The latest events of one site.
+
+    They are decoded in a graph of their own, so observers of the route do not get them.
+    """
 
     def __init__(
         self,
@@ -101,7 +104,10 @@ class _SiteValues(LatestRead):
 
 
 class Merge(Bridge):
-    """See `Node.merge`. It is ready when it has published the stored values of all sites, and fails while a site cannot be read."""
+    """See `Node.merge`.
+
+    It is ready when it has published the stored values of all sites, and fails while a site cannot be read.
+    """
 
     def __init__(
         self,
@@ -188,7 +194,8 @@ class Merge(Bridge):
         audit.note(self._node_name, "merge", self._input.text, False, f"{loser} lost to {winner} ({rule})")
         self._conflicts += 1
         if not self._conflicts % (PENDING_EACH_MAX // 8):
-            # Too many entries between two writes would only be counted. The log itself reports a disk that fails.
+            # Too many entries between two writes would only be counted.
+            # The log itself reports a disk that fails.
             with contextlib.suppress(OSError):
                 await audit.flush()
 

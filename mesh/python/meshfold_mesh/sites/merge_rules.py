@@ -1,4 +1,7 @@
-"""The rules that make one value of the latest values that several sites have for a key. None depends on the order of arrival."""
+"""The rules that make one value of the latest values that several sites have for a key.
+
+None depends on the order of arrival.
+"""
 
 from __future__ import annotations
 

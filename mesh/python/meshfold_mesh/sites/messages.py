@@ -137,7 +137,8 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=0):
     head: Mark
     #: how long the oldest parcel without a receipt has waited
     lag_ms: Number = 0
-    #: events that were published, and are not in the lane: those that never will be, and those that still wait in the store
+    #: events that were published, and are not in the lane:
+    #: those that never will be, and those that still wait in the store
     skipped: Number = 0
     unread: Number = 0
 
@@ -151,13 +152,16 @@ class Begun(NamedTuple):
 
 
 class LaneReceipt(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The receiver's statement, in answer to an offer: all up to `head` reached its disk, but for `missed` events."""
+    """The receiver's statement, in answer to an offer:
+    all up to `head` reached its disk, but for `missed` events.
+    """
 
     lane: _LaneId
     serial: Number
     head: Mark
     missed: Number = 0
-    #: first and last numbers of later parcels that reached its disk, their events, and whether it wants no more of such
+    #: first and last numbers of later parcels that reached its disk, their events,
+    #: and whether it wants no more of such
     early: Annotated[tuple[tuple[Number, Number], ...], msgspec.Meta(max_length=RANGES_MAX)] = ()
     early_events: Number = 0
     full: bool = False
@@ -238,7 +242,9 @@ Message = Signed | ParcelPiece | Holding | Problems | NotePiece
 
 
 def decoder_of(decoder: msgspec.msgpack.Decoder[T]) -> Callable[[bytes], T]:
-    """Return a function that decodes, and raises `FrameRejected` with reason `decode` for what is malformed."""
+    """Return a function that decodes, and raises `FrameRejected` with reason `decode` for what
+    is malformed.
+    """
 
     def decode(data: bytes) -> T:
         try:

@@ -1,7 +1,8 @@
 """`Meter`: counts the bytes that one end sends, and says what its budget still allows.
 
-Events may use the budget of each period. Control messages have an allowance that grows evenly, so that they go on when the budget is
-spent. It is a fifth of the budget, so a debt always shrinks, and events get the rest.
+Events may use the budget of each period. Control messages have an allowance that grows evenly, so
+that they go on when the budget is spent. It is a fifth of the budget, so a debt always shrinks, and
+events get the rest.
 """
 
 from __future__ import annotations
@@ -68,7 +69,10 @@ class Meter:
         return sys.maxsize if budget is None else round(share * budget.size_bytes) - self._totals.spent_bytes
 
     def allows_control(self, *, needed: bool = True) -> bool:
-        """Return whether a control message may be sent. One that no event waits for leaves half of the savings to the others."""
+        """Return whether a control message may be sent.
+
+        One that no event waits for leaves half of the savings to the others.
+        """
         budget = self._budget
         if budget is None:
             return True

@@ -1,4 +1,7 @@
-"""A parcel as a batch of a mirror. The payloads of its frames are in the payload section, so a reader of metadata never has them."""
+"""A parcel as a batch of a mirror.
+
+The payloads of its frames are in the payload section, so a reader of metadata never has them.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,9 @@ __all__ = ("split_frame", "wrap")
 
 
 def split_frame(frame: bytes) -> tuple[bytes, bytes]:
-    """Return a frame with the digest of its payload in place of the payload, and the payload. Its signature stays valid.
+    """Return a frame with the digest of its payload in place of the payload, and the payload.
+
+    Its signature stays valid.
 
     :raises FrameRejected: if its header is invalid
     """

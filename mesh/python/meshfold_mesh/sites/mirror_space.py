@@ -1,4 +1,6 @@
-"""`MirrorSpace`: finds out whether a mirror's space ends the life of its events before the link's `keep` does."""
+"""`MirrorSpace`: finds out whether a mirror's space ends the life of its events before the
+link's `keep` does.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,10 @@ ENOUGH: Final = 0.9
 
 
 class MirrorSpace:
-    """The space of one mirror. The voters are asked only when it may be used up. Times are those of the journal's clock."""
+    """The space of one mirror.
+
+    The voters are asked only when it may be used up. Times are those of the journal's clock.
+    """
 
     def __init__(self, journal: LinkJournal, lane: Lane, rules: Rules) -> None:
         self._journal = journal
@@ -64,7 +69,9 @@ class MirrorSpace:
         self._lane.shortened = Shortened(int(kept_s), state.expired_events) if is_short else None
 
     def _kept_s(self, events: int) -> float:
-        """Return the age of the oldest of the last so many events, or else of the oldest one in the journal."""
+        """Return the age of the oldest of the last so many events,
+        or else of the oldest one in the journal.
+        """
         journal = self._journal
         lane = self._lane
         numbers = range(lane.floor.parcels + 1, lane.done + 1)

@@ -1,4 +1,7 @@
-"""Notes: what the two ends say to each other besides events, such as queries and calls. They are not saved."""
+"""Notes: what the two ends say to each other besides events, such as queries and calls.
+
+They are not saved.
+"""
 
 from __future__ import annotations
 

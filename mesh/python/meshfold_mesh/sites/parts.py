@@ -72,7 +72,10 @@ class LinkNode(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """What this package uses of a node. A link gets all of it, and the classes that are built here only what they use."""
+    """What this package uses of a node.
+
+    A link gets all of it, and the classes that are built here only what they use.
+    """
 
     me: ThisNode
     trust: MeshTrust

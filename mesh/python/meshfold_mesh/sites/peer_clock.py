@@ -1,6 +1,7 @@
 """`PeerClock`: what the monotonic clock of the other end shows at least.
 
-A reading is older than its arrival, by however long the relay has held it. So a deadline that is converted with it can only be early.
+A reading is older than its arrival, by however long the relay has held it.
+So a deadline that is converted with it can only be early.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ __all__ = ("PeerClock",)
 READINGS_MAX: Final = 3
 #: The other clock may lose a millisecond in so many.
 DRIFT: Final = 5000
-#: A reading that is so much lower than expected was held back, or the other machine has slept and its clock has stood still.
+#: A reading that is so much lower than expected was held back,
+#: or the other machine has slept and its clock has stood still.
 SURPRISE_MS: Final = 2000
 
 

@@ -1,7 +1,8 @@
 """`SiteQueries`: passes `why` and `trace` to the other sites, and answers theirs.
 
-The answering end leaves out every route that the rules do not send to the asking site. The asking end gives each route the name of its
-site, so this mesh's grants on those routes decide who sees the answer. A query is sent once, and never waits for a site that is away.
+The answering end leaves out every route that the rules do not send to the asking site. The asking end gives
+each route the name of its site, so this mesh's grants on those routes decide who sees the answer. A query is
+sent once, and never waits for a site that is away.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ __all__ = ("SiteQueries",)
 #: The answers are JSON documents.
 _WHY: Final = Question("why", AskWhy, bytes, urgent=False)
 _TRACE: Final = Question("trace", AskTrace, bytes, urgent=False)
-#: Seconds that the other site has to answer. It is less for spans, because all nodes are asked for them with one timeout.
+#: Seconds that the other site has to answer. It is less for spans,
+#: because all nodes are asked for them with one timeout.
 SITE_S: Final = 9.0
 SPANS_S: Final = 4.0
 #: Seconds that the nodes of this site have for their spans.
@@ -100,7 +102,9 @@ class SiteQueries:
             self._open -= Counter([(link.name, subject)])
 
     def _sites_for(self, subject: str, depth: int, *, is_passed_on: bool) -> list[SiteLink]:
-        """A query of another site is passed on only where routes are forwarded, and not where it has come round in a circle."""
+        """A query of another site is passed on only where routes are forwarded,
+        and not where it has come round in a circle.
+        """
         links = self._links.values()
         forwards = any(is_mirror(pattern) for link in links for pattern in link.table.sends)
         if not subject or depth <= 0 or (is_passed_on and not forwards):
@@ -114,7 +118,10 @@ class SiteQueries:
     # This site asks.
 
     def _renamed(self, link: SiteLink, route: str, node: str) -> tuple[str, str]:
-        """Return the names that a route and a node of the other site have here. A site speaks only for those that it forwards."""
+        """Return the names that a route and a node of the other site have here.
+
+        A site speaks only for those that it forwards.
+        """
         mirror = mirror_of(Address.parse(route), link.name)
         if mirror.addr.site not in (link.name, *link.table.origins):
             return "", ""

@@ -37,7 +37,8 @@ GAPS_MAX: Final = 64
 SUM_MAX: Final = 2**60
 #: Intervals after which the sender hears what is stored, if that has not caught up with an offer before.
 HOLDING_INTERVALS: Final = 30
-#: The parts of the quota that may wait: when senders are asked to go in order, and when early parcels are no longer taken.
+#: The parts of the quota that may wait: when senders are asked to go in order,
+#: and when early parcels are no longer taken.
 IN_ORDER_SHARE: Final = 0.5
 EARLY_SHARE: Final = 0.75
 _BEHIND: Final = "the receiving mesh has not stored the earlier events yet"
@@ -47,8 +48,9 @@ class LaneReceiver:
     """All incoming lanes, for as long as neither end restarts.
 
     :param refusal: says why a route may not enter; empty if it may
-    :param quota_bytes: so much may wait in all lanes together, and the journal keeps twice as much. Beyond that, each lane still
-        takes one parcel at a time, so that none holds up the others. None: only the limits of each lane hold
+    :param quota_bytes: so much may wait in all lanes together, and the journal keeps twice as much. Beyond
+        that, each lane still takes one parcel at a time, so that none holds up the others. None: only the
+        limits of each lane hold
     """
 
     def __init__(
@@ -61,9 +63,11 @@ class LaneReceiver:
         self._told: dict[str, tuple[Held | None, int]] = {}
         self._vouchers: dict[str, dict[bytes, bytes]] = {}
         self._quota_bytes = quota_bytes
-        #: `LinkJournal.waiting_bytes` when it was last asked, and what has come since. Asking costs a query for each lane
+        #: `LinkJournal.waiting_bytes` when it was last asked, and what has come since.
+        #: Asking costs a query for each lane
         self._waiting_bytes = journal.waiting_bytes()
-        #: the routes of which an early parcel was left out for the quota. A refusal makes their sender begin again, in order
+        #: the routes of which an early parcel was left out for the quota.
+        #: A refusal makes their sender begin again, in order
         self._overflowed: set[str] = set()
 
     def _exceeds(self, share: float) -> bool:

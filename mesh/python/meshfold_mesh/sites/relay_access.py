@@ -1,4 +1,6 @@
-"""`RelayAccess`: what an end needs to reach its relay, besides the URL. It is apart from the login at the site's own broker."""
+"""`RelayAccess`: what an end needs to reach its relay, besides the URL.
+It is apart from the login at the site's own broker.
+"""
 
 from __future__ import annotations
 
@@ -72,8 +74,9 @@ class RelayAccess:
     def from_environment(cls, environment: Mapping[str, str] = os.environ) -> Self:
         """Read the variables that begin with `MESHFOLD_RELAY_`.
 
-        The login is one of `CREDS` and `NKEY` (files), `USER` with `PASSWORD`, and `TOKEN`. `PASSWORD_FILE` and `TOKEN_FILE` name files
-        with those. `CA`, `CERT` and `KEY` are the files for TLS, and `PROXY` is the URL of an HTTP proxy.
+        The login is one of `CREDS` and `NKEY` (files), `USER` with `PASSWORD`, and `TOKEN`. `PASSWORD_FILE`
+        and `TOKEN_FILE` name files with those. `CA`, `CERT` and `KEY` are the files for TLS, and `PROXY` is
+        the URL of an HTTP proxy.
 
         :raises ConfigError: if they contradict each other, or a file or the proxy's URL cannot be used
         """
@@ -96,5 +99,8 @@ class RelayAccess:
         """Return the access without its password or token, which a relay could keep and use at another."""
         if self.login.password is None and self.login.token is None:
             return self
-        fix = f"your login was not sent, because only a token names this relay. If it may have it, {how_to_trust}"
+        fix = (
+            "your login was not sent, because only a token names this relay. If it may have it,"
+            f" {how_to_trust}"
+        )
         return replace(self, login=Login(tls=self.login.tls), fix=fix)

@@ -1,7 +1,8 @@
-"""`RelayConnection`: one connection to a relay, for all links of an inviting end, or for the link of a joining one.
+"""`RelayConnection`: one connection to a relay, for all links of an inviting end,
+or for the link of a joining one.
 
-Nothing here is reliable. The line repairs what is lost. The subjects are `mflink.INVITER.a.JOINER` to the inviting end, and the same
-with `b` to the joining one. Both names are hashes of their keys.
+Nothing here is reliable. The line repairs what is lost. The subjects are `mflink.INVITER.a.JOINER` to the
+inviting end, and the same with `b` to the joining one. Both names are hashes of their keys.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ MESSAGE_BYTES_MAX: Final = 64 * 1024
 #: Seconds for each step of connecting, and between the pings of an idle connection.
 CONNECT_S: Final = 20
 PING_S: Final = 120
-#: If nothing arrives for so many seconds after a message has left, the relay is asked. It then has so many for any sign of life.
+#: If nothing arrives for so many seconds after a message has left, the relay is asked.
+#: It then has so many for any sign of life.
 QUIET_S: Final = 10.0
 ANSWER_S: Final = 30.0
 #: The pause before the next attempt is an eighth of the outage, within these seconds.
@@ -114,7 +116,10 @@ class RelayConnection:
         return self._connection is not None and self._connection.connected
 
     def send(self, name: str, message: bytes) -> None:
-        """Send a message to the other end of a link. It is dropped unless `online`, and while the socket is congested."""
+        """Send a message to the other end of a link.
+
+        It is dropped unless `online`, and while the socket is congested.
+        """
         connection = self._connection
         if connection is not None and connection.client.unsent_bytes() < UNSENT_BYTES:
             connection.client.send(self._theirs + name, message, "", None)
@@ -155,7 +160,8 @@ class RelayConnection:
         self._problem = _LOST
         try:
             await connection.connect()
-            # An inviting end may have nothing to send for days. This shows at once whether it would be allowed to.
+            # An inviting end may have nothing to send for days.
+            # This shows at once whether it would be allowed to.
             connection.client.send(f"{self._theirs}probe", b"", "", None)
             if connection.client.max_payload < MESSAGE_BYTES_MAX:
                 self._note("it refuses large messages; set its max_payload to 64KB or more")
@@ -187,7 +193,10 @@ class RelayConnection:
                 end.wake()
 
     async def _watch(self, connection: NatsConnection) -> None:
-        """Return when the connection is lost. Any message proves it alive, however long a ping waits behind other bytes."""
+        """Return when the connection is lost.
+
+        Any message proves it alive, however long a ping waits behind other bytes.
+        """
         while connection.connected and not self._lost.is_set():
             arrivals = self._arrivals
             waits = self._unanswered

@@ -68,7 +68,8 @@ class LaneVerdict(Record, frozen=True, kw_only=True):
     metadata: bool
     direction: Literal["in", "out"]
     result: Result
-    #: the events that were published at the sending site, and those that could be read at the receiving one until `keep` ends
+    #: the events that were published at the sending site,
+    #: and those that could be read at the receiving one until `keep` ends
     published: int
     readable: int
     ours: Digest
@@ -79,7 +80,10 @@ class LaneVerdict(Record, frozen=True, kw_only=True):
 
 
 class LinkVerdict(Record, frozen=True):
-    """What `meshfold link verify` shows for one link. It is `equal` if it has routes, all of them are, and there is no doubt."""
+    """What `meshfold link verify` shows for one link.
+
+    It is `equal` if it has routes, all of them are, and there is no doubt.
+    """
 
     site: str
     equal: bool

@@ -1,7 +1,9 @@
-"""`CrossingRevocations`: tells the other site which producers this one has revoked, and this site's voters what the other one has.
+"""`CrossingRevocations`: tells the other site which producers this one has revoked, and this site's voters
+what the other one has.
 
-What a producer has stored while it was entitled must stay readable. So the statement follows those events: it leaves when the other end
-has confirmed them, and reaches the voters there when they are in the mirror. Whatever comes later in that producer's name is refused.
+What a producer has stored while it was entitled must stay readable. So the statement follows those events: it
+leaves when the other end has confirmed them, and reaches the voters there when they are in the mirror.
+Whatever comes later in that producer's name is refused.
 """
 
 from __future__ import annotations

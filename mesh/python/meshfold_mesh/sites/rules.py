@@ -28,7 +28,10 @@ def covered(patterns: Iterable[str], address: str) -> bool:
 
 
 class Budget(msgspec.Struct, frozen=True):
-    """Bytes that a site sends in each period. Periods are counted from 1970, so a day begins at midnight UTC."""
+    """Bytes that a site sends in each period.
+
+    Periods are counted from 1970, so a day begins at midnight UTC.
+    """
 
     size_bytes: Annotated[int, msgspec.Meta(ge=1)]
     period_s: Annotated[int, msgspec.Meta(ge=1)]
@@ -57,7 +60,8 @@ class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     routes: tuple[str, ...] = ()
     #: the routes that may enter
     accept: tuple[str, ...] = (">",)
-    #: the routes that are sent first, in this order. This and the budget also hold for the other end, unless that has its own
+    #: the routes that are sent first, in this order.
+    #: This and the budget also hold for the other end, unless that has its own
     priority: tuple[str, ...] = ()
     budget: Budget | None = None
     #: how long events wait for the other site, and how long arrived ones are kept
@@ -69,7 +73,8 @@ class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     #: the routes whose newest events are sent first, and those whose metadata is sent ahead of the payloads
     newest_first: tuple[str, ...] = ()
     metadata_first: tuple[str, ...] = ()
-    #: whether the end is granted no key of the routes that leave. Otherwise it may read their metadata, for `why` and traces
+    #: whether the end is granted no key of the routes that leave.
+    #: Otherwise it may read their metadata, for `why` and traces
     blind: bool = False
 
     def __post_init__(self) -> None:

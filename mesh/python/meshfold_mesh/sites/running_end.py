@@ -22,7 +22,8 @@ from meshfold_security.tunnel import Tunnel
 
 __all__ = ("RunningEnd",)
 
-#: Bytes that wait for the endpoint, each message counted with 1 KiB more. What is dropped beyond that is repaired.
+#: Bytes that wait for the endpoint, each message counted with 1 KiB more.
+#: What is dropped beyond that is repaired.
 INBOX_BYTES_MAX: Final = 4 * WINDOW_BYTES_MAX
 #: Seconds between two commits, at least.
 STEP_S: Final = 0.01

@@ -1,6 +1,7 @@
 """`LaneSender`: decides which piece of an outgoing lane is sent next, and when an offer is due.
 
-The line delivers pieces and offers in order. So a parcel that the receipt of a later offer lacks was not taken, and is sent again.
+The line delivers pieces and offers in order. So a parcel that the receipt of a later offer lacks was not
+taken, and is sent again.
 """
 
 from __future__ import annotations
@@ -124,12 +125,18 @@ class LaneSender:
 
     @property
     def keeps_turn(self) -> bool:
-        """Whether little is left of a parcel. If many lanes took turns with such rests, all would arrive as late as the last."""
+        """Whether little is left of a parcel.
+
+        If many lanes took turns with such rests, all would arrive as late as the last.
+        """
         leaving = self._leaving
         return leaving is not None and len(leaving.data) - leaving.offset <= REST_BYTES_MAX
 
     def is_offer_due(self, mono_ms: int) -> bool:
-        """Return whether to send an offer. A statement costs as much as two small events, so a trickle gets few."""
+        """Return whether to send an offer.
+
+        A statement costs as much as two small events, so a trickle gets few.
+        """
         offers = self._offers
         if offers.last_ms is None:
             return True
@@ -212,7 +219,9 @@ class LaneSender:
         self._vouchers.clear()
 
     def _reset(self) -> None:
-        """Begin another chain with the parcels that are here: one of the journals was rolled back or damaged."""
+        """Begin another chain with the parcels that are here:
+        one of the journals was rolled back or damaged.
+        """
         lane = self.lane
         lane.id = self._new_id()
         lane.statement = Statement(at_ms=lane.statement.at_ms)
@@ -306,7 +315,10 @@ class LaneSender:
             self._journal.totals.frame_bytes += frames_bytes
 
     def _newest(self) -> int | None:
-        """Return the next parcel of the newest complete run that is not sent. A run that was begun is finished first."""
+        """Return the next parcel of the newest complete run that is not sent.
+
+        A run that was begun is finished first.
+        """
         lane = self.lane
         passed = self._passed
         if self._next_of_run() is None:

@@ -1,7 +1,7 @@
 """`LinkServer`: runs all links of a mesh in one node, while that node leads the election `links`.
 
-Another node whose name begins with `link-` is a standby. A node without one goes on while the voters are away, because nobody can
-take its place, and the other sites should hear what is wrong here.
+Another node whose name begins with `link-` is a standby. A node without one goes on while the voters are
+away, because nobody can take its place, and the other sites should hear what is wrong here.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""The two directions of a stream: segments that arrive once and in order, over a path that loses and reorders packets.
+"""The two directions of a stream: segments that arrive once and in order,
+over a path that loses and reorders packets.
 
-No timer repeats a segment. It counts as lost when the other end has seen a later packet without having it. So a path that is only
-slow, or down, causes no repairs.
+No timer repeats a segment. It counts as lost when the other end has seen a later packet without having it.
+So a path that is only slow, or down, causes no repairs.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ HELD_BYTES_MAX: Final = 2 * WINDOW_BYTES_MAX
 #: The windows that may be on their way when an urgent segment is sent.
 URGENT_WINDOW: Final = 1.5
 BODY_BYTES_MAX: Final = 64 * 1024
-#: Deflate without a header, which remembers 8 KiB. Each flush ends with the same four bytes, which are not sent (as in RFC 7692).
+#: Deflate without a header, which remembers 8 KiB.
+#: Each flush ends with the same four bytes, which are not sent (as in RFC 7692).
 _DEFLATE_BITS: Final = -13
 _FLUSH_END: Final = b"\0\0\xff\xff"
 
@@ -52,7 +54,10 @@ class OutboundStream:
         self._flight_bytes = 0
 
     def has_room(self, now_ms: int, *, urgent: bool) -> bool:
-        """Return whether a new segment may be sent. An urgent one need not wait for the acknowledgement of others."""
+        """Return whether a new segment may be sent.
+
+        An urgent one need not wait for the acknowledgement of others.
+        """
         window_bytes = self.window.size_bytes(now_ms) * (URGENT_WINDOW if urgent else 1)
         span = self._next - next(iter(self._flights), self._next)
         return span < SPAN_MAX and self._flight_bytes < window_bytes
@@ -116,7 +121,10 @@ class InboundStream:
         self._seen = max(self._seen, packet)
 
     def take(self, segment: Segment, now_ms: int) -> None:
-        """Take a segment. One that does not fit is dropped: no acknowledgement names it, so it comes again."""
+        """Take a segment.
+
+        One that does not fit is dropped: no acknowledgement names it, so it comes again.
+        """
         ahead = segment.number - self._missing
         self._unacknowledged_bytes += len(segment.body)
         if ahead or self._held or self._unacknowledged_bytes >= ACKNOWLEDGE_BYTES:

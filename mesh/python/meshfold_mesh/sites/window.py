@@ -1,7 +1,7 @@
 """`Window`: how many bytes may be on their way, from what the line has delivered lately.
 
-It is what was acknowledged during one round trip and a little more. So it grows while the line has room, and on a full line only that
-little more waits in the queues of the path, ahead of the next urgent message.
+It is what was acknowledged during one round trip and a little more. So it grows while the line has room, and
+on a full line only that little more waits in the queues of the path, ahead of the next urgent message.
 """
 
 from __future__ import annotations
@@ -36,7 +36,10 @@ class Window:
         return FIRST_ROUND_TRIP_MS if self._round_trip_ms is None else self._round_trip_ms
 
     def measured(self, round_trip_ms: int, *, alone: bool) -> None:
-        """Take the round trip of a segment. Only one that was alone on the line can show that the path has become longer."""
+        """Take the round trip of a segment.
+
+        Only one that was alone on the line can show that the path has become longer.
+        """
         known_ms = self._round_trip_ms
         if known_ms is not None:
             round_trip_ms = min(round_trip_ms, 2 * known_ms + 10 if alone else known_ms)

@@ -79,7 +79,10 @@ class Accounts:
         return account
 
     def count_dead_letter(self, producer: bytes, incarnation: bytes) -> None:
-        """Count a delivered event as a dead letter instead. Nothing happens if no event of that incarnation was delivered."""
+        """Count a delivered event as a dead letter instead.
+
+        Nothing happens if no event of that incarnation was delivered.
+        """
         account = self._accounts.get(_NOBODY if self._route.addr.placeholders else (producer, incarnation))
         if account is not None and account.delivered:
             account.delivered -= 1
@@ -93,7 +96,10 @@ class Accounts:
             account.last_seq = -1
 
     def ended(self, producer: bytes, incarnation: bytes, *, clean: bool) -> None:
-        """Note that an incarnation has ended. Unless it stopped cleanly, it may have lost events that were not on its disk yet."""
+        """Note that an incarnation has ended.
+
+        Unless it stopped cleanly, it may have lost events that were not on its disk yet.
+        """
         if (account := self._accounts.get((producer, incarnation))) is not None:
             account.unknown_tail = 0 if clean else TAP_EVENTS_MAX
             account.stopped_cleanly = clean

@@ -1,4 +1,6 @@
-"""`Acknowledgements`: how far readers, links and the partitions of consumers have acknowledged the events of one producer."""
+"""`Acknowledgements`: how far readers, links and the partitions of consumers have acknowledged the events
+of one producer.
+"""
 
 from __future__ import annotations
 

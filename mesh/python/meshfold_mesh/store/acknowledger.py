@@ -24,7 +24,8 @@ ACKNOWLEDGE_ATTEMPTS: Final = 150
 ACKNOWLEDGE_S: Final = 2.0
 #: Producers of one route that are acknowledged: those that were heard last.
 ACKNOWLEDGED_MAX: Final = 256
-#: Acknowledgements that are sent at once, and in a second. So a reader of a large fleet spends little time on them.
+#: Acknowledgements that are sent at once, and in a second.
+#: So a reader of a large fleet spends little time on them.
 AT_ONCE_MAX: Final = 256
 PER_S: Final = 50
 

@@ -1,7 +1,8 @@
 """`Allowance`: keeps the writers of a node within its quota of the store.
 
-The voters tell the quota, how much of it is used up to some message, and a credit. What this node has stored behind that message is
-*uncounted*. Invariant: the uncounted bytes fit into the rest of the quota, and exceed the credit by one entry at most.
+The voters tell the quota, how much of it is used up to some message, and a credit. What this node has stored
+behind that message is *uncounted*. Invariant: the uncounted bytes fit into the rest of the quota, and exceed
+the credit by one entry at most.
 """
 
 from __future__ import annotations
@@ -86,7 +87,8 @@ class Allowance:
         return StoreUnavailable(
             f"the store is full for {self._node}, which uses {used_bytes / 2**20:.1f} MiB of its quota"
             f" of {self._quota.limit_bytes / 2**20:.1f} MiB, and needs {size_bytes} bytes more",
-            fix="see `meshfold store usage`; raise the quota with `store quota`, or free space with `route keep` or `route purge`",
+            fix="see `meshfold store usage`; raise the quota with `store quota`,"
+            " or free space with `route keep` or `route purge`",
             path="jetstream",
             because="full",
         )

@@ -1,7 +1,8 @@
 """Finds the durable routes on which a handler may have published, so that its checkpoint waits for no others.
 
-`Node.publish` learns from a context variable which handler calls it. An event is **anonymous** if any handler could have published it:
-it comes from `graph.publish`, or from a thread without that variable. Each handler that had a call at the time waits for it.
+`Node.publish` learns from a context variable which handler calls it. An event is **anonymous** if any handler
+could have published it: it comes from `graph.publish`, or from a thread without that variable. Each handler
+that had a call at the time waits for it.
 """
 
 from __future__ import annotations
@@ -38,7 +39,9 @@ class RouteAttribution:
         self._begun = self._finished = graph.flow.published(route)
 
     def publisher(self) -> RouteAttribution | Graph:
-        """Return what the caller has to publish with: this object if it is known who that is, else the graph."""
+        """Return what the caller has to publish with:
+        this object if it is known who that is, else the graph.
+        """
         if (addresses := _ADDRESSES.get()) is not None:
             addresses.add(self.route.address)
             return self
@@ -66,7 +69,10 @@ class RouteAttribution:
         return event
 
     def count(self) -> None:
-        """Count an event whose publisher is known. Call it in the node's event loop, with no `await` after publishing."""
+        """Count an event whose publisher is known.
+
+        Call it in the node's event loop, with no `await` after publishing.
+        """
         self._add(1, 1)
 
     def _add(self, begun: int, finished: int) -> None:
@@ -75,7 +81,10 @@ class RouteAttribution:
             self._finished += finished
 
     def anonymous_min(self) -> int:
-        """Return a lower bound for the number of anonymous events. It is exact unless a thread is publishing."""
+        """Return a lower bound for the number of anonymous events.
+
+        It is exact unless a thread is publishing.
+        """
         published = self._graph.flow.published(self.route)
         return published - self._begun
 
@@ -94,7 +103,8 @@ class HandlerOutputs:
     def __init__(self, shared: Callable[[], Iterable[RouteAttribution]]) -> None:
         self._shared = shared
         self._addresses: set[str] = set()
-        #: the anonymous events before the first call that `take` has not covered; None if there is no such call
+        #: the anonymous events before the first call that `take` has not covered;
+        #: None if there is no such call
         self._before: dict[RouteAttribution, int] | None = None
 
     def begin_call(self) -> None:

@@ -1,4 +1,6 @@
-"""`Committer`: the group commit of a node. One transaction has all that waits for the disk, so it shares one fsync.
+"""`Committer`: the group commit of a node.
+
+One transaction has all that waits for the disk, so it shares one fsync.
 
 That is the staged rows of the outboxes, and what consumers and sources have passed to `write`.
 
@@ -48,7 +50,9 @@ class SharedOutput(Protocol):
         ...
 
     async def wait_until_written(self) -> None:
-        """Return when all events that were published before the call are on the disk, or the route is closed."""
+        """Return when all events that were published before the call are on the disk,
+        or the route is closed.
+        """
         ...
 
 
@@ -99,7 +103,9 @@ class Committer:
             await self._writes[-1].done.wait()
 
     async def wait_for_outputs(self, is_wanted: Callable[[Route[Any]], bool]) -> None:
-        """Return when all events that this node has published on some routes before the call are on its disk. It ends their `delay`."""
+        """Return when all events that this node has published on some routes before the call are on its disk.
+        It ends their `delay`.
+        """
         for output in [output for output in self.outputs if output.pending or output.staged]:
             if is_wanted(output.route):
                 await output.wait_until_written()

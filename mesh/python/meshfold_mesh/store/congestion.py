@@ -1,7 +1,9 @@
-"""`CongestionWindow`: limits the bulk data that a node has in flight in one direction of its broker connection.
+"""`CongestionWindow`: limits the bulk data that a node has in flight in one direction of its
+broker connection.
 
-Heartbeats and the answers of voters share that connection, and wait behind whatever is queued in it. The window is the measured
-throughput times a round trip and a short queueing delay. So the connection stays full, and little is queued.
+Heartbeats and the answers of voters share that connection, and wait behind whatever is queued in it. The
+window is the measured throughput times a round trip and a short queueing delay. So the connection stays full,
+and little is queued.
 """
 
 from __future__ import annotations
@@ -20,13 +22,16 @@ IDLE_S: Final = 1.0
 WINDOW_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The factor by which it grows in one round trip at most.
 GROWTH_MAX: Final = 4.0
-#: Above this throughput, delays come from busy processes rather than from the network, so longer ones are accepted.
+#: Above this throughput, delays come from busy processes rather than from the network,
+#: so longer ones are accepted.
 FAST_BYTES_PER_S: Final = 16_000_000
 FAST_QUEUE_S: Final = 0.4
-#: Transfers that take less than so many round trips, and seconds, overlap although the window has no room for two.
+#: Transfers that take less than so many round trips, and seconds,
+#: overlap although the window has no room for two.
 OVERLAP_ROUND_TRIPS: Final = 4
 OVERLAP_S_MAX: Final = 1.0
-#: The round trip is measured on an empty connection again after so many seconds, or round trips if that is longer.
+#: The round trip is measured on an empty connection again after so many seconds,
+#: or round trips if that is longer.
 MEASURE_S: Final = 5.0
 MEASURE_ROUND_TRIPS: Final = 30
 #: The shortest of so many measurements counts, because other traffic delays some.
@@ -49,7 +54,9 @@ class Transfer:
 
 
 class CongestionWindow:
-    """Admits transfers in the order of their requests. One is always admitted if nothing is in flight, whatever its size.
+    """Admits transfers in the order of their requests.
+
+    One is always admitted if nothing is in flight, whatever its size.
 
     :param queue_s: the queueing delay that it aims at
     :param queue_round_trips: the same in round trips; the longer one counts
@@ -93,7 +100,10 @@ class CongestionWindow:
         return _now() >= self._measure_at
 
     def request(self, admitted: Callable[[], object]) -> None:
-        """Call a function when there is room, which may be at once. It may call `begin` once, and must not raise."""
+        """Call a function when there is room, which may be at once.
+
+        It may call `begin` once, and must not raise.
+        """
         self._waiting.append(admitted)
         self._admit()
 
@@ -136,7 +146,10 @@ class CongestionWindow:
             self._round_trips_s.append(sample_s)
 
     def end(self, transfer: Transfer, delivered_bytes: int) -> None:
-        """Free the room of a transfer. If it has delivered anything, its duration adjusts the window. Idempotent."""
+        """Free the room of a transfer.
+
+        If it has delivered anything, its duration adjusts the window. Idempotent.
+        """
         if transfer not in self._in_flight:
             return
         del self._in_flight[transfer]

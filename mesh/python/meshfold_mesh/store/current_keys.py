@@ -1,7 +1,8 @@
 """`CurrentKeys`: rows leave an outbox under the key that their route has at that time.
 
-A row may have waited through an outage. A reader that was revoked meanwhile has the key with which it was sealed, and one that was
-admitted meanwhile does not. A row may also be a draft, which no reader can open. The usual row needs nothing, and is sealed once.
+A row may have waited through an outage. A reader that was revoked meanwhile has the key with which it was
+sealed, and one that was admitted meanwhile does not. A row may also be a draft, which no reader can open. The
+usual row needs nothing, and is sealed once.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from meshfold_security.reseal import DRAFT, reseal
 __all__ = ("ROW_EPOCHS", "CurrentKeys", "key_is_late")
 
 _DRAFT: Final = pack_vector(DRAFT)
-#: Where a row has the key epochs of its first frame, which stands behind its length. Its other frames have the same.
+#: Where a row has the key epochs of its first frame, which stands behind its length.
+#: Its other frames have the same.
 ROW_EPOCHS: Final = slice(4 + KEY_EPOCHS.start, 4 + KEY_EPOCHS.stop)
 #: Rows that are resealed before other tasks get a turn.
 TURN_ROWS: Final = 32
@@ -55,7 +57,8 @@ class CurrentKeys:
     def outdated(self, route: Route[Any], rows: list[Row], stored: int) -> list[Row]:
         """Return the rows that need the current key.
 
-        :param stored: the last row that the broker has had. Up to there, an earlier key stays: a new one would hide nothing
+        :param stored: the last row that the broker has had. Up to there, an earlier key stays:
+            a new one would hide nothing
         """
         if route.secrecy == "none":
             return []
@@ -67,7 +70,9 @@ class CurrentKeys:
         ]
 
     async def reseal(self, route: Route[Any], rows: list[Row]) -> list[Row]:
-        """Return rows under the current key. One that is damaged, or whose key is gone, stays as it is: readers count its events.
+        """Return rows under the current key.
+
+        One that is damaged, or whose key is gone, stays as it is: readers count its events.
 
         :raises TransportTimeout: if the route gets a new key meanwhile, which is not here yet
         :raises MeshfoldError: as `EarlierKeys.fetch`

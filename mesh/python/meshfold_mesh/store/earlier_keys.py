@@ -1,4 +1,7 @@
-"""`EarlierKeys`: fetches the key of an epoch that has ended, when a node meets a frame of it. The keys stay in memory."""
+"""`EarlierKeys`: fetches the key of an epoch that has ended, when a node meets a frame of it.
+
+The keys stay in memory.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,9 @@ class EarlierKeys:
         self._grants: list[bytes] = []
 
     async def fetch(self, route: Route[Any], key_epochs: bytes, *, payloads: bool) -> KeyResult:
-        """Get the key for the epochs that a frame names, if they have ended. After `given`, the keyring has it.
+        """Get the key for the epochs that a frame names, if they have ended.
+
+        After `given`, the keyring has it.
 
         :raises GrantDenied: if this node has no right to the route now
         :raises MeshfoldError: as `VoterClient.ask`
@@ -72,8 +77,10 @@ class EarlierKeys:
         is_limited = any(self._trust.book.opens_since(identity.tag, action, route.addr) for action in actions)
         reading = " --action META_READ --action PAYLOAD_OPEN" if is_limited else ""
         return GrantDenied(
-            f"{identity.name} may not read the events of {route.text} that were stored before it got its right",
-            fix=f"add `reads_since = {day}` to its role in rules.toml and run `meshfold apply`, or for a while:"
+            f"{identity.name} may not read the events of {route.text} that were stored before it"
+            " got its right",
+            fix=f"add `reads_since = {day}` to its role in rules.toml and run `meshfold apply`,"
+            " or for a while:"
             f" meshfold grant issue {identity.name} {route.text}{reading} --action REPLAY_READ",
             principal=identity.name,
             action="REPLAY_READ",

@@ -1,11 +1,13 @@
-"""`EarlierOutboxes`: sends what earlier runs of a node have left in their outboxes, and refills a store that has lost it.
+"""`EarlierOutboxes`: sends what earlier runs of a node have left in their outboxes,
+and refills a store that has lost it.
 
-`Node.publish` shares a route when it is first used, which the next run may never do. So routes that are declared as durable
-are noted on the disk, and all that a replica stores.
+`Node.publish` shares a route when it is first used, which the next run may never do.
+So routes that are declared as durable are noted on the disk, and all that a replica stores.
 
 Invariants
 - A route is noted before its first event is written.
-- An outbox has one writer at a time: this one, until the program shares the route or declares the consumer, and after that consumer is closed.
+- An outbox has one writer at a time: this one, until the program shares the route or declares the consumer,
+  and after that consumer is closed.
 """
 
 from __future__ import annotations
@@ -64,7 +66,8 @@ class EarlierOutboxes:
         self._scope = scope
         self._log = log
         self._committer = committer
-        #: by the name of the outbox: the routes that this run has shared, the scopes of those that are kept here, and those with unconfirmed rows
+        #: by the name of the outbox: the routes that this run has shared, the scopes of those that are kept
+        #: here, and those with unconfirmed rows
         self._shared: dict[str, _NotedRoute] = {}
         self._kept: dict[str, Scope] = {}
         self._unconfirmed: set[str] = set()
@@ -96,7 +99,10 @@ class EarlierOutboxes:
         scope.retrying("outbox", partial(self._keep, scope, noted, after_s))
 
     async def _keep(self, scope: Scope, noted: _NotedRoute, after_s: float) -> None:
-        """A writer declares its route, which the program may have given up. So one runs only while the store lacks rows."""
+        """A writer declares its route, which the program may have given up.
+
+        So one runs only while the store lacks rows.
+        """
         if after_s:
             await asyncio.sleep(after_s)
         has_rows = True
@@ -128,7 +134,9 @@ class EarlierOutboxes:
         return True
 
     async def _has_lost_data(self, writer: RouteWriter) -> bool:
-        """Return whether the voters have found a loss since the rows were confirmed, and the route was not purged."""
+        """Return whether the voters have found a loss since the rows were confirmed,
+        and the route was not purged.
+        """
         declared = writer.outbox.declared
         # Without the voters, or without the permission to publish there, nothing could be refilled.
         if declared is None or not self._log.policy_sync.is_online:
@@ -146,7 +154,9 @@ class EarlierOutboxes:
         return RouteWriter(self._me, scope, self._log, self._committer, route, options, noted.name)
 
     async def hand_over(self, route: Route[Any], options: ShareOptions, output: str = "") -> None:
-        """Leave an outbox to a writer that opens it next. Note it, because the next run may not use it. Raises as `LocalStore`.
+        """Leave an outbox to a writer that opens it next.
+
+        Note it, because the next run may not use it. Raises as `LocalStore`.
 
         :param output: the name of the outbox, if it has the output of a consumer
         """
@@ -186,5 +196,7 @@ class EarlierOutboxes:
             await store.write((), {key: note})
 
     async def wait_until_sent(self) -> None:
-        """Return when the broker has all events that `start` has found, and the voters have confirmed that."""
+        """Return when the broker has all events that `start` has found,
+        and the voters have confirmed that.
+        """
         await poll_until(lambda: not self._log.outboxes.is_loading and not self._unconfirmed)

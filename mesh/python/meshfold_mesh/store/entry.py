@@ -1,7 +1,7 @@
 """Entries: the messages of a durable route in the stream. docs/reference/wire.md describes their bytes.
 
-An entry has one or more frames of one writer. Its label is a NATS header, from which the voters count and countersign it without
-receiving the frames.
+An entry has one or more frames of one writer. Its label is a NATS header, from which the voters count and
+countersign it without receiving the frames.
 """
 
 from __future__ import annotations
@@ -171,7 +171,10 @@ def fill_entries(frames: Iterable[bytes]) -> Iterator[list[bytes]]:
 
 
 def events_in(frames: Iterable[bytes]) -> int:
-    """Count the events of frames. A batch in chunks is counted by the frame with its metadata, which follows them."""
+    """Count the events of frames.
+
+    A batch in chunks is counted by the frame with its metadata, which follows them.
+    """
     headers = map(Header.parse, frames)
     return sum(
         header.n_events
@@ -181,7 +184,10 @@ def events_in(frames: Iterable[bytes]) -> int:
 
 
 def is_for_reader(header: Header, *, payloads: bool) -> bool:
-    """Whether a reader of payloads, or one of metadata, takes a frame. A large batch is stored as chunks, and once more without its payload."""
+    """Whether a reader of payloads, or one of metadata, takes a frame.
+
+    A large batch is stored as chunks, and once more without its payload.
+    """
     if payloads:
         return header.payload_len > (TAG_BYTES if header.flags & Flags.ENC else 0)
     return header.kind is not FrameKind.CHUNK
@@ -189,7 +195,9 @@ def is_for_reader(header: Header, *, payloads: bool) -> bool:
 
 @lru_cache(TICKETS_CACHED)
 def _keyed(ticket: bytes) -> hmac.HMAC:
-    """`hmac.digest` would release the interpreter lock, and an entry would wait for the thread of the disk."""
+    """`hmac.digest` would release the interpreter lock,
+    and an entry would wait for the thread of the disk.
+    """
     return hmac.new(ticket, digestmod="sha256")
 
 
@@ -200,7 +208,10 @@ def ticket_for(secret: bytes, writer: bytes) -> bytes:
 
 
 class Label(NamedTuple):
-    """Says who stored a message. Its MAC keeps others from using up the space of a route; readers do not rely on it."""
+    """Says who stored a message.
+
+    Its MAC keeps others from using up the space of a route; readers do not rely on it.
+    """
 
     writer: bytes
     #: the start of the writer's process, and a counter in it; together they rise with every message

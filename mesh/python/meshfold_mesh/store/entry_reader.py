@@ -1,14 +1,15 @@
 """`EntryReader`: the messages of the stream, in order.
 
-A consumer numbers its deliveries, and sends heartbeats. If a number is missing or it falls silent, the reader gets a new one that
-begins after the last message taken. Flow control is answered when the messages before it were taken.
+A consumer numbers its deliveries, and sends heartbeats. If a number is missing or it falls silent, the
+reader gets a new one that begins after the last message taken. Flow control is answered when the messages
+before it were taken.
 
-A push consumer sends megabytes before its flow control stops it, which takes minutes on a slow connection. So a node reads a backlog
-from a pull consumer (`Puller`), and only new messages from a push consumer. Each consumer has a successor before its last messages
-are taken, and nothing that has arrived is fetched again.
+A push consumer sends megabytes before its flow control stops it, which takes minutes on a slow connection. So
+a node reads a backlog from a pull consumer (`Puller`), and only new messages from a push consumer. Each
+consumer has a successor before its last messages are taken, and nothing that has arrived is fetched again.
 
-The server's flow control does not count the bytes of subjects. So a consumer of subjects that members choose has a window of messages
-as well, which is moved by acknowledgements.
+The server's flow control does not count the bytes of subjects. So a consumer of subjects that members choose
+has a window of messages as well, which is moved by acknowledgements.
 """
 
 from __future__ import annotations
@@ -38,25 +39,30 @@ __all__ = ("HEARTBEAT_S", "RETRY_S", "UNHEARD_S", "WINDOW_MESSAGES", "EntryReade
 
 #: Seconds between the heartbeats of an idle consumer.
 HEARTBEAT_S: Final = 1.0
-#: A consumer that was silent for so many heartbeats is replaced. The time in which the connection is busy does not count.
+#: A consumer that was silent for so many heartbeats is replaced.
+#: The time in which the connection is busy does not count.
 SILENT_BEATS: Final = 3
-#: A push consumer whose messages arrive so many seconds later than they can is replaced when its flow control has stopped it.
+#: A push consumer whose messages arrive so many seconds later than they can is replaced when its flow control
+#: has stopped it.
 LATE_S: Final = 1.0
-#: Seconds before a failed request is repeated. The longer pause begins after the time in which a cluster elects a leader.
+#: Seconds before a failed request is repeated. The longer pause begins after the time in which a cluster
+#: elects a leader.
 RETRY_S: Final = 0.1
 RETRY_S_MAX: Final = 0.8
 ELECTION_S: Final = 12.0
-#: Bytes that may wait here, each message counted with 256 more. The server's flow control normally stops it earlier.
+#: Bytes that may wait here, each message counted with 256 more.
+#: The server's flow control normally stops it earlier.
 QUEUE_BYTES_MAX: Final = 96 * 1024 * 1024
-#: Messages on their way from a consumer with a window, and after how many it is moved. With 64 KiB of subject and of headers each, they
-#: are half of what a server buffers for a client.
+#: Messages on their way from a consumer with a window, and after how many it is moved.
+#: With 64 KiB of subject and of headers each, they are half of what a server buffers for a client.
 WINDOW_MESSAGES: Final = 256
 WINDOW_STEP: Final = WINDOW_MESSAGES // 4
 #: Milliseconds after a message was stored in which its writer may still be sending a backlog.
 RECENT_MS: Final = 2000
 #: Seconds without a message or a heartbeat after which a reader does not know how far it is behind.
 UNHEARD_S: Final = 2.5
-#: Both forms of the reply subject of a delivery: number in the stream, number of the delivery, time, messages left.
+#: Both forms of the reply subject of a delivery: number in the stream, number of the delivery, time,
+#: messages left.
 _REPLY: Final = re.compile(
     r"\$JS\.ACK\.(?:[^.]+\.[^.]+\.)?[^.]+\.[^.]+\.\d+\.(\d{1,18})\.(\d{1,18})\.([0-8]?\d{1,18})\.(\d{1,20})(?:\.[^.]+)?"
 )
@@ -80,7 +86,10 @@ class StreamMessage(NamedTuple):
         return Anchor(self.seq, self.time_ns)
 
     def written_ms(self, frame: int) -> int:
-        """When its writer sealed the frame at an index, in ms since 1970. After an outage that is long before it was stored."""
+        """When its writer sealed the frame at an index, in ms since 1970.
+
+        After an outage that is long before it was stored.
+        """
         stored_ms = self.time_ns // 1_000_000
         try:
             return min(stored_ms, Header.parse(unpack(self.data)[frame]).hlc >> 16)
@@ -111,7 +120,8 @@ class _Consumer:
         self.outages = outages
         self._arrived = arrived
         self._windowed = windowed
-        #: deliveries, subjects for flow control and acknowledgements, and None where the consumer had nothing left
+        #: deliveries, subjects for flow control and acknowledgements,
+        #: and None where the consumer had nothing left
         self.queue: deque[StreamMessage | str | None] = deque()
         self.size_bytes = 0
         self.delivered = 0
@@ -123,7 +133,8 @@ class _Consumer:
         self.subscription: Subscribed | None = None
         #: None for a push consumer
         self.puller: Puller | None = None
-        #: the shortest time from storing to arrival, including the offset of the server's clock; None if lateness has no effect
+        #: the shortest time from storing to arrival, including the offset of the server's clock;
+        #: None if lateness has no effect
         self.transit_s: float | None = None
         self.is_late = False
 
@@ -197,7 +208,8 @@ class _Consumer:
 class EntryReader:
     """Reads messages from the stream. One task at a time may use it.
 
-    :param create: creates a consumer that delivers to this token of the node's inbox, and begins after the anchor
+    :param create: creates a consumer that delivers to this token of the node's inbox,
+        and begins after the anchor
     :param windowed: whether those consumers have a window
     :param downlink: lets `create` return a pull consumer
     """
@@ -253,7 +265,10 @@ class EntryReader:
         return [item for item in queue if isinstance(item, StreamMessage)]
 
     def upcoming(self) -> Iterator[StreamMessage]:
-        """Yield the messages that `poll` would return next without doing anything else. Take none meanwhile."""
+        """Yield the messages that `poll` would return next without doing anything else.
+
+        Take none meanwhile.
+        """
         consumer = self._consumer
         for item in () if consumer is None or consumer.needs_successor else consumer.queue:
             if not isinstance(item, StreamMessage):
@@ -294,7 +309,8 @@ class EntryReader:
 
         If it has not arrived, the last one is used, provided that the server had more or stored it just now.
 
-        :param frames_left: frames of the last message that the caller has not worked on yet. One message can cover minutes
+        :param frames_left: frames of the last message that the caller has not worked on yet.
+            One message can cover minutes
         """
         now_ms = self._me.clock.now_ms()
         last = self._last
@@ -345,7 +361,8 @@ class EntryReader:
     async def _new_consumer(self, after: Anchor) -> _Consumer:
         token = os.urandom(16).hex()
         outages = self._jetstream.outages
-        # A push consumer sends nothing before the subscription, so its messages never delay the voter's answer.
+        # A push consumer sends nothing before the subscription,
+        # so its messages never delay the voter's answer.
         following = await self._create(token, after)
         consumer = _Consumer(following, after, outages, self._arrived, windowed=self._windowed)
         subject = f"{self._connection.subjects.inbox(self._me.identity.tag)}.{token}"
@@ -362,7 +379,10 @@ class EntryReader:
         return consumer
 
     async def _open_successor(self, consumer: _Consumer) -> None:
-        """Try once. Without a voter, a push consumer goes on, and a pull consumer is replaced when its queue is empty."""
+        """Try once.
+
+        Without a voter, a push consumer goes on, and a pull consumer is replaced when its queue is empty.
+        """
         last = consumer.last
         try:
             consumer.successor = await self._new_consumer(last)

@@ -1,7 +1,8 @@
 """`Follower`: the batches of durable routes: verified, opened, and each once.
 
-They come from the broker (`MeshBatches`), and those of this node also from its outboxes (`OwnBatches`). Both move one position, and only
-within `poll`. A task of the follower does the waiting for the broker, so that an outage does not hold up the outboxes.
+They come from the broker (`MeshBatches`), and those of this node also from its outboxes (`OwnBatches`). Both
+move one position, and only within `poll`. A task of the follower does the waiting for the broker, so that an
+outage does not hold up the outboxes.
 """
 
 from __future__ import annotations
@@ -24,9 +25,11 @@ from meshfold_mesh.store.own_batches import OwnBatches
 
 __all__ = ("Follower", "MergedBatches")
 
-#: Seconds that own rows wait for older events in a backlog at the broker: at the start, and after each of these.
+#: Seconds that own rows wait for older events in a backlog at the broker:
+#: at the start, and after each of these.
 BACKLOG_S: Final = 1.0
-#: Seconds that a frame of the broker may wait for a key or a proof before own rows get a turn: with voters, and without.
+#: Seconds that a frame of the broker may wait for a key or a proof before own rows get a turn:
+#: with voters, and without.
 STUCK_S: Final = 5.0
 STUCK_ALONE_S: Final = 0.05
 
@@ -206,7 +209,8 @@ class Follower:
     def caught_up(self) -> bool:
         """Whether nothing was stored behind the last batch when that was sent.
 
-        Without a broker it is also true at the end of this node's outboxes, if no other writer of the routes is known.
+        Without a broker it is also true at the end of this node's outboxes,
+        if no other writer of the routes is known.
         """
         return self._batches.caught_up
 
@@ -226,9 +230,12 @@ class Follower:
 
     @property
     def read_until_s(self) -> float | None:
-        """The time of the event loop before which all that was stored has been returned. None until it has caught up.
+        """The time of the event loop before which all that was stored has been returned.
 
-        Without a broker it advances only if this node has an outbox of each route, and no other writer is known.
+        None until it has caught up.
+
+        Without a broker it advances only if this node has an outbox of each route,
+        and no other writer is known.
         """
         return self._batches.read_until_s
 
@@ -242,9 +249,12 @@ class Follower:
         return self._batches.lag()
 
     async def next(self) -> Batch:
-        """Return the next batch. It waits for the broker and the voters. Cancelling it loses nothing, and neither does an error.
+        """Return the next batch.
 
-        :raises GrantDenied: if this node may not read a route, or got its right after the next frame was stored
+        It waits for the broker and the voters. Cancelling it loses nothing, and neither does an error.
+
+        :raises GrantDenied: if this node may not read a route,
+            or got its right after the next frame was stored
         :raises ConfigError: if the server has no JetStream
         """
         while (batch := await self.poll()) is None:
@@ -260,9 +270,11 @@ class Follower:
     async def poll(self, *, join: bool = False) -> Batch | None:
         """Work on the next frame, and return its batch if that is new. Raises as `next`.
 
-        With own rows it returns after about a second at the latest, also without a broker. Their batches have the `seq` 0.
+        With own rows it returns after about a second at the latest, also without a broker.
+        Their batches have the `seq` 0.
 
-        :param join: a batch may have the events of several frames. Where it ends then differs from one reader to the next
+        :param join: a batch may have the events of several frames.
+            Where it ends then differs from one reader to the next
         """
         return await self._batches.poll(join=join)
 

@@ -1,4 +1,7 @@
-"""`StoredFrames`: the frames of the entries of some routes, in the order of the stream. Nothing in them is verified."""
+"""`StoredFrames`: the frames of the entries of some routes, in the order of the stream.
+
+Nothing in them is verified.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,8 @@ class StoredFrames:
     """Hands out one frame after the other. One task at a time may use it.
 
     :param reject: counts a refusal, by its reason and its route
-    :param on_read: called with the route, an entry and the number of its events, when that is taken or refused
+    :param on_read: called with the route, an entry and the number of its events,
+        when that is taken or refused
     """
 
     def __init__(
@@ -91,10 +95,12 @@ class StoredFrames:
         return bool(self._frames) or self.entries.is_ready
 
     async def poll(self, take: Callable[[StoredFrame], Awaitable[T]], *, wait: bool = True) -> T | None:
-        """Call a function with the next frame, and return its result. Return None if no frame has come for a while.
+        """Call a function with the next frame, and return its result.
 
-        If the function raises `FrameRejected`, the rest of the entry is refused. After any other error, or if it is cancelled, the
-        next call has the same frame.
+        Return None if no frame has come for a while.
+
+        If the function raises `FrameRejected`, the rest of the entry is refused.
+        After any other error, or if it is cancelled, the next call has the same frame.
 
         :param wait: False takes only what has arrived
         """

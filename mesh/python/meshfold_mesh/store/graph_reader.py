@@ -1,6 +1,8 @@
-"""`GraphReader`: reads every event of a durable route into a graph, for `Node.read`, `Node.stream` and the streams of pipelines.
+"""`GraphReader`: reads every event of a durable route into a graph, for `Node.read`, `Node.stream` and the
+streams of pipelines.
 
-It saves nothing. It delivers a batch in steps, so that slow observers do not block the event loop for long, and waits while a queue is full.
+It saves nothing. It delivers a batch in steps, so that slow observers do not block the event loop for long,
+and waits while a queue is full.
 """
 
 from __future__ import annotations
@@ -60,7 +62,8 @@ class GraphReader(DurableRead):
         self._seeking = Seeking.of(options)
         self._step_events = 1
         self._worked_s = 0.0
-        #: it has delivered all that was stored before this time of the event loop. None until it has caught up
+        #: it has delivered all that was stored before this time of the event loop.
+        #: None until it has caught up
         self.read_until_s: float | None = None
 
     async def _read(self) -> None:
@@ -162,7 +165,8 @@ def _stall_text(queue: QueueNote) -> str:
 
 
 class StreamReader(GraphReader):
-    """Feeds a graph that has only streams, so it is independent of other readers of the route, which may be far behind.
+    """Feeds a graph that has only streams, so it is independent of other readers of the route,
+    which may be far behind.
 
     It closes itself when the last stream of its route has gone. Use it in the node's event loop.
     """

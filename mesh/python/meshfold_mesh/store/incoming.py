@@ -34,7 +34,10 @@ REFUSED_S: Final = 2.0
 
 
 class DurableRead(Bridge):
-    """Delivers batches to the graph as fast as its readers give credit. After a refusal it goes on once the cause has ended."""
+    """Delivers batches to the graph as fast as its readers give credit.
+
+    After a refusal it goes on once the cause has ended.
+    """
 
     def __init__(
         self,
@@ -172,7 +175,10 @@ class DurableRead(Bridge):
         return self._graph.latest(self.route)
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
-        """Note that an incarnation of a producer has ended. This node learns that only if it gets the producer's heartbeats."""
+        """Note that an incarnation of a producer has ended.
+
+        This node learns that only if it gets the producer's heartbeats.
+        """
         self._accounts.ended(tag, incarnation, clean=clean)
 
     def flow(self, reader: str) -> list[FlowRow]:
@@ -181,7 +187,9 @@ class DurableRead(Bridge):
         return [row for row in rows if row.producer or row.offered or self._state != "closed"]
 
     def _lag(self) -> Lag:
-        """The follower does not know of the events that wait in the inlet, which may be those of many entries."""
+        """The follower does not know of the events that wait in the inlet,
+        which may be those of many entries.
+        """
         if self._follower is None or self._state == "closed":
             return Lag()
         lag = self._follower.lag()
@@ -196,8 +204,8 @@ class DurableRead(Bridge):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """`frames`; the events that were `delivered`, `dropped` by reason, skipped as `duplicates`, or are `held` for credit; and
-        whether the reader has `caught_up`.
+        """`frames`; the events that were `delivered`, `dropped` by reason, skipped as `duplicates`, or are
+        `held` for credit; and whether the reader has `caught_up`.
         """
         follower = self._follower
         held = self._inlet.held

@@ -1,7 +1,7 @@
 """`JetStream`: sends requests to the broker's store, and turns its refusals into errors.
 
-The JetStream client of nats-py is not used: its ordered consumers lose messages silently, and its requests wait for their whole
-timeout after a reconnect.
+The JetStream client of nats-py is not used: its ordered consumers lose messages silently, and its requests
+wait for their whole timeout after a reconnect.
 """
 
 from __future__ import annotations
@@ -98,7 +98,10 @@ def _random_tokens() -> Iterator[str]:
 
 
 class JetStream:
-    """The requests of one node. Each has a random reply subject, so that no other member can answer in the broker's place."""
+    """The requests of one node.
+
+    Each has a random reply subject, so that no other member can answer in the broker's place.
+    """
 
     def __init__(self, me: ThisNode, connection: BrokerConnection) -> None:
         self._me = me
@@ -153,7 +156,8 @@ class JetStream:
 
         :param patient: see `PatientTimer`
         :raises TransportTimeout: if there is none; the request may have been executed
-        :raises StoreUnavailable: if the server refuses, or its answer is malformed; `because` is `full` if it has no space
+        :raises StoreUnavailable: if the server refuses, or its answer is malformed;
+            `because` is `full` if it has no space
         :raises StoreDamaged: if the stream is not the expected one
         :raises ConfigError: if JetStream is not enabled
         """
@@ -182,7 +186,8 @@ class JetStream:
         transport = self._connection.transport
         loop = asyncio.get_running_loop()
         message = None
-        # Without a connection the client would keep the message, and send it to a server that may have lost earlier ones.
+        # Without a connection the client would keep the message,
+        # and send it to a server that may have lost earlier ones.
         if transport.connected:
             if not self._subscribed:
                 await self._subscribe()
@@ -221,7 +226,8 @@ class JetStream:
         # The times of start records rise even if the clock is set back.
         self._run = self._run or (me.start_record.hlc if me.start_record is not None else me.started_ms << 16)
         if declared.last_run > self._run:
-            # Another copy of this node has started later, and was refused or has ended. Lower labels count as repeats.
+            # Another copy of this node has started later, and was refused or has ended.
+            # Lower labels count as repeats.
             self._run = min(declared.last_run + 1, RUN_MAX)
         label = Label(me.identity.tag, self._run, next(self._labels), events, digest, me.graph.incarnation)
         headers = {

@@ -1,6 +1,8 @@
-"""`LastEntries`: finds out whether the broker has lost what a writer without an outbox stored before an outage.
+"""`LastEntries`: finds out whether the broker has lost what a writer without an outbox stored
+before an outage.
 
-The voters notice only the loss of entries that the control log has counted. If they fail together with the server, they forget the rest.
+The voters notice only the loss of entries that the control log has counted.
+If they fail together with the server, they forget the rest.
 """
 
 from __future__ import annotations
@@ -42,7 +44,10 @@ class LastEntries:
         entries.append(_Entry(self._jetstream.outages, seq, digest))
 
     async def were_lost(self, route: Route[Any]) -> bool:
-        """Return True, once, if an outage has taken entries of a route. Without an outage it asks nobody. Raises as `VoterClient.ask`."""
+        """Return True, once, if an outage has taken entries of a route.
+
+        Without an outage it asks nobody. Raises as `VoterClient.ask`.
+        """
         entries = self._entries.get(route.address)
         while entries and (entry := entries[0]).outages != self._jetstream.outages:
             is_stored = await self._proofs.is_stored(route.addr, self._writer, entry.seq, entry.digest)

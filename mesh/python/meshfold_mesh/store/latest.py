@@ -25,7 +25,8 @@ __all__ = ("LatestRead",)
 
 #: Values after which other tasks get a turn.
 TURN_VALUES: Final = 256
-#: Loads that may meet a replaced key before the reader fails. A running owner encrypts the values again meanwhile.
+#: Loads that may meet a replaced key before the reader fails.
+#: A running owner encrypts the values again meanwhile.
 LOADS_MAX: Final = 4
 
 
@@ -63,7 +64,8 @@ class LatestRead(DurableRead):
             self._follower = follower
             await self._open(follower)
             values = await load_values(self._refusals, self._log, follower)
-            # This reader waits for no queue. So only one load, whose size is limited, may exceed their capacity.
+            # This reader waits for no queue. So only one load, whose size is limited,
+            # may exceed their capacity.
             keep = not self._queues.full()
             for count, value in enumerate(values, 1):
                 if not count % TURN_VALUES:

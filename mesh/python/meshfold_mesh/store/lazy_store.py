@@ -1,4 +1,7 @@
-"""`LazyStore`: assembles the durable routes of a node when they are first used. A node that uses none starts faster."""
+"""`LazyStore`: assembles the durable routes of a node when they are first used.
+
+A node that uses none starts faster.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +68,10 @@ class LazyStore:
 
     @property
     def routes(self) -> DurableRoutes:
-        """The durable routes. The first use loads their modules, and creates them. Any thread may be the first."""
+        """The durable routes.
+
+        The first use loads their modules, and creates them. Any thread may be the first.
+        """
         if self._routes is None:
             with self._creating:
                 self._routes = self._routes or self._create()
@@ -105,7 +111,10 @@ class LazyStore:
         )
 
     def resume(self) -> None:
-        """Send what the outboxes of the last run still have. Call it if this process owns the node's folder."""
+        """Send what the outboxes of the last run still have.
+
+        Call it if this process owns the node's folder.
+        """
         if self._me.store.restart_state.outboxes_path.exists():
             self.routes.earlier.start()
 

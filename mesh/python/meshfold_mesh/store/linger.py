@@ -1,10 +1,13 @@
-"""`Linger`: lets the events of a durable route wait in memory, so that they share a frame, a write and an entry.
+"""`Linger`: lets the events of a durable route wait in memory, so that they share a frame,
+a write and an entry.
 
-They wait for the route's `delay`. Without one, single events go at once, and only those of a busy route wait for a moment.
+They wait for the route's `delay`. Without one, single events go at once,
+and only those of a busy route wait for a moment.
 
 Invariants
 - Nothing waits while somebody waits for it, or while enough for a frame has gathered.
-- A route whose next event depends on the last one is seldom held up: after a wait that has gathered nothing, it does not linger for a while.
+- A route whose next event depends on the last one is seldom held up:
+  after a wait that has gathered nothing, it does not linger for a while.
 """
 
 from __future__ import annotations
@@ -19,7 +22,8 @@ from meshfold_core.durations import to_seconds
 
 __all__ = ("Linger",)
 
-#: Seconds that the events of a busy route wait. It is busy after so many writes that each followed the last within that time.
+#: Seconds that the events of a busy route wait. It is busy after so many writes that each followed the last
+#: within that time.
 LINGER_S: Final = 0.05
 BUSY_WRITES: Final = 4
 #: Seconds without lingering after a wait that was of no use.

@@ -1,7 +1,9 @@
-"""`LocalRows`: the rows of an outbox as the consumers of the same node see them. `LocalOutboxes` has those of all outboxes.
+"""`LocalRows`: the rows of an outbox as the consumers of the same node see them.
 
-Beside the rows, the disk has what is needed to read them without a voter: their keys and the descriptions of their schemas. Both are
-written no later than the first row that needs them, and removed after the last.
+`LocalOutboxes` has those of all outboxes.
+
+Beside the rows, the disk has what is needed to read them without a voter: their keys and the descriptions of
+their schemas. Both are written no later than the first row that needs them, and removed after the last.
 """
 
 from __future__ import annotations
@@ -23,7 +25,8 @@ from meshfold_security.outbox_keys import OutboxKeys
 
 __all__ = ("LocalOutboxes", "LocalRows", "RowListener")
 
-#: A row that is sent more than so many ms after it was written is delayed. The broker counts its age from then.
+#: A row that is sent more than so many ms after it was written is delayed.
+#: The broker counts its age from then.
 DELAYED_MS: Final = 60_000
 
 
@@ -58,7 +61,10 @@ class _RowsNote(msgspec.Struct):
 
 
 class LocalRows:
-    """One outbox. It outlives the writers that use it one after the other. Calls raise as those of `LocalStore`."""
+    """One outbox.
+
+    It outlives the writers that use it one after the other. Calls raise as those of `LocalStore`.
+    """
 
     def __init__(
         self, store: LocalStore, name: str, address: Address, keys: OutboxKeys, now_ms: Callable[[], int]
@@ -175,7 +181,9 @@ class LocalRows:
         return self._note.descriptions.get(schema_id, b"")
 
     async def tidy(self, *, is_owner: bool) -> None:
-        """Erase the keys and descriptions that no row needs, and all keys if this node no longer owns the route."""
+        """Erase the keys and descriptions that no row needs,
+        and all keys if this node no longer owns the route.
+        """
         note = self._note
         note.needed_until = {
             name: last for name, last in note.needed_until.items() if not 0 < last <= note.evicted
@@ -203,7 +211,9 @@ class LocalRows:
         self.store.note_late(self._note_key, self._encode())
 
     async def _save_if_changed(self) -> None:
-        """A late note is lost if the write that takes it along fails, so one with new keys is written once more."""
+        """A late note is lost if the write that takes it along fails,
+        so one with new keys is written once more.
+        """
         if self._is_unsaved or self.keys.needs_export:
             self._is_unsaved = False
             try:

@@ -1,6 +1,8 @@
-"""`LocalStore`: the SQLite file in a node's folder with its outboxes, the positions of its sources, and the checkpoints of its consumers.
+"""`LocalStore`: the SQLite file in a node's folder with its outboxes, the positions of its sources, and the
+checkpoints of its consumers.
 
-They share one file, so that one transaction can change them all. Small writes go to a `RowLog` first, and the next transaction takes them along.
+They share one file, so that one transaction can change them all.
+Small writes go to a `RowLog` first, and the next transaction takes them along.
 """
 
 from __future__ import annotations
@@ -64,8 +66,8 @@ class OutboxTotals(NamedTuple):
 class LocalStore:
     """Runs its calls in order, in a thread of its own. The file is created at the first one.
 
-    Every call raises `StoreUnavailable` if the disk is full or fails, `StoreDamaged` if the file is damaged, and
-    `NewerFormat` if a newer version has written it.
+    Every call raises `StoreUnavailable` if the disk is full or fails, `StoreDamaged` if the file is damaged,
+    and `NewerFormat` if a newer version has written it.
     """
 
     def __init__(self, path: Path) -> None:
@@ -76,7 +78,8 @@ class LocalStore:
         self._closed = False
         self._db: sqlite3.Connection | None = None
         self._log = RowLog(path.with_name(f"{path.name}-rows"))
-        #: what the next write takes along, and since when the oldest of that waits. Only the event loop uses them
+        #: what the next write takes along, and since when the oldest of that waits.
+        #: Only the event loop uses them
         self._late_notes: dict[str, bytes] = {}
         self._late_since = 0.0
 
@@ -155,7 +158,10 @@ class LocalStore:
         return [row for row in self._log.rows if row.route == route and row.number > after]
 
     def write(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> asyncio.Future[None]:
-        """Begin to write all or nothing. It is on the disk when the result is there. A failed call may be repeated."""
+        """Begin to write all or nothing.
+
+        It is on the disk when the result is there. A failed call may be repeated.
+        """
         notes = {**self._late_notes, **notes}
         self._late_notes = {}
 
@@ -257,16 +263,20 @@ class LocalStore:
     async def evict(
         self, route: str, excess: OutboxTotals, before_ms: int, *, may_wait: bool = False
     ) -> OutboxTotals:
-        """Delete the oldest rows up to `excess.last` that are before a time, or within the excess. Return what was deleted.
+        """Delete the oldest rows up to `excess.last` that are before a time, or within the excess.
 
-        :param may_wait: delete nothing if that would be few rows, and more will follow. A transaction writes about 100 kB
+        Return what was deleted.
+
+        :param may_wait: delete nothing if that would be few rows, and more will follow.
+            A transaction writes about 100 kB
         """
 
         def work(db: sqlite3.Connection) -> OutboxTotals:
             gone = OutboxTotals()
             is_overdue = False
             cursor = db.execute(
-                "SELECT number, at_ms, events, length(frames) FROM outbox WHERE route = ? AND number <= ? ORDER BY number",
+                "SELECT number, at_ms, events, length(frames) FROM outbox WHERE route = ? AND number <= ?"
+                " ORDER BY number",
                 (route, excess.last),
             )
             logged = [(row.number, row.at_ms, row.events, len(row.frames)) for row in self._logged(route, 0)]

@@ -88,7 +88,8 @@ __all__ = ("DurableLog",)
 INLINE_BYTES_MAX: Final = 640 * 1024
 #: The voters are asked for the generation at most once in this time, however many routes there are.
 GENERATION_MS: Final = 2_000
-#: Declarations that are under way at once. The voters answer one after the other, so more would only time out.
+#: Declarations that are under way at once. The voters answer one after the other,
+#: so more would only time out.
 DECLARING_MAX: Final = 16
 #: What an entry takes in the stream besides its route's address and its data, at most.
 ENTRY_OVERHEAD_BYTES: Final = 384
@@ -196,7 +197,9 @@ class DurableLog:
         retention: Retention,
         token: Token | None = None,
     ) -> Declared:
-        """Tell the voters that this node stores a route, and how long it should be kept. That never shortens its retention.
+        """Tell the voters that this node stores a route, and how long it should be kept.
+
+        That never shortens its retention.
 
         :raises GrantDenied: if this node holds no grant with OWN on the route
         :raises ConfigError: if the server has no JetStream
@@ -285,7 +288,8 @@ class DurableLog:
         """Return the frames of a batch. They are always signed, also on a route with secrecy `group`.
 
         :param address: what the frames are bound to, if they hold no events
-        :param as_draft: encrypts them for this node alone, which is always possible. `current_keys` reseals them
+        :param as_draft: encrypts them for this node alone, which is always possible.
+            `current_keys` reseals them
         :param link: to the frame before it, if that is small
         :raises TooLarge: if it has more than 64 MiB
         """
@@ -313,7 +317,10 @@ class DurableLog:
         return [frame.whole() for frame in frames]
 
     async def require_room(self, route: Route[Any], sizes: Sequence[int]) -> None:
-        """Return if entries of these sizes fit into this node's quota together. Raises as `Allowance.require`."""
+        """Return if entries of these sizes fit into this node's quota together.
+
+        Raises as `Allowance.require`.
+        """
         await self._allowance(route.address).require(
             route.address, sum(_stored_bytes(route, size) for size in sizes)
         )
@@ -356,9 +363,12 @@ class DurableLog:
     async def append(
         self, route: Route[Any], batch: Sealable, *, origin: Origin | None = None, token: int = 0
     ) -> int:
-        """Seal and store a batch. Return the number of its first entry when the broker has acknowledged all of it.
+        """Seal and store a batch.
 
-        It tries until it is cancelled. No copy is kept: see `generation` and `last_entries`. The payload section must not be empty.
+        Return the number of its first entry when the broker has acknowledged all of it.
+
+        It tries until it is cancelled. No copy is kept: see `generation` and `last_entries`.
+        The payload section must not be empty.
 
         :param origin: the producer of the events, if that is not this node
         :param token: a fencing token for the readers
@@ -428,11 +438,15 @@ class DurableLog:
     def follow(
         self, routes: Sequence[Route[Any]], position: Position | None = None, *, own: bool = True
     ) -> Follower:
-        """Return a reader of the batches of up to 64 routes, which may have placeholders. It changes `position` as it reads.
+        """Return a reader of the batches of up to 64 routes, which may have placeholders.
 
-        :param position: None reads from the first entry at the broker, for a caller that saves no position and counts no missing events
-        :param own: whether this node's events are read from its outboxes, which needs neither broker nor voter. Each producer's events
-            keep their order. False reads all in the order of the stream, which is the same for every reader
+        It changes `position` as it reads.
+
+        :param position: None reads from the first entry at the broker, for a caller that saves no position
+            and counts no missing events
+        :param own: whether this node's events are read from its outboxes, which needs neither broker nor
+            voter. Each producer's events keep their order. False reads all in the order of the stream, which
+            is the same for every reader
         """
         start = position or Position()
         broker = MeshBatches(
@@ -464,9 +478,11 @@ class DurableLog:
         return (await self._voters.ask(DURABLE_STATE, AskState(route.address))).state
 
     async def awaits_newer_program(self, batch: Batch) -> bool:
-        """Return whether a reader should wait before a batch whose schema it cannot read, instead of giving it up.
+        """Return whether a reader should wait before a batch whose schema it cannot read,
+        instead of giving it up.
 
-        It should while the producers have a higher version, and the writer of the batch is still one of them. Raises as `state`.
+        It should while the producers have a higher version,
+        and the writer of the batch is still one of them. Raises as `state`.
         """
         route = batch.route
         if batch.sender == self._me.identity.tag and not self.policy_sync.hears_voters:
@@ -480,12 +496,18 @@ class DurableLog:
         )
 
     async def routes(self, patterns: Sequence[str] = (">",)) -> list[ListedRoute]:
-        """Return the durable routes that match patterns, and that this node may read. Raises as `VoterClient.ask`."""
+        """Return the durable routes that match patterns, and that this node may read.
+
+        Raises as `VoterClient.ask`.
+        """
         ask = partial(self._voters.ask, DURABLE_ROUTES)
         return [listed for pattern in patterns for listed in await list_routes(ask, pattern)]
 
     async def generation(self, route: Route[Any]) -> str:
-        """Return a text that changes when the voters find that the broker has lost data. Raises as `VoterClient.ask`."""
+        """Return a text that changes when the voters find that the broker has lost data.
+
+        Raises as `VoterClient.ask`.
+        """
         known = self._generation
         async with known.asking:
             now_ms = self._me.clock.mono_ms()
@@ -500,7 +522,9 @@ class DurableLog:
     async def trim(
         self, route: Route[Any], before_seq: int, generation: str | None = None, mark: int = 0
     ) -> bool:
-        """Remove the entries of a `latest` route or a journal before a number. Return False, and remove none, if the broker has lost data.
+        """Remove the entries of a `latest` route or a journal before a number.
+
+        Return False, and remove none, if the broker has lost data.
 
         :param generation: the one that the number is from; None takes that of the last declaration
         :param mark: see `RouteState.mark`
@@ -523,7 +547,9 @@ class DurableLog:
         snapshot: int = 0,
         partitions: AcknowledgingPartitions | None = None,
     ) -> bool:
-        """Tell a producer that its events up to a number have reached a level. Nothing happens if it is not a node.
+        """Tell a producer that its events up to a number have reached a level.
+
+        Nothing happens if it is not a node.
 
         :param snapshot, partitions: see `Acknowledge`
         :returns: `Acknowledged.is_awaited`

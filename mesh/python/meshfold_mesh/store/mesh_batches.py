@@ -37,7 +37,8 @@ NEW_RUN_S: Final = 1.0
 #: A reader that has read something and caught up asks this often, and gives them less time.
 CAUGHT_UP_S: Final = 30.0
 CAUGHT_UP_ASK_S: Final = 0.25
-#: Own frames whose copies are recognised by their headers. Further copies are opened, and dropped by their numbers.
+#: Own frames whose copies are recognised by their headers.
+#: Further copies are opened, and dropped by their numbers.
 COPIES_MAX: Final = 16_384
 
 
@@ -191,7 +192,10 @@ class MeshBatches:
                     self.missing.reach(route)
 
     def _check_consumer(self) -> None:
-        """Learn from the answer that has created a new consumer. If that has nothing to deliver, all before has expired."""
+        """Learn from the answer that has created a new consumer.
+
+        If that has nothing to deliver, all before has expired.
+        """
         following = self.entries.following
         if self._lasting and following is not self._following and self.entries.is_open:
             self._following = following

@@ -27,7 +27,9 @@ class Mirrored(NamedTuple):
 
 
 def unwrap(meta: bytes, payload: bytes | None) -> Mirrored:
-    """Return the frames of a batch. A reader of payloads gets whole frames, and so none of those that came without.
+    """Return the frames of a batch.
+
+    A reader of payloads gets whole frames, and so none of those that came without.
 
     :raises FrameRejected: with reason `decode` if it is malformed
     """

@@ -1,10 +1,12 @@
 """`MissingEvents`: counts the events that a reader will never get, and finds out why.
 
-A gap in the numbers shows only what is missing inside a run of a producer. The end of a run, or a whole one, can expire without leaving
-a gap. So the voters count all events of a route, and the reader counts those that it has passed. The difference is what it has missed.
+A gap in the numbers shows only what is missing inside a run of a producer. The end of a run, or a whole one,
+can expire without leaving a gap. So the voters count all events of a route, and the reader counts those that
+it has passed. The difference is what it has missed.
 
-Invariant: `Position.missed` has each missing event once, whichever of the two ways has shown it. If the broker loses data, the voters
-count anew, and only gaps count until the reader has caught up. An event that was stored twice can be missed twice.
+Invariant: `Position.missed` has each missing event once, whichever of the two ways has shown it. If the
+broker loses data, the voters count anew, and only gaps count until the reader has caught up. An event that
+was stored twice can be missed twice.
 """
 
 from __future__ import annotations
@@ -57,13 +59,18 @@ class MissingEvents:
         position.again = [entry for entry in position.again if entry[1]]
 
     def unseen(self, route: Route[Any]) -> int:
-        """Return how many events of a route, or of its matches, have expired in this run, and have no known producer."""
+        """Return how many events of a route, or of its matches, have expired in this run,
+        and have no known producer.
+        """
         if not route.placeholders:
             return self._unseen[route.address]
         return sum(count for text, count in self._unseen.items() if route.addr.covers(parse_address(text)))
 
     def routes_in(self, following: Following) -> list[Route[Any]]:
-        """Return the routes of the reader. In the place of one with placeholders are its matches that an answer has."""
+        """Return the routes of the reader.
+
+        In the place of one with placeholders are its matches that an answer has.
+        """
         matches = (self._routes.get(address) for address in following.routes if address not in self._singles)
         return [*self._singles.values(), *(route for route in matches if route and not route.placeholders)]
 
@@ -121,7 +128,10 @@ class MissingEvents:
         )
 
     def reach(self, route: Route[Any], seq: float = _END) -> None:
-        """Note that a route has no entry between the last one that was read and this number. Count those that have expired there."""
+        """Note that a route has no entry between the last one that was read and this number.
+
+        Count those that have expired there.
+        """
         position = self._position
         state = self._states.get(route.address)
         if state is None:
@@ -172,13 +182,18 @@ class MissingEvents:
         return batch
 
     def count_copies(self, route: Route[Any], entry: StreamMessage, events: int) -> int:
-        """Note that an entry has so many events of this node that the reader has. Return how many came from an outbox."""
+        """Note that an entry has so many events of this node that the reader has.
+
+        Return how many came from an outbox.
+        """
         passed = self._position.passed.get(route.address)
         is_counted = passed is not None and entry.seq <= passed.seq
         return 0 if is_counted else self._take_ahead(route.address, events)
 
     def count_repeated(self, route: Route[Any], entry: StreamMessage, events: int) -> None:
-        """Note that the broker has delivered events which an earlier run had read from an outbox, and had not finished."""
+        """Note that the broker has delivered events which an earlier run had read from an outbox,
+        and had not finished.
+        """
         position = self._position
         passed = position.passed.get(route.address)
         if passed is not None and entry.seq <= passed.seq and position.ahead.get(route.address, 0) < 0:
@@ -201,7 +216,8 @@ class MissingEvents:
             passed = replace(passed, seq=entry.seq, events=passed.events + events, time_ns=entry.time_ns)
             position.passed[address] = passed
         elif passed is not None and 0 < passed.time_ns < entry.time_ns:
-            # The broker uses the numbers of lost entries again. The voters have lost them too, or they would count anew.
+            # The broker uses the numbers of lost entries again.
+            # The voters have lost them too, or they would count anew.
             del position.passed[address]
             passed = None
         state = self._states.get(address)
@@ -224,7 +240,8 @@ class MissingEvents:
         is_overtaken = address in self._overtaken
         missed = batch.missed
         if not batch.previous_seq:
-            # A run may begin with any number, so its first events are missing only if some have expired unread.
+            # A run may begin with any number, so its first events are missing only if some have
+            # expired unread.
             missed = batch.first_seq - 1 if is_overtaken else min(batch.first_seq - 1, unclaimed)
         if not missed:
             return batch

@@ -1,4 +1,7 @@
-"""`StoredOpener`: verifies and opens the stored frames of this mesh. It waits for proofs and keys that can still come."""
+"""`StoredOpener`: verifies and opens the stored frames of this mesh.
+
+It waits for proofs and keys that can still come.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +76,8 @@ class StoredOpener:
         self._problems = problems
         self.schemas = schemas
         self.earlier_keys = earlier_keys
-        #: An unknown epoch in an entry from before this time has never existed, because the voters were heard long enough since.
+        #: An unknown epoch in an entry from before this time has never existed,
+        #: because the voters were heard long enough since.
         self._settled_ns = 0
 
     def action_for(self, route: Route[Any]) -> Action:
@@ -92,7 +96,9 @@ class StoredOpener:
         return self._trust.allows(Action.OWN, route)
 
     def open_row(self, route: Route[Any], row: Row, action: Action, keys: OutboxKeys) -> Opened | None:
-        """Open the batch in a row of this node's outbox. Return None if it has nothing for a reader with this right.
+        """Open the batch in a row of this node's outbox.
+
+        Return None if it has nothing for a reader with this right.
 
         :raises KeyMissing: if its key is not here
         :raises FrameRejected: if it is damaged
@@ -116,7 +122,10 @@ class StoredOpener:
         self._trust.wildcard_routes.want("m", route.addr)
 
     async def take(self, frame: StoredFrame, action: Action, numbering: Numbering) -> Batch | None:
-        """Return the batch of a frame, if it is whole and new to a reader with this right. Raises as `open`."""
+        """Return the batch of a frame, if it is whole and new to a reader with this right.
+
+        Raises as `open`.
+        """
         opened = await self.open(frame, action, numbering)
         if opened is None:
             return None
@@ -127,11 +136,14 @@ class StoredOpener:
     async def open(
         self, frame: StoredFrame, action: Action, numbering: Numbering, *, may_skip: bool = False
     ) -> Opened | None:
-        """Open a frame, and wait for its key if that can still come. Return None if it is not needed or never will.
+        """Open a frame, and wait for its key if that can still come.
 
-        :param may_skip: whether a reader begins behind the events from before its right, and counts them. Once it has begun, it
-            stops at such events, so that a right that had a break loses nothing
-        :raises GrantDenied: if this node does not have the right, or got it after the frame's key was replaced
+        Return None if it is not needed or never will.
+
+        :param may_skip: whether a reader begins behind the events from before its right, and counts them.
+            Once it has begun, it stops at such events, so that a right that had a break loses nothing
+        :raises GrantDenied: if this node does not have the right,
+            or got it after the frame's key was replaced
         :raises FrameRejected: if the frame is not valid, or its writer was not entitled
         """
         route = frame.route
@@ -161,7 +173,9 @@ class StoredOpener:
     def open_run(
         self, previous: StoredFrame, sender: Identity, frames: Sequence[StoredFrame]
     ) -> list[LinkedFrame]:
-        """Open the frames that continue one whose payload was just opened. There are none if a right has ended since.
+        """Open the frames that continue one whose payload was just opened.
+
+        There are none if a right has ended since.
 
         :raises FrameRejected, KeyMissing: as `Opener.open_linked`
         """
@@ -192,7 +206,9 @@ class StoredOpener:
     async def open_bound(
         self, route: Route[Any], address: Address, frame: bytes, writer: Identity
     ) -> Opened | None:
-        """Open a frame that `DurableLog.seal` made for an address. Wait for its key, and return None if that is gone.
+        """Open a frame that `DurableLog.seal` made for an address.
+
+        Wait for its key, and return None if that is gone.
 
         :raises GrantDenied: as `open`
         :raises FrameRejected: if it is not valid
@@ -213,7 +229,10 @@ class StoredOpener:
         payloads: bool,
         stored_ns: int | None,
     ) -> Opened | _NoKey:
-        """Fetch the key of an earlier epoch, or wait for that of a later one. A writer that invents many makes a reader wait once."""
+        """Fetch the key of an earlier epoch, or wait for that of a later one.
+
+        A writer that invents many makes a reader wait once.
+        """
         clock = self._me.clock
         header = Header.parse(frame)
         began_ns = clock.now_ms() * 10**6

@@ -1,7 +1,8 @@
 """`Outbox`: the sealed batches of one route at their producer.
 
-A row is written to the disk, sent, and confirmed by an attestation that the control log has counted. Only then may it be evicted. It stays as long as the route's
-retention and the outbox's size allow, so that a broker which loses data can be refilled.
+A row is written to the disk, sent, and confirmed by an attestation that the control log has counted. Only
+then may it be evicted. It stays as long as the route's retention and the outbox's size allow, so that a
+broker which loses data can be refilled.
 """
 
 from __future__ import annotations
@@ -129,7 +130,8 @@ class Outbox:
     async def save(self, *, may_wait: bool = False) -> None:
         """Save how far the rows were sent. Without it they are only sent once more.
 
-        :param may_wait: until something else is written. It does not if the stream is new, or only this has the last timestamp
+        :param may_wait: until something else is written.
+            It does not if the stream is new, or only this has the last timestamp
         """
         key = f"outbox/{self.rows.name}"
         receipts = list(islice(self.receipts, RECEIPTS_SAVED_MAX))
@@ -158,7 +160,10 @@ class Outbox:
         return bool(self._recent) and self._recent[0].number <= number
 
     def backlog(self, now_ms: int) -> int:
-        """Return the number of unsent rows if the oldest of them has waited long, or is only on the disk. Otherwise return 0."""
+        """Return the number of unsent rows if the oldest of them has waited long, or is only on the disk.
+
+        Otherwise return 0.
+        """
         is_new = self._is_recent(self.sent + 1) and now_ms - self._recent[0].at_ms < BACKLOG_MS
         return 0 if is_new else self.last - self.sent
 
@@ -235,7 +240,8 @@ class Outbox:
     async def replace(self, rows: list[Row]) -> None:
         """Keep resealed rows in place of the earlier ones, so that a repeat has the same bytes.
 
-        A disk that fails or hangs keeps the earlier ones. It must not hold up the sending, which is what makes room on it.
+        A disk that fails or hangs keeps the earlier ones.
+        It must not hold up the sending, which is what makes room on it.
         """
         by_number = {row.number: row for row in rows}
         self._recent = deque(by_number.get(row.number, row) for row in self._recent)

@@ -180,7 +180,10 @@ class DurableShare(Bridge):
         return self._queue.tap.pending
 
     def _next_stamp(self) -> int:
-        """Return a timestamp for the next batch. Readers tell the runs of a producer apart by it, so it rises even if the clock is set back."""
+        """Return a timestamp for the next batch.
+
+        Readers tell the runs of a producer apart by it, so it rises even if the clock is set back.
+        """
         return max(self._me.clock.stamp(), self.outbox.stamp + 1)
 
     def stage(self, events: int, writing: int = 0) -> bool:
@@ -216,8 +219,8 @@ class DurableShare(Bridge):
     async def holding(self) -> AsyncGenerator[None]:
         """Keep new events from the disk during a block, which one caller at a time may be in.
 
-        What `seal_held` has sealed is staged at its end, and so is in one transaction. From now on, rows are sent only after they
-        are written.
+        What `seal_held` has sealed is staged at its end, and so is in one transaction.
+        From now on, rows are sent only after they are written.
         """
         async with self._holding:
             self.outbox.send_early = False
@@ -229,7 +232,10 @@ class DurableShare(Bridge):
                 self._committer.wake()
 
     def seal_held(self) -> bool:
-        """Seal all waiting events, even if the outbox is full. Return False if that is not possible now. Only within `holding`."""
+        """Seal all waiting events, even if the outbox is full.
+
+        Return False if that is not possible now. Only within `holding`.
+        """
         left = self.pending
         while left > 0:
             taken = self._seal(left, self._held) if self.outbox.is_open else None
@@ -249,18 +255,24 @@ class DurableShare(Bridge):
         return self._state == "closed" or self._queue.sealed_seq >= seq or not self.pending
 
     async def wait_until_written(self) -> None:
-        """Return when all events that were published before the call are on the disk, or the bridge is closed."""
+        """Return when all events that were published before the call are on the disk,
+        or the bridge is closed.
+        """
         await poll_until(partial(self.has_staged, self.hurry()))
         await self.writer.wait_until_written()
 
     def awaits_stored(self, seq: int) -> bool:
-        """Return whether a call of `reached` would return if a consumer had stored the events up to a number."""
+        """Return whether a call of `reached` would return if a consumer had stored the events up
+        to a number.
+        """
         return self._waiters.has("stored", seq)
 
     def acknowledged(
         self, level: str, seq: int, snapshot: int = 0, partitions: AcknowledgingPartitions | None = None
     ) -> None:
-        """Note that a reader, a link or some partitions have the events up to a number, or so many parts of a snapshot."""
+        """Note that a reader, a link or some partitions have the events up to a number,
+        or so many parts of a snapshot.
+        """
         if snapshot:
             seq = self._snapshots.replaced(snapshot, seq) if self._snapshots else 0
         self._acknowledged.add(level, min(seq, self._queue.sealed_seq), partitions)
@@ -289,7 +301,8 @@ class DurableShare(Bridge):
         outbox = self.outbox
         self.hurry()
         if self._queue.tap.pending == 1 and outbox.written == outbox.sent == outbox.last:
-            # Nothing is under way, so the disk and the broker both get the event in the next step of the loop.
+            # Nothing is under way, so the disk and the broker both get the event in the next
+            # step of the loop.
             self.stage(1)
         return self._waiters.add(level, seq, timeout_s)
 
@@ -341,8 +354,9 @@ class DurableShare(Bridge):
 
     @property
     def counters(self) -> dict[str, Any]:
-        """Events: `offered`, `delivered` (to the outbox), `dropped` by reason, `pending`, `too_large`, `refilled`. Batches: `unsent`
-        and `unconfirmed`. Also `entries`, `outbox_bytes` and `outbox_limit_bytes`.
+        """Events: `offered`, `delivered` (to the outbox), `dropped` by reason, `pending`, `too_large`,
+        `refilled`. Batches: `unsent` and `unconfirmed`. Also `entries`, `outbox_bytes` and
+        `outbox_limit_bytes`.
         """
         counters = self._queue.counters()
         return {

@@ -1,4 +1,6 @@
-"""`OwnBatches`: the batches that a follower takes from the outboxes of its own node. It needs neither broker nor voter.
+"""`OwnBatches`: the batches that a follower takes from the outboxes of its own node.
+
+It needs neither broker nor voter.
 
 They pass the same `Numbering` as those of the broker, so whichever copy comes second is dropped.
 """
@@ -177,7 +179,10 @@ class OwnBatches:
         self._known = len(readable)
 
     async def _begin_at_newest(self, *, is_cut_off: bool) -> bool:
-        """The broker knows the newest event of all writers. Without it, the newest row counts. Return whether it does."""
+        """The broker knows the newest event of all writers.
+
+        Without it, the newest row counts. Return whether it does.
+        """
         if not is_cut_off or not self.is_only_writer():
             for reader in self._readers:
                 reader.wait_for_broker(0)

@@ -1,7 +1,7 @@
 """`PastRead`: reads what is stored of a route once, from its first entry to the one that is last now.
 
-The store is in the order in which entries have arrived, and a producer that was away stores old events late. So the time of the
-events can only be selected after all entries were opened.
+The store is in the order in which entries have arrived, and a producer that was away stores old events late.
+So the time of the events can only be selected after all entries were opened.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ from meshfold_security import Header
 
 __all__ = ("PastRead", "TakeEvents")
 
-#: Gets the events of a batch that are in the span, which may be none, and the share of the store that is read, from 0 to 1.
+#: Gets the events of a batch that are in the span, which may be none,
+#: and the share of the store that is read, from 0 to 1.
 TakeEvents = Callable[[list[Event[Any]], float], Awaitable[None]]
 
 
@@ -76,7 +77,8 @@ class PastRead:
         is_refused = any(gap.reason in ("no_key", "schema") for gap in gaps)
         if is_refused and not self._has_events:
             raise self._refusal or GrantDenied(
-                f"this node may read nothing of {self._route.text} in this time, because its right began later",
+                f"this node may read nothing of {self._route.text} in this time,"
+                " because its right began later",
                 fix="add `reads_since` to its role in rules.toml, and run `meshfold apply`",
                 action="REPLAY_READ",
                 route=self._route.text,

@@ -1,6 +1,9 @@
-"""`PastGaps`: finds out which stored events are missing in a span of event time. It has no network and no clock.
+"""`PastGaps`: finds out which stored events are missing in a span of event time.
 
-A missing event does not tell its time. It is taken to lie between those of its neighbours in the run of its producer.
+It has no network and no clock.
+
+A missing event does not tell its time. It is taken to lie between those of its neighbours in the run
+of its producer.
 """
 
 from __future__ import annotations
@@ -46,7 +49,8 @@ class _Stretch:
 
     first_seq: int
     last_seq: int
-    #: the times of the first and the last event. Without a key, there is only the time at which the last one was sealed
+    #: the times of the first and the last event. Without a key,
+    #: there is only the time at which the last one was sealed
     first_ns: int | None
     last_ns: int
 
@@ -61,7 +65,8 @@ class PastGaps:
     def __init__(self) -> None:
         #: by the text of the route, the producer and the incarnation
         self._runs: dict[tuple[str, bytes, bytes], list[_Stretch]] = {}
-        #: by the text of the route: the time of the first event that is stored, and the events that do not fit
+        #: by the text of the route: the time of the first event that is stored,
+        #: and the events that do not fit
         self._first_ns: dict[str, int] = {}
         self._unfit: dict[str, Gap] = {}
 

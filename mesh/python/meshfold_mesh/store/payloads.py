@@ -1,7 +1,7 @@
 """`StoredPayloads`: lazy payloads at the broker, so that they can be opened while their owner is offline.
 
-Each chunk is one sealed frame on a subject of its own, which readers of the route's events do not get. To fetch it, a reader asks a
-voter, who checks the grant and lets the broker send it to the reader.
+Each chunk is one sealed frame on a subject of its own, which readers of the route's events do not get.
+To fetch it, a reader asks a voter, who checks the grant and lets the broker send it to the reader.
 """
 
 from __future__ import annotations

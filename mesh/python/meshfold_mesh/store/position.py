@@ -1,4 +1,7 @@
-"""`Position`: how far a reader has come. The event numbers decide what is new; the place in the stream only saves time."""
+"""`Position`: how far a reader has come.
+
+The event numbers decide what is new; the place in the stream only saves time.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +24,11 @@ __all__ = ("EARLIER_RUNS", "SOURCES_MAX", "TIMES", "Passed", "Position", "Seen",
 SOURCES_MAX: Final = 4096
 #: Gaps of one incarnation that can still be filled. Beyond that the oldest is given up.
 GAPS_MAX: Final = 256
-#: The source route tag + this + sender has no event numbers, but the times of that sender's frames with an origin.
+#: The source route tag + this + sender has no event numbers,
+#: but the times of that sender's frames with an origin.
 TIMES: Final = b"times of"
-#: The source route tag + this + producer has the times of that producer's earlier runs, whose numbers are forgotten.
+#: The source route tag + this + producer has the times of that producer's earlier runs,
+#: whose numbers are forgotten.
 EARLIER_RUNS: Final = b"runs of "
 #: The newest runs of one producer whose numbers a position keeps.
 RUNS_MAX: Final = 4
@@ -99,7 +104,10 @@ class Seen(msgspec.Struct, array_like=True):
 
 
 class Passed(msgspec.Struct, array_like=True, frozen=True):
-    """How many events of a route are behind a reader, counted as the voters count them. So it learns how many it has never seen."""
+    """How many events of a route are behind a reader, counted as the voters count them.
+
+    So it learns how many it has never seen.
+    """
 
     #: of the stream; empty for a reader that began before the route was stored
     generation: str
@@ -136,7 +144,8 @@ class Position(msgspec.Struct, array_like=True):
 
     #: the last entry that was read completely
     anchor: Anchor = Anchor()
-    #: where the reader began, by the broker's clock: 0 at the first entry; None at the newest, until the voters have named it
+    #: where the reader began, by the broker's clock: 0 at the first entry;
+    #: None at the newest, until the voters have named it
     since_ns: int | None = 0
     #: by route tag + producer + incarnation, the one that was heard last at the end
     sources: dict[bytes, Seen] = {}
@@ -148,7 +157,8 @@ class Position(msgspec.Struct, array_like=True):
     again: list[tuple[bytes, int, int]] = []
     #: by address: the key epochs of the first frame that was opened
     first_keys: dict[str, bytes] = {}
-    #: by the name of an outbox of the reader's node: the last row that was read, and when it was written in ms
+    #: by the name of an outbox of the reader's node:
+    #: the last row that was read, and when it was written in ms
     rows: dict[str, tuple[int, int]] = {}
     #: by address: the events that were read from outboxes, and that `passed` does not count yet
     ahead: dict[str, int] = {}
@@ -166,11 +176,15 @@ class Position(msgspec.Struct, array_like=True):
         return seen
 
     def is_of_earlier_run(self, source: bytes, hlc: int) -> bool:
-        """Return whether a batch of a source, sealed at this time, belongs to a run that was read and then forgotten."""
+        """Return whether a batch of a source, sealed at this time,
+        belongs to a run that was read and then forgotten.
+        """
         return source not in self.sources and self.has(source[:8] + EARLIER_RUNS + source[8:16], hlc, hlc)
 
     def forget_earlier_runs(self, source: bytes) -> None:
-        """Keep the numbers of the newest runs of a source's producer, and of the others only the time that they cover."""
+        """Keep the numbers of the newest runs of a source's producer,
+        and of the others only the time that they cover.
+        """
         runs = [(seen.last_hlc, other) for other, seen in self.sources.items() if other[:16] == source[:16]]
         for _, other in sorted(runs)[:-RUNS_MAX]:
             if other != source and (seen := self.sources.pop(other)).last_hlc:
@@ -182,7 +196,10 @@ class Position(msgspec.Struct, array_like=True):
         return self.without(anchor, [Unfinished(source, first, last, self.sources[source].entry_seq)])
 
     def without(self, anchor: Anchor, unfinished: Sequence[Unfinished]) -> Position:
-        """Return a copy that continues at an earlier entry, and lacks some events. They are in the order of their entries."""
+        """Return a copy that continues at an earlier entry, and lacks some events.
+
+        They are in the order of their entries.
+        """
         spans: dict[bytes, list[tuple[int, int]]] = {}
         entries: dict[tuple[bytes, int], int] = {}
         entry_seq = 0
@@ -208,7 +225,10 @@ class Position(msgspec.Struct, array_like=True):
         )
 
     def finished(self, route: Route[Any]) -> Passed | None:
-        """Return the count of a route without the events that have to be read again. None if it is not known."""
+        """Return the count of a route without the events that have to be read again.
+
+        None if it is not known.
+        """
         addresses = [route.addr]
         passed = self.passed.get(route.address)
         if route.placeholders:
@@ -220,7 +240,10 @@ class Position(msgspec.Struct, array_like=True):
         return passed and msgspec.structs.replace(passed, events=max(0, passed.events + ahead - again))
 
     def behind(self, route: Route[Any], state: RouteState) -> int | None:
-        """Return how many events of a route were stored behind this position, also expired ones. None if that is not known."""
+        """Return how many events of a route were stored behind this position, also expired ones.
+
+        None if that is not known.
+        """
         passed = self.finished(route)
         return None if passed is None else state.events_after(passed.events, passed.generation)
 
@@ -232,7 +255,8 @@ class Position(msgspec.Struct, array_like=True):
     def skipped_to(self, since_ns: int) -> Position:
         """Return the position after a skip to a later time.
 
-        It keeps the numbers that came from the outboxes of its node, because the broker may store their events after that time.
+        It keeps the numbers that came from the outboxes of its node, because the broker may store their
+        events after that time.
         """
         if self.rows or self.ahead:
             # A row has only milliseconds, so one that was stored right before that time would count as later.

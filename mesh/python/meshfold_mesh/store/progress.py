@@ -1,4 +1,7 @@
-"""`Progress`: the events that a reader has read, and that the user's code has not finished. No saved position has them."""
+"""`Progress`: the events that a reader has read, and that the user's code has not finished.
+
+No saved position has them.
+"""
 
 from __future__ import annotations
 

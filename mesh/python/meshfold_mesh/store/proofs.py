@@ -1,7 +1,7 @@
 """`Proofs`: decides whether the writer of a stored entry was entitled to store it.
 
-It was if it owns the route now and is no refused copy, or if a voter's attestation names the entry. A voter finds the attestation and checks its signature,
-because the voters know who was a voter when.
+It was if it owns the route now and is no refused copy, or if a voter's attestation names the entry.
+A voter finds the attestation and checks its signature, because the voters know who was a voter when.
 """
 
 from __future__ import annotations
@@ -41,7 +41,9 @@ ATTESTATIONS_MAX: Final = 256
 
 
 def learn_writer(clock: HybridClock, directory: Directory, book: GrantBook, writer: Writer) -> Identity:
-    """Add the grants of a writer that the voters have recorded, and return its identity, which may have expired."""
+    """Add the grants of a writer that the voters have recorded, and return its identity,
+    which may have expired.
+    """
     identity = Identity.parse(writer.identity)
     for raw in (grant for grant in writer.grants if not book.has(identity.tag, grant)):
         with contextlib.suppress(FrameRejected):
@@ -83,14 +85,20 @@ class Proofs:
             self._writers.popitem(last=False)
 
     async def is_stored(self, address: Address, writer: bytes, seq: int, digest: bytes) -> bool:
-        """Return whether the broker still has an entry that it has acknowledged, or the entry has expired. Raises as `search`."""
+        """Return whether the broker still has an entry that it has acknowledged, or the entry has expired.
+
+        Raises as `search`.
+        """
         proof = await self.search(address, writer, seq, digest=digest)
         return digest in attested_by(proof) or proof.result in ("pending", "expired")
 
     async def search(
         self, address: Address, writer: bytes, seq: int, *, digest: bytes = b"", is_urgent: bool = False
     ) -> Proof:
-        """Ask the voters for the attestation of an entry. See `Prove` for the options. Raises as `VoterClient.ask`."""
+        """Ask the voters for the attestation of an entry.
+
+        See `Prove` for the options. Raises as `VoterClient.ask`.
+        """
         proof = Proof("more", after=seq)
         while proof.result == "more":
             query = Prove(address.text, writer, seq, proof.after, digest, is_urgent)
@@ -118,9 +126,12 @@ class Proofs:
     async def writer(
         self, address: Address, tag: bytes, incarnation: bytes, entry: StreamMessage
     ) -> Identity:
-        """Return the identity of the node that an entry names as its writer. Waits for the voters if it needs them.
+        """Return the identity of the node that an entry names as its writer.
 
-        :raises FrameRejected: with reason `role` if that node was not entitled to store it, and `incarnation` if that copy of it was not
+        Waits for the voters if it needs them.
+
+        :raises FrameRejected: with reason `role` if that node was not entitled to store it, and `incarnation`
+            if that copy of it was not
         :raises GrantDenied: if this node may not read the route
         """
         if self._starts.is_refused(tag, incarnation):

@@ -1,8 +1,9 @@
-"""`Puller`: fetches the backlog of one reader from a pull consumer, in batches that fit the node's congestion window.
+"""`Puller`: fetches the backlog of one reader from a pull consumer,
+in batches that fit the node's congestion window.
 
-A voter sends each pull request in the reader's place. The server answers a pull request on any subject that it names, also on those
-of its own API, so a member that could send one could delete the stream. Just before it, the voter sends an empty message, which
-measures the round trip. The server ends each batch with a status.
+A voter sends each pull request in the reader's place. The server answers a pull request on any subject that
+it names, also on those of its own API, so a member that could send one could delete the stream. Just before
+it, the voter sends an empty message, which measures the round trip. The server ends each batch with a status.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ BATCH_BYTES_MIN: Final = 16 * 1024
 PREFETCH_BYTES: Final = 8 * 1024 * 1024
 #: The largest backlog that is left to a push consumer.
 PUSHED_BYTES_MAX: Final = 512 * 1024
-#: Seconds in which a batch has to end after the voter's answer, not counting the time that the connection is busy.
+#: Seconds in which a batch has to end after the voter's answer,
+#: not counting the time that the connection is busy.
 BATCH_S: Final = 2.0
 #: The status of a batch after which the consumer has nothing left.
 NO_MESSAGES: Final = "404"
@@ -130,7 +132,9 @@ class Puller:
         return not self._batches or self._unrequested() > 0
 
     def _prefetch_bytes(self) -> int:
-        """On a slow connection, a reader that is busy leaves the throughput to others, such as its own commits."""
+        """On a slow connection, a reader that is busy leaves the throughput to others,
+        such as its own commits.
+        """
         if not self._downlink.transport.delay_s:
             return PREFETCH_BYTES
         return min(PREFETCH_BYTES, BATCHES * self._window.size_bytes + self._entry_bytes + 1)
@@ -169,7 +173,8 @@ class Puller:
         return entries, size_bytes, PULL_BYTES_MAX if entries == 1 else 2 * size_bytes
 
     async def _pull(self, query: PullEntries, batch: _Batch) -> None:
-        # The answer may be late because it is queued behind the batch. If the voter has done nothing, the timer tells.
+        # The answer may be late because it is queued behind the batch.
+        # If the voter has done nothing, the timer tells.
         with contextlib.suppress(MeshfoldError):
             await self._downlink.pull(query)
         if str(query.batch) in self._batches:

@@ -1,7 +1,8 @@
-"""`ReaderQueues`: the queues of the observers and streams that a reader of the store feeds, also on derived routes.
+"""`ReaderQueues`: the queues of the observers and streams that a reader of the store feeds,
+also on derived routes.
 
-The store can wait, so queues with the default overflow rule keep what the reader delivers, and the reader waits before its next step.
-No other publisher is held up, and the node's event loop never blocks.
+The store can wait, so queues with the default overflow rule keep what the reader delivers, and the reader
+waits before its next step. No other publisher is held up, and the node's event loop never blocks.
 """
 
 from __future__ import annotations

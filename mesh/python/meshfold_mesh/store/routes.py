@@ -140,7 +140,10 @@ class DurableRoutes:
         return None if known is None or known.state == "closed" else known
 
     def tail(self, route: Route[Any], graph: Graph, since: datetime) -> Bridge | None:
-        """Read a route into a graph that has only streams. Return None if that is done already. Call it in the node's event loop."""
+        """Read a route into a graph that has only streams.
+
+        Return None if that is done already. Call it in the node's event loop.
+        """
         key = f"{route.address} for streams"
         known = self._bridges.stored.get(key)
         if not self._scope.closing and (not isinstance(known, StreamReader) or known.is_closing):
@@ -153,7 +156,9 @@ class DurableRoutes:
         return None
 
     def replay(self, scope: Scope, route: Route[Any], graph: Graph) -> StreamReader:
-        """Read a route from its first stored event into a graph that has one pipeline, until the scope closes."""
+        """Read a route from its first stored event into a graph that has one pipeline,
+        until the scope closes.
+        """
         options = ReadOptions("at_least_once", None)
         key = f"{route.address} for pipeline {next(self._replays)}"
         scope.defer(partial(self._bridges.stored.pop, key, None))
@@ -218,7 +223,9 @@ class DurableRoutes:
         return [share.attribution for share in list(self._shares.values())]
 
     async def wait_for_outputs(self, addresses: Collection[str], *, at_broker: bool) -> None:
-        """Return when what this node has published on some routes before the call is on its disk, and perhaps at the broker."""
+        """Return when what this node has published on some routes before the call is on its disk,
+        and perhaps at the broker.
+        """
         shares = [self._shares[address] for address in addresses if address in self._shares]
         for share in shares:
             if share.pending or share.staged:

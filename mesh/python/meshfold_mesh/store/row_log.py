@@ -1,8 +1,9 @@
 """`RowLog`: a write-ahead log for small rows and notes, in front of the database of a `LocalStore`.
 
-It writes one block where a transaction of SQLite writes eight or more. A record is `salt 8 | length u32 | CRC-32 u32 | rows, notes`. It begins
-at a block, so a torn write damages no earlier one. Only records with the salt that is in the database count. So one transaction can
-take the rows and empty the log.
+It writes one block where a transaction of SQLite writes eight or more. A record is
+`salt 8 | length u32 | CRC-32 u32 | rows, notes`. It begins at a block, so a torn write damages no earlier
+one. Only records with the salt that is in the database count. So one transaction can take the rows and
+empty the log.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from meshfold_core.files import sync_path
 __all__ = ("SALT_BYTES", "Row", "RowLog")
 
 BLOCK_BYTES: Final = 4096
-#: No record begins beyond this size. The file is then written again from its start, which needs no new blocks.
+#: No record begins beyond this size. The file is then written again from its start,
+#: which needs no new blocks.
 FILE_BYTES: Final = 256 * BLOCK_BYTES
 #: More is not worth writing twice.
 RECORD_BYTES_MAX: Final = 4 * BLOCK_BYTES
@@ -88,7 +90,10 @@ class RowLog:
             self.notes[key] = value
 
     def append(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> bool:
-        """Write a record, and wait for the disk. Return False if the database has to take it instead. Raises `OSError`."""
+        """Write a record, and wait for the disk.
+
+        Return False if the database has to take it instead. Raises `OSError`.
+        """
         size = sum(len(row.frames) for row in rows) + sum(map(len, notes.values()))
         if self._salt is None or self._end >= FILE_BYTES or size > RECORD_BYTES_MAX:
             return False

@@ -2,10 +2,12 @@
 
 Invariants
 - It offers only rows that are on the disk, in their order.
-- It offers no row behind one that it lacks, until the broker has delivered what it has, or that row has expired.
-- `Position.rows` only saves time. The event numbers decide what is new, and the broker delivers whatever is left out here.
-- `Position.since_ns` is a time of the broker, and a row has only that of its node. So the broker delivers the rows that it has from
-  that time on. The times of the rows decide only while the node is cut off.
+- It offers no row behind one that it lacks, until the broker has delivered what it has,
+  or that row has expired.
+- `Position.rows` only saves time. The event numbers decide what is new,
+  and the broker delivers whatever is left out here.
+- `Position.since_ns` is a time of the broker, and a row has only that of its node. So the broker delivers the
+  rows that it has from that time on. The times of the rows decide only while the node is cut off.
 """
 
 from __future__ import annotations
@@ -27,7 +29,8 @@ __all__ = ("RowReader",)
 #: Bytes of new rows that wait in memory, and bytes that are read from the disk at once.
 QUEUED_BYTES_MAX: Final = 4 * 1024 * 1024
 READ_BYTES: Final = 512 * 1024
-#: Seconds that a reader which begins at a time waits for the acknowledgements of rows. After a crash, the broker may have them already.
+#: Seconds that a reader which begins at a time waits for the acknowledgements of rows.
+#: After a crash, the broker may have them already.
 UNSENT_S: Final = 5.0
 
 
@@ -89,7 +92,9 @@ class RowReader:
         return self._unsent_until is not None and self._now() > self._unsent_until
 
     def has_to_seek(self, *, is_cut_off: bool) -> bool:
-        """Return whether `seek` has to be called: at first, and again if the broker cannot decide where it begins."""
+        """Return whether `seek` has to be called:
+        at first, and again if the broker cannot decide where it begins.
+        """
         return self.after is None or (self._awaits_beginning and (is_cut_off or self._is_overdue))
 
     async def seek(self, tests: list[Callable[[Row], bool]], *, is_cut_off: bool) -> None:
@@ -130,7 +135,10 @@ class RowReader:
             self._position.rows[rows.name] = after, self._after_ms
 
     async def _last_row(self, is_before: Callable[[Row], bool], high: int) -> int:
-        """Return the last row up to a number that passes a test, as all before it do. Evicted rows count as passed."""
+        """Return the last row up to a number that passes a test, as all before it do.
+
+        Evicted rows count as passed.
+        """
         rows = self.rows
         low = min(high, rows.evicted[0])
         while low < high:
@@ -146,7 +154,9 @@ class RowReader:
         return low
 
     def wait_for_broker(self, lacks_ms: int) -> None:
-        """Offer no row until the broker has delivered what it has now, or the rows up to a time have expired."""
+        """Offer no row until the broker has delivered what it has now,
+        or the rows up to a time have expired.
+        """
         self.waits_since = self._now()
         self._lacks_ms = max(self._lacks_ms, lacks_ms)
 
@@ -172,7 +182,10 @@ class RowReader:
                 self._position.rows[self.rows.name] = self.after, self._after_ms
 
     async def fill(self) -> None:
-        """Read the next rows from the disk, unless they are in memory. Step over those that are evicted or expired."""
+        """Read the next rows from the disk, unless they are in memory.
+
+        Step over those that are evicted or expired.
+        """
         rows = self.rows
         while self.after is not None and self.after < rows.written:
             if not self.queue:
@@ -183,7 +196,8 @@ class RowReader:
                 self._queued_bytes = sum(len(row.frames) for row in self.queue)
                 before = self.queue[0].number - 1 if self.queue else written
                 if before > self.after:
-                    # A gap that is not at the start has rows that were sent and never written. Nobody waits for those.
+                    # A gap that is not at the start has rows that were sent and never written.
+                    # Nobody waits for those.
                     if self.after < rows.evicted[0]:
                         self.wait_for_broker(rows.evicted[1])
                     self.after = before

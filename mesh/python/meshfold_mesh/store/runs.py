@@ -1,6 +1,8 @@
-"""`Runs`: joins the small frames that follow each other in a backlog into one batch, with one signature to verify.
+"""`Runs`: joins the small frames that follow each other in a backlog into one batch,
+with one signature to verify.
 
-Invariant: a run has what its frames would have given one by one. Whatever is unusual ends it, and then takes the usual way.
+Invariant: a run has what its frames would have given one by one.
+Whatever is unusual ends it, and then takes the usual way.
 """
 
 from __future__ import annotations
@@ -82,7 +84,8 @@ class Runs:
     def _join(self, last: _Last, frames: list[StoredFrame]) -> Run | None:
         batch = last.batch
         linked = self._opener.open_run(last.frame, last.opened.sender, frames)
-        # What a stored frame has in front of its batch: the fencing token, the origin and the schema's description.
+        # What a stored frame has in front of its batch:
+        # the fencing token, the origin and the schema's description.
         envelope = last.opened.meta[: len(last.opened.meta) - len(batch.meta)]
         if not linked or not all(frame.meta.startswith(envelope) for frame in linked):
             return None

@@ -1,4 +1,7 @@
-"""`StoredSchemas`: the descriptions of the schemas that stored events have. The voters record them when a route is declared."""
+"""`StoredSchemas`: the descriptions of the schemas that stored events have.
+
+The voters record them when a route is declared.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,9 @@ class StoredSchemas:
         self._known: dict[tuple[str, bytes], bytes] = {}
 
     async def describe(self, route: Route[Any], schema_id: bytes) -> bytes:
-        """Return the description of a schema of a route, or nothing if the voters have none. It waits for them.
+        """Return the description of a schema of a route, or nothing if the voters have none.
+
+        It waits for them.
 
         :raises GrantDenied: if this node may not read the route
         """

@@ -64,7 +64,10 @@ class SealingQueue:
         return seq if seq > self._before_seq else 0
 
     def seal(self, events_max: int, stamp: int, rows: list[Row], *, as_draft: bool) -> int:
-        """Seal the next batch as `DurableLog.seal` does, and add it to `rows`. Return the number of events that were taken."""
+        """Seal the next batch as `DurableLog.seal` does, and add it to `rows`.
+
+        Return the number of events that were taken.
+        """
         batch = self.tap.drain(min(events_max, FRAME_EVENTS_MAX), FRAME_BYTES_MAX)
         if batch is None:
             return 0

@@ -19,7 +19,8 @@ class Seeking:
 
     def __init__(self, since: Literal["last"] | int) -> None:
         self._since: Literal["last"] | int = since
-        #: the batch with the first event, and the entry before it. The earlier events of the batch count as seen
+        #: the batch with the first event, and the entry before it.
+        #: The earlier events of the batch count as seen
         self.start: tuple[Batch, Anchor] | None = None
 
     @classmethod

@@ -1,7 +1,8 @@
 """`OutboxSender`: brings the rows of an outbox to the broker, and keeps them there.
 
-One entry is under way at a time, so a lost one is never overtaken. Rows that wait meanwhile share the next entry. Nothing is sent
-outside the grace period, under a key that this node knows to be replaced, or while it knows that it has a clone.
+One entry is under way at a time, so a lost one is never overtaken. Rows that wait meanwhile share the next
+entry. Nothing is sent outside the grace period, under a key that this node knows to be replaced, or while it
+knows that it has a clone.
 """
 
 from __future__ import annotations
@@ -32,14 +33,16 @@ from meshfold_mesh.store.row_log import Row
 
 __all__ = ("OutboxSender",)
 
-#: Seconds for which the voters are asked whether the stream is intact. After that, sending goes on without them.
+#: Seconds for which the voters are asked whether the stream is intact.
+#: After that, sending goes on without them.
 VERIFY_S: Final = 3.0
 VERIFY_S_MIN: Final = 0.3
 #: Seconds before the next attempt after a refusal.
 REFUSED_S: Final = 1.0
 #: Seconds before the voters are asked again whether they have saved an attestation.
 UNSAVED_S: Final = 2.0
-#: A refill compares the entries from this long before the oldest row. With a clock that is further off, some are stored twice.
+#: A refill compares the entries from this long before the oldest row.
+#: With a clock that is further off, some are stored twice.
 CLOCK_SLACK_MS: Final = 3_600_000
 
 
@@ -77,7 +80,8 @@ class OutboxSender:
         self._verified: int | None = None
         #: whether the voters have answered since then
         self._answered = False
-        #: whether the unconfirmed rows have to be sent again, and whether the stream is known to have lost data
+        #: whether the unconfirmed rows have to be sent again,
+        #: and whether the stream is known to have lost data
         self._unconfirmed = self._damaged = False
         #: why the last attempt failed
         self.error: MeshfoldError | None = None
@@ -133,7 +137,10 @@ class OutboxSender:
             outbox.notify()
 
     def _verify_s(self) -> float:
-        """After an outage the time counts from its end. A sender that was idle must not begin to wait when the election is over."""
+        """After an outage the time counts from its end.
+
+        A sender that was idle must not begin to wait when the election is over.
+        """
         since = self._log.jetstream.reconnected_at
         if since is None or self._verified is None:
             return VERIFY_S
@@ -142,7 +149,8 @@ class OutboxSender:
     async def _verify(self) -> None:
         outbox = self._outbox
         outages = self._log.jetstream.outages
-        # A restarted server may have lost entries that the voters have not counted, or have forgotten in the same power failure.
+        # A restarted server may have lost entries that the voters have not counted,
+        # or have forgotten in the same power failure.
         may_lack_entries = not self.started or (self._verified is not None and self._answered)
         is_admitted = outbox.declared is not None and outbox.declared.schema_id == self._route.schema.id
         needs_voters = not is_admitted or self._damaged
@@ -273,7 +281,10 @@ class OutboxSender:
         return missing
 
     async def confirm(self) -> None:
-        """Look for attestations of the rows that were sent, and for a new generation. Raises as `VoterClient.ask`."""
+        """Look for attestations of the rows that were sent, and for a new generation.
+
+        Raises as `VoterClient.ask`.
+        """
         outbox = self._outbox
         if outbox.declared is None or self._must_verify():
             outbox.notify()

@@ -1,6 +1,9 @@
-"""`SiteFrames`: opens the original frames in the mirror of another site's route. The reader itself checks each signature.
+"""`SiteFrames`: opens the original frames in the mirror of another site's route.
 
-An event that has crossed belongs to the route with the site's name, so its id has that route's tag. All else is unchanged.
+The reader itself checks each signature.
+
+An event that has crossed belongs to the route with the site's name, so its id has that route's tag.
+All else is unchanged.
 """
 
 from __future__ import annotations
@@ -77,7 +80,9 @@ class SiteFrames:
 
     @staticmethod
     def check_token(whole: Opened, crossing: Crossing) -> None:
-        """:raises FrameRejected: if a batch names a fencing token that the voters of its site have not seen"""
+        """:raises FrameRejected: if a batch names a fencing token that the voters of its site
+        have not seen
+        """
         highest = crossing.voucher.token
         if highest is not None and EntryHeader.unwrap(whole.meta)[0].token > highest:
             raise FrameRejected("fence", "nobody has won that token")

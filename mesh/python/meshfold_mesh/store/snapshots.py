@@ -1,6 +1,7 @@
 """`Snapshots`: the owner of a `latest` route replaces its stored entries by their result.
 
-A snapshot is made from the store, not from the graph. So it has the values of earlier runs and of other owners, too.
+A snapshot is made from the store, not from the graph.
+So it has the values of earlier runs and of other owners, too.
 """
 
 from __future__ import annotations
@@ -95,11 +96,15 @@ class Snapshots:
         self._last = (0, 0), 0
 
     def replaced(self, stamp: int, parts: int) -> int:
-        """Return the last event of this incarnation in the last snapshot, if these are all its parts; else 0."""
+        """Return the last event of this incarnation in the last snapshot,
+        if these are all its parts; else 0.
+        """
         return self._last[1] if self._last[0] == (stamp, parts) else 0
 
     async def write_if_due(self) -> None:
-        """Write a snapshot. When an attestation confirms it, remove what it replaces from the store and the outbox.
+        """Write a snapshot.
+
+        When an attestation confirms it, remove what it replaces from the store and the outbox.
 
         :raises TooLarge: if the values need more than an eighth of the route's size
         :raises MeshfoldError: as `Follower.next` and `DurableLog.trim`

@@ -1,4 +1,6 @@
-"""`Uplink`: limits the entries that a node has in flight to the broker, so that its heartbeats and queries do not wait long."""
+"""`Uplink`: limits the entries that a node has in flight to the broker,
+so that its heartbeats and queries do not wait long.
+"""
 
 from __future__ import annotations
 
@@ -16,15 +18,15 @@ __all__ = ("Uplink",)
 
 T = TypeVar("T")
 
-#: The time that sending and storing should take: in seconds, or in round trips if that is longer. An outbox has one entry in flight,
-#: so it uses the connection for four of five round trips at least.
+#: The time that sending and storing should take: in seconds, or in round trips if that is longer.
+#: An outbox has one entry in flight, so it uses the connection for four of five round trips at least.
 QUEUE_S: Final = 0.4
 QUEUE_ROUND_TRIPS: Final = 4.0
 #: An entry up to the first size is sent at once. An outbox may always fill an entry up to the second.
 SMALL_BYTES: Final = 4 * 1024
 ENTRY_BYTES_MIN: Final = 16 * 1024
-#: The broker has this many seconds to acknowledge an entry, and the time that it takes at the assumed rate of the link. The rate is
-#: halved with each timeout.
+#: The broker has this many seconds to acknowledge an entry, and the time that it takes at the assumed rate of
+#: the link. The rate is halved with each timeout.
 ACK_S: Final = 0.8
 ACK_S_MAX: Final = 120.0
 LINK_BYTES_PER_S: Final = 1024 * 1024
@@ -40,7 +42,8 @@ class Uplink:
         self._transport = transport
         self._window = CongestionWindow(QUEUE_S, QUEUE_ROUND_TRIPS)
         self._timeouts = 0
-        #: held by a task while it commits over a slow connection, so that the delays of several commits do not add up
+        #: held by a task while it commits over a slow connection,
+        #: so that the delays of several commits do not add up
         self.commit_lock = asyncio.Lock()
         self._slow_commits_until = 0.0
 
@@ -64,7 +67,10 @@ class Uplink:
         self._slow_commits_until = asyncio.get_running_loop().time() + SLOW_COMMIT_S
 
     async def send(self, size_bytes: int, store: Callable[[float], Awaitable[T]]) -> T:
-        """Wait for room, and call a function that stores an entry within a timeout in seconds. Return or raise what it does."""
+        """Wait for room, and call a function that stores an entry within a timeout in seconds.
+
+        Return or raise what it does.
+        """
         if size_bytes <= SMALL_BYTES:
             return await self._store(size_bytes, store)
         window = self._window

@@ -1,7 +1,8 @@
 """`Values`: the newest event of every key of a route, from its stored batches and snapshots.
 
-The later entry wins. Once an entry has a fencing token, later entries with a lower one do not count. A snapshot has the position
-up to which it was made, so it never replaces a value that it did not know of, whenever it arrives.
+The later entry wins. Once an entry has a fencing token, later entries with a lower one do not count. A
+snapshot has the position up to which it was made, so it never replaces a value that it did not know of,
+whenever it arrives.
 """
 
 from __future__ import annotations
@@ -83,7 +84,8 @@ class Values:
         self._position = position
         #: for each key the newest event of each incarnation, as a batch of its own; the last one wins
         self._keys: dict[str | None, list[Batch]] = {}
-        #: consecutive batches of one writer: the first, and the newest event of each key. They are merged without a Python loop
+        #: consecutive batches of one writer: the first, and the newest event of each key.
+        #: They are merged without a Python loop
         self._run: Batch | None = None
         self._run_rows: dict[str | None, tuple[int, bytes, bytes]] = {}
         self._parts: dict[bytes, set[int]] = {}

@@ -1,6 +1,7 @@
 """`Waiters`: the calls of `reached` that wait on one durable route.
 
-Invariant: each gets one answer, no later than its deadline. All share one timer, because a timer for each would slow single events.
+Invariant: each gets one answer, no later than its deadline.
+All share one timer, because a timer for each would slow single events.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ class Waiter:
 class Waiters:
     """Use it in the node's event loop.
 
-    :param has_reached: whether the events of a waiter have come far enough; raises the error that it is to get
+    :param has_reached: whether the events of a waiter have come far enough;
+        raises the error that it is to get
     :param late: returns the error for a level that was not reached in time
     """
 

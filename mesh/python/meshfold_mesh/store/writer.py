@@ -96,12 +96,18 @@ class RouteWriter:
 
     @property
     def awaits_key(self) -> bool:
-        """Whether nothing may be sealed until keys arrive that are on their way. Shredding would not erase the key of a draft."""
+        """Whether nothing may be sealed until keys arrive that are on their way.
+
+        Shredding would not erase the key of a draft.
+        """
         needs_key = self.route.shreddable and self._log.policy_sync.hears_voters
         return needs_key and self._log.stamp(self.route) is None
 
     def seal(self, batch: Sealable, header: EntryHeader, schema_id: bytes) -> Row:
-        """Add a batch to the outbox, as a draft if there is no key. The caller writes the row, and then sets `Outbox.written`."""
+        """Add a batch to the outbox, as a draft if there is no key.
+
+        The caller writes the row, and then sets `Outbox.written`.
+        """
         outbox = self.outbox
         stamp = outbox.stamp = max(self._me.clock.stamp(), outbox.stamp + 1)
         as_draft = not self._log.may_seal(self.route, stamp)
@@ -112,7 +118,9 @@ class RouteWriter:
         return outbox.add(frames, batch.count, stamp >> 16)
 
     async def append(self, batch: Sealable, envelope: EntryHeader, schema_id: bytes) -> None:
-        """Seal and queue a batch. Return when the broker has it. If the call is cancelled or fails, it may still be sent.
+        """Seal and queue a batch.
+
+        Return when the broker has it. If the call is cancelled or fails, it may still be sent.
 
         :raises StoreUnavailable: if the store is full, or the disk fails and the outbox is full
         :raises GrantDenied: if this node does not own the route any more
@@ -135,7 +143,10 @@ class RouteWriter:
         return error if error and (not error.retryable or error.fields.get("because") == "full") else None
 
     def start(self, each_round: Callable[[], Awaitable[object]] | None = None) -> None:
-        """Send, confirm and evict the rows of the open outbox, until the scope closes. This node's consumers read them, too."""
+        """Send, confirm and evict the rows of the open outbox, until the scope closes.
+
+        This node's consumers read them, too.
+        """
         self._note_retention()
         if self._options.contract != "latest":
             self._log.outboxes.offer(self.outbox.rows)
@@ -181,7 +192,9 @@ class RouteWriter:
 
     @property
     def counters(self) -> dict[str, int]:
-        """Batches that are `unsent` and `unconfirmed`, `entries` that were stored, events that were `refilled`, and bytes."""
+        """Batches that are `unsent` and `unconfirmed`, `entries` that were stored, events that were
+        `refilled`, and bytes.
+        """
         outbox = self.outbox
         return {
             "refilled": self.sender.refilled,

@@ -1,7 +1,8 @@
 """The spans around the application's own code: handlers, served functions and calls.
 
-If the application has set up OpenTelemetry, its tracer makes them. Otherwise the node's recorder does, if that is on. Either way the
-span is the active one in its block, so that `publish`, `call` and the application's own spans continue its trace.
+If the application has set up OpenTelemetry, its tracer makes them. Otherwise the node's recorder does, if
+that is on. Either way the span is the active one in its block, so that `publish`, `call` and the
+application's own spans continue its trace.
 
 OpenTelemetry is used only if the process has imported it already.
 """
@@ -74,7 +75,10 @@ def active_traceparent() -> str | None:
 def handler_span(
     recorder: Recorder, name: str, events: Sequence[Event[Any]]
 ) -> contextlib.AbstractContextManager[object]:
-    """Return the block in which a handler gets events. Its parent is the first sampled one, and it links to the others."""
+    """Return the block in which a handler gets events.
+
+    Its parent is the first sampled one, and it links to the others.
+    """
     sampled = [event for event in events if event.sampled]
     if not sampled and _API not in sys.modules:
         return _NO_SPAN
@@ -93,7 +97,9 @@ def app_span(
     event: str = "",
     links: Sequence[str] = (),
 ) -> Generator[str | None]:
-    """Run a block in a new span, and yield its `traceparent`. If nobody records the span, the parent stays the active one.
+    """Run a block in a new span, and yield its `traceparent`.
+
+    If nobody records the span, the parent stays the active one.
 
     :param kind: `call`, `serve` or `handle`
     :param name: of the call or the handler

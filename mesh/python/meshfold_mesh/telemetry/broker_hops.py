@@ -1,7 +1,8 @@
 """Spans for the NATS servers that a frame passes.
 
-A frame with sampled events gets the header `Nats-Trace-Dest`. Every server on its way then sends a report to the sender's inbox
-(message tracing, ADR-41 of NATS). Reports are not signed, so they are bounded in number and size, and only become spans.
+A frame with sampled events gets the header `Nats-Trace-Dest`. Every server on its way then sends a report to
+the sender's inbox (message tracing, ADR-41 of NATS). Reports are not signed, so they are bounded in number
+and size, and only become spans.
 """
 
 from __future__ import annotations
@@ -65,7 +66,10 @@ class _Frame:
 
 
 class BrokerHops:
-    """Asks the servers to report frames, and passes a span for each server and event to `record`. Off until `start`."""
+    """Asks the servers to report frames, and passes a span for each server and event to `record`.
+
+    Off until `start`.
+    """
 
     def __init__(self, tracing: Tracing, record: Callable[[SpanRecord], None]) -> None:
         self._tracing = tracing
@@ -77,13 +81,18 @@ class BrokerHops:
         self.ignored = 0
 
     async def start(self, transport: Transport, inbox: str) -> None:
-        """Receive reports below the subject `inbox`, until the transport closes. Raises as `Transport.subscribe`."""
+        """Receive reports below the subject `inbox`, until the transport closes.
+
+        Raises as `Transport.subscribe`.
+        """
         inbox = f"{inbox}.{os.urandom(8).hex()}"
         await transport.subscribe(f"{inbox}.*", self._on_report)
         self._inbox = inbox
 
     def headers(self, batch: Batch) -> dict[str, str] | None:
-        """Return the headers for the frame of a batch with sampled events, or None if it is not to be reported."""
+        """Return the headers for the frame of a batch with sampled events,
+        or None if it is not to be reported.
+        """
         if (second := int(time.monotonic())) != self._second:
             self._second = second
             self._events_left = EVENTS_PER_S
@@ -113,7 +122,10 @@ class BrokerHops:
 
 
 def _span(send: SpanRecord, hop: str, report: _Report) -> SpanRecord:
-    """Return the span of one server. If its clock is wrong, the span still starts between the sending and the report."""
+    """Return the span of one server.
+
+    If its clock is wrong, the span still starts between the sending and the report.
+    """
     first, last = (int(report.events[index].ts.timestamp() * 1e9) for index in (0, -1))
     start = max(send.start, min(first, time.time_ns()))
     return send._replace(

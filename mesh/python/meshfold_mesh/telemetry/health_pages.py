@@ -1,7 +1,7 @@
 """The health and metrics pages of a process.
 
-Each request gets the reports of the nodes from their event loops. A loop that does not answer within `LOOP_S` is stuck: `/livez`
-fails, and an orchestrator restarts the process.
+Each request gets the reports of the nodes from their event loops. A loop that does not answer within `LOOP_S`
+is stuck: `/livez` fails, and an orchestrator restarts the process.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ LOOP_S: Final = 3.0
 #: Seconds that a loop which runs has for its reports. A node may have many routes.
 REPORTS_S: Final = 10.0
 
-#: Takes the wanted sections of rows, and returns the report of each node by name: None for one that is not in the mesh (yet).
-#: Runs in the event loop.
+#: Takes the wanted sections of rows, and returns the report of each node by name:
+#: None for one that is not in the mesh (yet). Runs in the event loop.
 Reports = Callable[[tuple[str, ...]], Awaitable[Mapping[str, Report | None]]]
 
 

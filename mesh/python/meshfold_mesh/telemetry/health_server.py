@@ -1,8 +1,11 @@
-"""HTTP server for probes and scrapers: `/livez`, `/readyz`, `/healthz/startup`, `/metrics`. It runs in its own threads.
+"""HTTP server for probes and scrapers: `/livez`, `/readyz`, `/healthz/startup`, `/metrics`.
 
-It is the server of the standard library with limits. It accepts only GET and HEAD, reads no body, and closes each connection after one
-answer. A new connection beyond `CONNECTIONS_MAX` closes the oldest, so that slow clients cannot block others. Answers contain nothing of
-the request. There is no login. On loopback the Host header must name loopback too, which prevents DNS rebinding from a web page.
+It runs in its own threads.
+
+It is the server of the standard library with limits. It accepts only GET and HEAD, reads no body, and closes
+each connection after one answer. A new connection beyond `CONNECTIONS_MAX` closes the oldest, so that slow
+clients cannot block others. Answers contain nothing of the request. There is no login. On loopback the Host
+header must name loopback too, which prevents DNS rebinding from a web page.
 """
 
 from __future__ import annotations

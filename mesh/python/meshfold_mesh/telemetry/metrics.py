@@ -1,7 +1,7 @@
 """Renders the reports of nodes as Prometheus metrics.
 
-All labels have a bounded number of values. Routes and members beyond `SERIES_MAX` are added up under `other`. Ids and subjects are never
-labels.
+All labels have a bounded number of values. Routes and members beyond `SERIES_MAX` are added up under `other`.
+Ids and subjects are never labels.
 """
 
 from __future__ import annotations
@@ -42,7 +42,9 @@ def content_type(accept: str) -> str:
 
 
 def render(reports: Iterable[Report], accept: str = "") -> bytes:
-    """Return the metrics page: OpenMetrics with exemplars if the Accept header asks for it, else the text format of Prometheus."""
+    """Return the metrics page: OpenMetrics with exemplars if the Accept header asks for it, else the text
+    format of Prometheus.
+    """
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_Collector(list(reports)))
     return choose_encoder(accept)[0](registry)
@@ -67,8 +69,8 @@ class _Collector:
 class _Table(Generic[R]):
     """Rows, each with the values of its labels. A metric shows one figure of all rows.
 
-    Rows with equal labels are summed, such as those of `other`. A figure that is None is left out. With `by`, the figure is a
-    mapping, and its keys are the values of the further label `by`.
+    Rows with equal labels are summed, such as those of `other`. A figure that is None is left out.
+    With `by`, the figure is a mapping, and its keys are the values of the further label `by`.
     """
 
     labels: _Labels
@@ -106,7 +108,9 @@ class _Table(Generic[R]):
 
 
 def _from_zero(reasons: Iterable[str], counts: Mapping[str, int]) -> dict[str, int]:
-    """Reasons have a series before they occur, because Prometheus sees no increase in the first sample of a series."""
+    """Reasons have a series before they occur, because Prometheus sees no increase in the first
+    sample of a series.
+    """
     return {**dict.fromkeys(reasons, 0), **counts}
 
 
@@ -275,7 +279,10 @@ def _consumer_metrics(reports: list[Report]) -> Iterator[Metric]:
     yield tasks.gauge(
         "meshfold_consumer_size",
         lambda row: row.gauges,
-        "Dead letters, waiting events, jobs and workers of the tasks that run here, and 1 if a dead-letter store is full.",
+        (
+            "Dead letters, waiting events, jobs and workers of the tasks that run here,"
+            " and 1 if a dead-letter store is full."
+        ),
         by="what",
     )
 

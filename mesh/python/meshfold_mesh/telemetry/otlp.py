@@ -1,7 +1,8 @@
 """Converts span records to OpenTelemetry spans and exports them over OTLP.
 
-Records become `ReadableSpan` objects directly. The tracer of the SDK costs ten times as much for each span, and its processor drops spans
-without counting them. The exporter is the standard one. It reads the `OTEL_EXPORTER_OTLP_*` variables.
+Records become `ReadableSpan` objects directly. The tracer of the SDK costs ten times as much for each span,
+and its processor drops spans without counting them. The exporter is the standard one. It reads the
+`OTEL_EXPORTER_OTLP_*` variables.
 """
 
 from __future__ import annotations

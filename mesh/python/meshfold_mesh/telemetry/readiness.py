@@ -1,8 +1,8 @@
 """The checks of `/readyz`. They show the `findings` of a node's report.
 
-A node is ready if it makes progress: its own heartbeat came back through the broker in the last seconds, no bridge is stuck, and a
-voter takes part in the control log. Its other problems are listed, but do not fail the page: taking the node out of service
-would not solve them.
+A node is ready if it makes progress: its own heartbeat came back through the broker in the last seconds, no
+bridge is stuck, and a voter takes part in the control log. Its other problems are listed, but do not fail the
+page: taking the node out of service would not solve them.
 """
 
 from __future__ import annotations
@@ -83,7 +83,10 @@ def _check_of(problem: Problem, node: str) -> HealthLine:
 
 
 def page_of(title: str, checks: Sequence[HealthLine], *, verbose: bool) -> tuple[bool, str]:
-    """Return whether no check has failed, and the text of the page. Warnings and passed checks are listed only if `verbose`."""
+    """Return whether no check has failed, and the text of the page.
+
+    Warnings and passed checks are listed only if `verbose`.
+    """
     ok = all(check.result != "failed" for check in checks)
     shown = [check for check in checks if verbose or check.result in ("failed", "error")]
     lines = [f"[{_MARKS[check.result]}] {check.name}: {' '.join(check.detail.split())}" for check in shown]

@@ -1,7 +1,8 @@
 """Records the spans of a graph: keeps the newest for the `trace` query and exports all.
 
-The engine writes span records to a ring buffer (`meshfold.core.Tracing`). A thread reads it a few times a second, so that Python does no
-work for each event. Lost spans are counted wherever they are lost: in the ring buffer, here, and at the receiver.
+The engine writes span records to a ring buffer (`meshfold.core.Tracing`). A thread reads it a few times a
+second, so that Python does no work for each event. Lost spans are counted wherever they are lost: in the ring
+buffer, here, and at the receiver.
 """
 
 from __future__ import annotations
@@ -187,7 +188,10 @@ class Recorder:
         return self._buffer.after(place, records_max)
 
     def export_foreign(self, spans: Sequence[TracedSpan]) -> bool:
-        """Export spans of another site, if this node exports any. Blocks. Return False if the receiver has not taken them."""
+        """Export spans of another site, if this node exports any.
+
+        Blocks. Return False if the receiver has not taken them.
+        """
         if self._exporter is None or self._factory is None:
             return True
         return self._exporter.export(self._factory.foreign(spans))
@@ -197,7 +201,9 @@ class Recorder:
         return self._buffer.recent_traces()
 
     def counters(self) -> dict[str, int]:
-        """Return the counts of spans: `recorded`, `exported`, `failed` (refused by the receiver) and `dropped` (buffer full, or a bad report)."""
+        """Return the counts of spans: `recorded`, `exported`, `failed` (refused by the receiver) and
+        `dropped` (buffer full, or a bad report).
+        """
         recorded, dropped = self._buffer.counts()
         return {
             "recorded": recorded,
@@ -207,7 +213,10 @@ class Recorder:
         }
 
     def close(self) -> None:
-        """Stop recording and export the remaining spans. Blocks for at most `FLUSH_S` plus `GIVE_UP_S`. Idempotent."""
+        """Stop recording and export the remaining spans.
+
+        Blocks for at most `FLUSH_S` plus `GIVE_UP_S`. Idempotent.
+        """
         thread = self._thread
         self._thread = None
         if thread is None:

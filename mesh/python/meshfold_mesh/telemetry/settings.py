@@ -1,6 +1,7 @@
 """Settings of traces, from the standard `OTEL_*` variables.
 
-Tracing is on if an endpoint is set. The exporter reads further variables itself (headers, timeout, compression, certificates).
+Tracing is on if an endpoint is set. The exporter reads further variables itself (headers, timeout,
+compression, certificates).
 """
 
 from __future__ import annotations

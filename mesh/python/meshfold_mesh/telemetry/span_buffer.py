@@ -1,4 +1,6 @@
-"""`SpanBuffer`: the span records between the ring buffers of the engine and the export. Any thread may use it.
+"""`SpanBuffer`: the span records between the ring buffers of the engine and the export.
+
+Any thread may use it.
 
 Invariant: every queue is bounded, and every record that is dropped is counted.
 """
@@ -20,7 +22,8 @@ __all__ = ("SpanBuffer",)
 
 #: Records kept for the `trace` query.
 KEPT_RECORDS: Final = 8192
-#: Maximum number of records waiting for an export. Beyond it they stay in the ring buffer, which drops the oldest.
+#: Maximum number of records waiting for an export.
+#: Beyond it they stay in the ring buffer, which drops the oldest.
 WAITING_MAX: Final = 8192
 TAKE_RECORDS: Final = 1024
 EXEMPLAR_RECORDS: Final = 512
@@ -74,7 +77,9 @@ class SpanBuffer:
             return list(self._kept)
 
     def after(self, place: int, records_max: int) -> tuple[int, list[SpanRecord]]:
-        """Return the oldest kept records behind the first `place` of all, and how many of all are before them."""
+        """Return the oldest kept records behind the first `place` of all,
+        and how many of all are before them.
+        """
         self.fill()
         with self._lock:
             dropped = self._kept_count - len(self._kept)
@@ -118,7 +123,9 @@ class SpanBuffer:
 
 
 def _with_parent_at_home(record: SpanRecord) -> SpanRecord:
-    """An event of another site was published there under another id, from which the id of its span follows."""
+    """An event of another site was published there under another id,
+    from which the id of its span follows.
+    """
     if "@" not in record.route or record.kind not in ("process", "handle"):
         return record
     producer, incarnation, _, seq = parse_event_id(record.event)

@@ -123,7 +123,10 @@ def _handling(record: SpanRecord) -> SpanView:
 
 
 def _refusal(record: SpanRecord) -> SpanView:
-    """Describe a denial or a rejected frame. The record has the action in `operator` and the principal in `correlation`."""
+    """Describe a denial or a rejected frame.
+
+    The record has the action in `operator` and the principal in `correlation`.
+    """
     named = (
         ("meshfold.route", record.route),
         ("meshfold.action", record.operator),

@@ -1,4 +1,6 @@
-"""`ArrivalTimes`: how long single messages have lately taken to arrive, and so have delayed everything behind them."""
+"""`ArrivalTimes`: how long single messages have lately taken to arrive,
+and so have delayed everything behind them.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,8 @@ __all__ = ("ArrivalTimes",)
 
 #: Seconds for which a measurement counts.
 RECENT_S: Final = 60.0
-#: An answer may wait so many times as long: behind several messages, and for the parts of their times that are not measured.
+#: An answer may wait so many times as long: behind several messages,
+#: and for the parts of their times that are not measured.
 DELAY_FACTOR: Final = 4
 #: A shorter time is of no concern.
 NOTABLE_S: Final = 0.1
@@ -18,7 +21,8 @@ NOTABLE_S: Final = 0.1
 class ArrivalTimes:
     """Measures the messages that arrive in parts.
 
-    The longest pause of each does not count, so an outage or a blocked event loop is not mistaken for a slow connection.
+    The longest pause of each does not count, so an outage or a blocked event loop is not mistaken for a
+    slow connection.
     """
 
     def __init__(self) -> None:

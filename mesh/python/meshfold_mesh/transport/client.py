@@ -1,7 +1,9 @@
-"""A nats-py client with fixes for its faults. Each override names the fault, so that it can be removed when nats-py is fixed.
+"""A nats-py client with fixes for its faults.
 
-nats-py connects, logs in, pings and reconnects. Messages take a shorter way: they are written to the socket at once, and read
-by `MessageReader`.
+Each override names the fault, so that it can be removed when nats-py is fixed.
+
+nats-py connects, logs in, pings and reconnects. Messages take a shorter way:
+they are written to the socket at once, and read by `MessageReader`.
 """
 
 from __future__ import annotations
@@ -37,14 +39,16 @@ __all__ = ("HardenedClient", "NoTlsOffered")
 
 #: Bytes of commands that wait for nats-py.
 READ_BYTES = 32 * 1024
-#: Bytes that may wait for the socket. Above the first number publishers wait, above the second messages are dropped.
-#: The chunks of the largest event, 64 MiB, fit between them.
+#: Bytes that may wait for the socket. Above the first number publishers wait, above the second messages are
+#: dropped. The chunks of the largest event, 64 MiB, fit between them.
 UNSENT_BYTES = 8 * 1024 * 1024
 UNSENT_BYTES_MAX = 10 * UNSENT_BYTES
-#: So many commands or bytes are collected at most. Then the recipient can begin with them while this node prepares the next.
+#: So many commands or bytes are collected at most.
+#: Then the recipient can begin with them while this node prepares the next.
 COLLECTED_MAX = 16
 COLLECTED_BYTES_MAX = 16 * 1024
-#: Seconds before the next address of a host name is tried, without waiting for the last one to fail (RFC 8305).
+#: Seconds before the next address of a host name is tried,
+#: without waiting for the last one to fail (RFC 8305).
 NEXT_ADDRESS_S = 0.25
 
 
@@ -74,7 +78,9 @@ def _is_address(host: str) -> bool:
 
 
 class _Socket(TcpTransport):
-    """Tries all addresses of a host name. nats-py waits for the first one until the timeout, and knows no proxy."""
+    """Tries all addresses of a host name. nats-py waits for the first one until the timeout,
+    and knows no proxy.
+    """
 
     proxy: str | None = None
 
@@ -89,8 +95,9 @@ class _Socket(TcpTransport):
     async def _open(
         self, uri: ParseResult, buffer_size: int, connect_timeout: int
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        # With a delay, asyncio tries several addresses at once. If that is cancelled just after one has connected, its socket
-        # stays open until the garbage collector finds it. Only a host name needs the delay.
+        # With a delay, asyncio tries several addresses at once. If that is cancelled just after one
+        # has connected, its socket stays open until the garbage collector finds it. Only a host name
+        # needs the delay.
         delay_s = None if _is_address(uri.hostname or "") else NEXT_ADDRESS_S
         opening = asyncio.open_connection(
             uri.hostname, uri.port, limit=buffer_size, happy_eyeballs_delay=delay_s
@@ -119,7 +126,8 @@ class _Socket(TcpTransport):
         if self._io_writer is not None and not self._io_writer.is_closing():
             self._io_writer.transport.abort()
         elif self._bare_io_writer is not None:
-            # Python 3.11.2, which Debian 12 has, raises if a TLS transport is aborted after it was closed twice.
+            # Python 3.11.2, which Debian 12 has, raises if a TLS transport is aborted after it
+            # was closed twice.
             self._bare_io_writer.transport.abort()
 
 
@@ -130,7 +138,8 @@ class HardenedClient(Client):
     tls_files: TlsFiles | None = None
     #: the URL of an HTTP proxy
     proxy: str | None = None
-    #: the seconds that TLS and the login may take beyond `connect_timeout`, once a server has sent its greeting
+    #: the seconds that TLS and the login may take beyond `connect_timeout`,
+    #: once a server has sent its greeting
     login_s = 0.0
     #: the transport, if it is a WebSocket. Then nats-py writes what is pending
     _websocket: WebSocket | None = None
@@ -143,7 +152,8 @@ class HardenedClient(Client):
         self._subscribers: dict[bytes, _Subscriber] = {}
         #: the socket, from the login until it is aborted
         self._wire: asyncio.Transport | None = None
-        #: whether something was written in this step of the event loop, so that further commands are collected
+        #: whether something was written in this step of the event loop,
+        #: so that further commands are collected
         self._collecting = False
         #: whether the socket did not accept all of the last write
         self._behind = False
@@ -152,13 +162,16 @@ class HardenedClient(Client):
 
     @property
     def ssl_context(self) -> ssl.SSLContext:
-        """The context for the next handshake. nats-py would reconnect with the certificate of its first connect."""
+        """The context for the next handshake. nats-py would reconnect with the certificate of its
+        first connect.
+        """
         return super().ssl_context if self.tls_files is None else self.tls_files.context()
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
         if initial_connection:
             msgspec.convert(info, _Info)
-            # nats-py has one timeout for all steps. It has to be short for a silent server, and long for a large login.
+            # nats-py has one timeout for all steps.
+            # It has to be short for a silent server, and long for a large login.
             self.options["connect_timeout"] += self.login_s
         await super()._process_info(info, initial_connection)
 
@@ -199,7 +212,10 @@ class HardenedClient(Client):
             subscriber.handler(message)
 
     def listen(self, subject: str, handler: MessageHandler) -> bytes:
-        """Subscribe, also after each reconnect. Return the id of the subscription. The handler must not raise."""
+        """Subscribe, also after each reconnect.
+
+        Return the id of the subscription. The handler must not raise.
+        """
         self._sid += 1
         sid = b"%d" % self._sid
         self._subscribers[sid] = _Subscriber(subject, handler)
@@ -208,7 +224,10 @@ class HardenedClient(Client):
         return sid
 
     def stop_listening(self, sid: bytes, *, drain: bool = False) -> None:
-        """Unsubscribe. With `drain`, messages that are under way are delivered until it is called again without."""
+        """Unsubscribe.
+
+        With `drain`, messages that are under way are delivered until it is called again without.
+        """
         if sid in self._subscribers and self.is_connected:
             self._write(b"UNSUB %b\r\n" % sid)
         if not drain:
@@ -269,7 +288,9 @@ class HardenedClient(Client):
                 await self._transport.drain()  # type: ignore[no-untyped-call]  # nats-py has no types there
 
     def note_alive(self) -> None:
-        """Note that bytes have arrived, so that pings which wait behind other bytes do not end the connection."""
+        """Note that bytes have arrived, so that pings which wait behind other bytes do not end
+        the connection.
+        """
         self._pings_outstanding = 0
 
     async def _process_pong(self) -> None:
@@ -287,7 +308,8 @@ class HardenedClient(Client):
 
     async def _connect_to_server(self, s: Any) -> None:
         if self._has_hung_up:
-            # `wait_for` loses a cancellation that comes together with its result, and nats-py would then reconnect for ever.
+            # `wait_for` loses a cancellation that comes together with its result,
+            # and nats-py would then reconnect for ever.
             raise asyncio.CancelledError
         s.last_attempt = time.monotonic()
         self._abort()
@@ -313,8 +335,8 @@ class HardenedClient(Client):
             self._transport_encrypted = True
 
     async def _attempt_reconnect(self) -> None:
-        # nats-py closes the old socket and waits until the system has sent its bytes or given up, which takes 16 minutes if the
-        # address has changed or the server is silent.
+        # nats-py closes the old socket and waits until the system has sent its bytes or given up, which takes
+        # 16 minutes if the address has changed or the server is silent.
         self._abort()
         await self._watched("reconnecting", super()._attempt_reconnect())
 
@@ -347,13 +369,20 @@ class HardenedClient(Client):
         return super()._connect_command()
 
     def ping(self, answered: asyncio.Future[bool]) -> None:
-        """Send a PING after all published messages. Its PONG sets `answered` to True, and `hang_up` to False."""
+        """Send a PING after all published messages.
+
+        Its PONG sets `answered` to True, and `hang_up` to False.
+        """
         self._pongs.append(answered)
-        # `_send_command` would wait until the socket accepts the buffered bytes, and a silent server accepts none.
+        # `_send_command` would wait until the socket accepts the buffered bytes,
+        # and a silent server accepts none.
         self._write(b"PING\r\n")
 
     def use_nkey(self, public: str) -> None:
-        """Log in with this public key. The signature callback proves it. nats-py would need another library for that."""
+        """Log in with this public key.
+
+        The signature callback proves it. nats-py would need another library for that.
+        """
         self._public_nkey = public
 
     async def hang_up(self) -> None:

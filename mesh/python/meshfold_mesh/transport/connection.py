@@ -1,4 +1,7 @@
-"""One connection to a NATS server or cluster. `NatsTransport` replaces it when its login expires or its rights change."""
+"""One connection to a NATS server or cluster.
+
+`NatsTransport` replaces it when its login expires or its rights change.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,8 @@ __all__ = ("Interest", "NatsConnection")
 CONNECT_S = 5.0
 RECONNECT_WAIT_S = 0.1
 STEP_S = 2
-#: A login gets the time that it takes at 16 kbit/s, less the overhead of TCP. So does a TLS handshake of this size.
+#: A login gets the time that it takes at 16 kbit/s, less the overhead of TCP.
+#: So does a TLS handshake of this size.
 LOGIN_BYTES_PER_S = 1800
 HANDSHAKE_BYTES = 4096
 PING_S = 5
@@ -53,7 +57,10 @@ class Interest:
     sid: bytes
 
     def end(self, *, drain: bool = False) -> None:
-        """Unsubscribe. With `drain`, messages that are under way are delivered until it is called again without."""
+        """Unsubscribe.
+
+        With `drain`, messages that are under way are delivered until it is called again without.
+        """
         self.client.stop_listening(self.sid, drain=drain)
 
 
@@ -69,7 +76,8 @@ class NatsConnection:
 
     :param emit: called with (kind, detail) of an event
     :param lost: called when the connection was closed for good
-    :param ending: called when the server announces that it will shut down (lame duck mode), or refuses the login at a reconnect
+    :param ending: called when the server announces that it will shut down (lame duck mode), or refuses the
+        login at a reconnect
     :param failed: called when a task of the client has ended with an error
     :param dialing: None suits a server in the same network
     """
@@ -254,7 +262,9 @@ class NatsConnection:
     async def subscribe(
         self, subject: str, deliver: MessageHandler, timeout_s: float = CONNECT_S
     ) -> Interest | None:
-        """Subscribe. Return None if the server's permissions do not allow it. Concurrent calls share a round trip.
+        """Subscribe.
+
+        Return None if the server's permissions do not allow it. Concurrent calls share a round trip.
 
         :raises TransportClosed: if the connection is closed
         :raises TransportTimeout: if the server does not answer
@@ -309,7 +319,10 @@ class NatsConnection:
         return answer
 
     async def reaches(self, other: NatsConnection, timeout_s: float) -> bool:
-        """Whether a message of this connection arrives on the other one in time. Both need the same inbox prefix."""
+        """Whether a message of this connection arrives on the other one in time.
+
+        Both need the same inbox prefix.
+        """
         subject = f"{self._inbox}.{os.urandom(8).hex()}.probe"
         arrived = asyncio.Event()
         interest = Interest(other.client, other.client.listen(subject, lambda _: arrived.set()))
@@ -347,7 +360,10 @@ class NatsConnection:
         raise TransportTimeout("the broker did not answer", subject="PING", timeout_s=timeout_s)
 
     async def close(self, *, drain: bool) -> None:
-        """Close the connection. With `drain`, published messages are sent and received ones are handled first."""
+        """Close the connection.
+
+        With `drain`, published messages are sent and received ones are handled first.
+        """
         self._up = False
         if drain and self.connected:
             with contextlib.suppress(TransportClosed, TransportTimeout):

@@ -1,4 +1,7 @@
-"""`Dialing`: how a connection reaches its server, and how patient it is. Also the way through an HTTP proxy."""
+"""`Dialing`: how a connection reaches its server, and how patient it is.
+
+Also the way through an HTTP proxy.
+"""
 
 from __future__ import annotations
 

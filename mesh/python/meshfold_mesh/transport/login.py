@@ -28,7 +28,8 @@ _CREDS = re.compile(
 SEED_PREFIX = 18 << 3
 USER_PREFIX = 20 << 3
 CREDS_BYTES_MAX = 64 * 1024
-#: The latest expiry of a login that a voter sends. Such logins are valid for a day; the rest allows for wrong clocks.
+#: The latest expiry of a login that a voter sends. Such logins are valid for a day;
+#: the rest allows for wrong clocks.
 LOGIN_S_MAX = 2 * 86_400
 
 
@@ -160,7 +161,8 @@ def check_login(jwt: str, now_s: float | None, grace_s: int = 0) -> None:
     """Return if a login that a voter sent is safe. It may last `grace_s` seconds longer than usual.
 
     :param now_s: the time in seconds since 1970; None if it is not known
-    :raises FrameRejected: with reason `format` if it is a bearer token, `time` if it never expires or too late
+    :raises FrameRejected: with reason `format` if it is a bearer token,
+        `time` if it never expires or too late
     """
     faults = login_faults(jwt)
     expiry_s = jwt_expiry_s(jwt)

@@ -85,7 +85,9 @@ def check_urls(text: str) -> tuple[str, ...]:
 
 
 class NatsTransport:
-    """A transport over a NATS server or cluster. Implements `meshfold.core.ports.Transport`, which has the guarantees.
+    """A transport over a NATS server or cluster.
+
+    Implements `meshfold.core.ports.Transport`, which has the guarantees.
 
     :param url: `nats://host:port` or `tls://host:port`, or several joined by commas
     :param login: the credentials; a JWT is read at each connect, and renewed after 2/3 of its time
@@ -157,7 +159,9 @@ class NatsTransport:
 
     @property
     def delay_s(self) -> float:
-        """The seconds for which an answer may be queued behind large messages, judged by recent ones; 0 on a fast connection."""
+        """The seconds for which an answer may be queued behind large messages, judged by recent ones;
+        0 on a fast connection.
+        """
         return self._connection.client.arrivals.delay_s if self._connection is not None else 0.0
 
     @property
@@ -176,7 +180,10 @@ class NatsTransport:
         } | {"nonce": "nonce" in info}
 
     def on_event(self, listener: Callable[[TransportEvent], None]) -> None:
-        """Call `listener` for every event from now on. Errors that it raises are logged, and counted as `listener_error`."""
+        """Call `listener` for every event from now on.
+
+        Errors that it raises are logged, and counted as `listener_error`.
+        """
         self._listeners.append(listener)
 
     def _emit(self, kind: Any, detail: str = "") -> None:
@@ -288,7 +295,10 @@ class NatsTransport:
             self._wanted.set()
 
     def _on_ending(self, connection: NatsConnection) -> None:
-        """The server will shut down, or has refused the login at a reconnect. Another server or login is needed."""
+        """The server will shut down, or has refused the login at a reconnect.
+
+        Another server or login is needed.
+        """
         if connection is self._connection:
             self._wanted.set()
 
@@ -347,10 +357,11 @@ class NatsTransport:
     async def renew(self) -> None:
         """Open a second connection with a new login, move every subscription there, and drain the first.
 
-        No message is lost or repeated, and those of one publisher stay in order. Call it when the rights of the login have
-        changed. Before a login expires it is called automatically.
+        No message is lost or repeated, and those of one publisher stay in order.
+        Call it when the rights of the login have changed. Before a login expires it is called automatically.
 
-        :raises TransportClosed: if the transport was closed, or no server accepts the login; the old connection stays in use
+        :raises TransportClosed: if the transport was closed, or no server accepts the login;
+            the old connection stays in use
         :raises ConfigError: as `connect`
         """
         async with self._moving:
@@ -397,7 +408,8 @@ class NatsTransport:
                     await old.barrier(DRAIN_S)
                 if len(servers) > 1:
                     await asyncio.sleep(MESSAGE_SPREADS_S)
-                # After this barrier, messages that arrived on both connections are held, and later ones arrive on the new one only.
+                # After this barrier, messages that arrived on both connections are held, and later ones
+                # arrive on the new one only.
                 with contextlib.suppress(TransportTimeout):
                     await fresh.barrier(DRAIN_S)
             self._connection = fresh
@@ -417,7 +429,8 @@ class NatsTransport:
     def _moved(self, subscription: NatsSubscription, inner: Interest | None) -> None:
         subscription.moved(inner)
         if inner is None and self.narrow:
-            # The narrow login cannot subscribe to anything else. The subscription returns with the next login.
+            # The narrow login cannot subscribe to anything else.
+            # The subscription returns with the next login.
             self._counts["subscriptions_waiting"] += 1
         elif inner is None:
             subscription.open = False
@@ -562,7 +575,8 @@ class NatsTransport:
     ) -> Message:
         """Send a request and return the first answer.
 
-        :raises TransportTimeout: if there is no answer. Its field `no_responders` is true if nobody subscribes to the subject
+        :raises TransportTimeout: if there is no answer.
+            Its field `no_responders` is true if nobody subscribes to the subject
         :raises TooLarge, WiringError, TransportClosed: as `send`
         """
         if not self._gate.is_set():
@@ -578,7 +592,8 @@ class NatsTransport:
         await (await self._current("barrier")).barrier(timeout_s)
 
     def ping(self) -> asyncio.Future[bool]:
-        """Send a ping, and return a future that is done when all earlier bytes of both directions have arrived.
+        """Send a ping, and return a future that is done when all earlier bytes of both
+        directions have arrived.
 
         Its result is False if the connection is lost or closed before that. It has no timeout.
         """
@@ -596,7 +611,10 @@ class NatsTransport:
         return dict(self._counts)
 
     async def close(self, *, drain: bool = True) -> None:
-        """Close. With `drain`, published messages are sent and received ones are handled first. Idempotent."""
+        """Close.
+
+        With `drain`, published messages are sent and received ones are handled first. Idempotent.
+        """
         if self._closed:
             return
         async with self._moving:

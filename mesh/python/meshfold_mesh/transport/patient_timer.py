@@ -13,8 +13,9 @@ __all__ = ("PatientTimer",)
 class PatientTimer:
     """Calls `expire` after a timeout, but not while earlier bytes are still in transit in either direction.
 
-    When the time is over it sends a ping, which queues behind those bytes. After the pong it waits as long as the ping took, up to
-    the timeout. So on an idle connection it expires one round trip late, and a slow one is not given a duplicate to carry.
+    When the time is over it sends a ping, which queues behind those bytes. After the pong it waits as long as
+    the ping took, up to the timeout. So on an idle connection it expires one round trip late, and a slow one
+    is not given a duplicate to carry.
     """
 
     def __init__(self, transport: NatsTransport, timeout_s: float, expire: Callable[[], object]) -> None:

@@ -1,7 +1,8 @@
 """Reads the messages of a NATS connection, and hands each to its handler in the same step of the event loop.
 
-nats-py passes a message through a stream, a parser task, a queue and a task for each subscription. That takes longer than the
-way through the server. So messages are taken from the socket here, and only the other commands go on to nats-py.
+nats-py passes a message through a stream, a parser task, a queue and a task for each subscription. That takes
+longer than the way through the server. So messages are taken from the socket here, and only the other
+commands go on to nats-py.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ class MessageReader(asyncio.BufferedProtocol):
     """Splits the bytes of one socket into messages and other commands.
 
     :param inner: gets the other commands, and everything else that happens to the socket
-    :param deliver: gets the id of the subscription and the message, in the order of the connection; it must not raise
+    :param deliver: gets the id of the subscription and the message, in the order of the connection;
+        it must not raise
     :param malformed: called for a message that a peer made unreadable; only this message is lost
     :param abort: called if the server breaks the protocol
     :param heard: called whenever bytes have arrived, also in the middle of a message

@@ -1,6 +1,7 @@
 """The order in which a node tries its servers.
 
-The one on its own machine is first. Otherwise the loss of one machine would also disconnect the voter of another, and with it the majority.
+The one on its own machine is first. Otherwise the loss of one machine would also disconnect the voter of
+another, and with it the majority.
 """
 
 from __future__ import annotations
@@ -14,7 +15,10 @@ __all__ = ("is_local", "is_own_address", "local_first")
 
 
 def local_first(urls: Sequence[str]) -> list[str]:
-    """Return the URLs in random order, but those with an address or the name of this machine first. Nothing is looked up or sent."""
+    """Return the URLs in random order, but those with an address or the name of this machine first.
+
+    Nothing is looked up or sent.
+    """
     return sorted(random.sample(urls, len(urls)), key=lambda url: not is_local(url))
 
 
@@ -29,7 +33,10 @@ def is_local(url: str) -> bool:
 
 
 def is_own_address(host: str, *, resolve: bool = False) -> bool:
-    """Whether this machine has an address. With `resolve` it may be a name, and the call blocks while that is looked up."""
+    """Whether this machine has an address.
+
+    With `resolve` it may be a name, and the call blocks while that is looked up.
+    """
     try:
         flags = 0 if resolve else socket.AI_NUMERICHOST
         family, kind, *_, address = socket.getaddrinfo(host, 0, flags=flags)[0]

@@ -22,8 +22,8 @@ _log = get_logger("meshfold.mesh.transport")
 class NatsSubscription:
     """Delivers messages to one handler.
 
-    While it moves, messages of the new connection are held until the old one is drained. Messages that arrived on both are
-    delivered once, and those of one publisher stay in order.
+    While it moves, messages of the new connection are held until the old one is drained.
+    Messages that arrived on both are delivered once, and those of one publisher stay in order.
     """
 
     def __init__(
@@ -43,7 +43,8 @@ class NatsSubscription:
         self._forget = forget
         self._held: list[Message | Callable[[], None]] | None = None
         self._seen: Counter[tuple[str, bytes, str]] = Counter()
-        #: classes of errors whose traceback was logged. Each is logged once, so that a peer cannot fill the log.
+        #: classes of errors whose traceback was logged.
+        #: Each is logged once, so that a peer cannot fill the log.
         self._logged: set[type[Exception]] = set()
         self.inner: Interest | None = None
         self.open = True
@@ -76,7 +77,8 @@ class NatsSubscription:
         self._seen.clear()
 
         def hold(message: Message) -> None:
-            # After the move this connection is the current one, even while the next move holds the messages of another one.
+            # After the move this connection is the current one,
+            # even while the next move holds the messages of another one.
             if self._held is not mine:
                 self.live(message)
             elif len(mine) < PENDING_MESSAGES_MAX:

@@ -1,4 +1,7 @@
-"""`TlsFiles`: the certificates with which a client connects. Files that were replaced are used from the next connect on."""
+"""`TlsFiles`: the certificates with which a client connects.
+
+Files that were replaced are used from the next connect on.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,8 @@ class TlsFiles:
     def context(self) -> ssl.SSLContext:
         """Return the context for the next connection.
 
-        If the files cannot be used, as between the replacement of a key and of its certificate, it is the last one.
+        If the files cannot be used, as between the replacement of a key and of its certificate,
+        it is the last one.
         """
         contents = self._read()
         if contents != self._contents:
@@ -45,7 +49,10 @@ class TlsFiles:
         return self._context
 
     def certificate_period_s(self) -> tuple[int, int] | None:
-        """Return when the client certificate on the disk begins and ends, in seconds since 1970. None if there is none."""
+        """Return when the client certificate on the disk begins and ends, in seconds since 1970.
+
+        None if there is none.
+        """
         if self._cert is None:
             return None
         from cryptography import x509

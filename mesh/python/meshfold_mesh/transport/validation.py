@@ -24,8 +24,8 @@ _HEADER_KEY = re.compile(r"[!-9;-~]+")
 def check_subject(subject: str, *, wildcards: bool) -> str:
     """Return the subject if it is valid.
 
-    :raises WiringError: if it is empty or too long, has an empty token, white space, control characters, or wildcards that are not
-        allowed
+    :raises WiringError: if it is empty or too long, has an empty token, white space, control characters, or
+        wildcards that are not allowed
     """
     if len(subject) <= SUBJECT_BYTES_MAX and _PLAIN.fullmatch(subject):
         return subject

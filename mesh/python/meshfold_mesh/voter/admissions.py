@@ -101,14 +101,20 @@ class Admissions:
         return self.invites.find(token_id)
 
     async def record(self, invite: Invite, admission: Admission) -> None:
-        """Record the next use of an invite in the log. The folder gets a copy, for `meshfold invite --list` at a single voter."""
+        """Record the next use of an invite in the log.
+
+        The folder gets a copy, for `meshfold invite --list` at a single voter.
+        """
         await self.invites.use(invite, admission)
         with contextlib.suppress(ConfigError):
             used = msgspec.structs.replace(invite, admissions=[*invite.admissions, admission])
             await asyncio.to_thread(self._files.save, used)
 
     async def register(self, identity: Identity, grants: list[Grant]) -> list[Grant]:
-        """Record an admitted node and its grants, unless that was done. Return the grants that the rules add."""
+        """Record an admitted node and its grants, unless that was done.
+
+        Return the grants that the rules add.
+        """
         members = self._control.members
         if members.by_name(identity.name) is None and not self._trust.is_retired(identity):
             await self._grants.note_renewable(dict.fromkeys(grants, FOR_EVER))
@@ -124,7 +130,9 @@ class Admissions:
         ]
 
     def check_name(self, name: str, node_pub: bytes) -> None:
-        """Raise `ConfigError` if another member has the name, or if the rules give its routes to other nodes."""
+        """Raise `ConfigError` if another member has the name,
+        or if the rules give its routes to other nodes.
+        """
         self._control.members.check_free(name, node_pub)
         role = self._control.rules.current.publisher_under(name)
         if role is not None:
@@ -151,7 +159,10 @@ class Admissions:
         return NOTHING
 
     def _check_proof(self, sender: Identity, request: PutInvite) -> None:
-        """Return if an invite comes from a present voter or its folder. An administrator without an issuer may not make tokens."""
+        """Return if an invite comes from a present voter or its folder.
+
+        An administrator without an issuer may not make tokens.
+        """
         signer = self._files.signer_of(request)
         if signer is None or not self._trust.known_voters.has_issuer(signer):
             self._trust.require_voter(sender)

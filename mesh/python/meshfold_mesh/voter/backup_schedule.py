@@ -1,7 +1,8 @@
 """`BackupSchedule`: a voter writes backups into the folder `backups` by itself, and deletes the old ones.
 
-The names of the files are all its state, so restarts change nothing. A name has the voter, the time, and a digest of what no backup
-should be without: the revocations, the voters and the key epochs. A second digest is that of the shredded epochs.
+The names of the files are all its state, so restarts change nothing. A name has the voter, the time, and a
+digest of what no backup should be without: the revocations, the voters and the key epochs. A second digest is
+that of the shredded epochs.
 
 - A backup is due when the newest is a day old, or one of the digests has changed.
 - The newest backup of each of the last `DAYS_KEPT` days is kept, and the one before the newest.
@@ -55,7 +56,10 @@ class BackupSchedule:
         self._names = re.compile(rf"{re.escape(me.name)}-(\d{{8}}T\d{{6}}Z)-(\w{{8}})-(\w{{8}})\.backup")
 
     def start(self, scope: Scope) -> None:
-        """Check every `BACKUP_CHECK_S` from now on. A failure is a problem of the node, and is tried again until it has passed."""
+        """Check every `BACKUP_CHECK_S` from now on.
+
+        A failure is a problem of the node, and is tried again until it has passed.
+        """
 
         async def check() -> None:
             await scope.retrying("backup", self._write_if_due, RETRIES, problem="cannot write a backup")

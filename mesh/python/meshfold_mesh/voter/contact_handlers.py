@@ -1,7 +1,7 @@
 """Answers who is alive and who uses whose routes. A voter knows, because it receives all heartbeats.
 
-Users of a route learn its owner, and the owner learns its users. Any member with a grant may see which members are alive.
-Counters, other grants and other uses are shown to nobody.
+Users of a route learn its owner, and the owner learns its users. Any member with a grant may see which
+members are alive. Counters, other grants and other uses are shown to nobody.
 """
 
 from __future__ import annotations
@@ -84,7 +84,10 @@ class ContactHandlers:
         return [self._me.identity, *self._trust.directory.present()]
 
     def _concerned(self, owns: list[str], uses: list[RouteUse]) -> dict[bytes, list[RouteUse]]:
-        """The living users of some routes and the owners of others, with these routes. The form of an owner is empty."""
+        """The living users of some routes and the owners of others, with these routes.
+
+        The form of an owner is empty.
+        """
         directory = self._trust.directory
         ours = list(uses_among(self._bridges.uses(), dict.fromkeys(owns)))
         ours += [RouteUse("", use.address) for use in uses_among(uses, self._bridges.outgoing)]
@@ -100,13 +103,15 @@ class ContactHandlers:
             for tag in directory.users(form, address):
                 concerned.setdefault(tag, []).append(RouteUse(form, address))
         for tag, routes in concerned.items():
-            # So the owner sends its counters at once, also if the user's heartbeats to it do not name them yet.
+            # So the owner sends its counters at once,
+            # also if the user's heartbeats to it do not name them yet.
             read = [use.address for use in routes if use.form]
             routes += [use for use in directory.pattern_uses.of(tag) if any(uses_among([use], read))]
         return concerned
 
     async def contacts(self, sender: Identity, query: FindContacts) -> ContactPage:
-        """Answer `contacts`: the owners of what the sender uses, the users of what it owns, and their grants for that.
+        """Answer `contacts`: the owners of what the sender uses, the users of what it owns,
+        and their grants for that.
 
         :raises FrameRejected: with reason `route` if it names something else than a route
         """
@@ -198,9 +203,11 @@ class ContactHandlers:
         return living | {node.tag.hex(): ListedMember("silent", node.name) for node in self._silent()}
 
     def silent(self) -> list[str]:
-        """The names of members that this voter does not hear any more, and that did not close and are not retired.
+        """The names of members that this voter does not hear any more,
+        and that did not close and are not retired.
 
-        A node with a wrong clock is not silent: it answers, though its heartbeats are refused. Neither is one with two copies.
+        A node with a wrong clock is not silent: it answers, though its heartbeats are refused.
+        Neither is one with two copies.
         """
         return [node.name for node in self._silent()]
 

@@ -98,7 +98,9 @@ class Control:
         responder: Responder,
         policy_sync: PolicySync,
     ) -> Control:
-        """Open the log and the keys of this voter. They are created on first use, and closed with the scope, also after an error.
+        """Open the log and the keys of this voter.
+
+        They are created on first use, and closed with the scope, also after an error.
 
         The voter that leads makes sure that it has the newest log and all keys before it decides anything.
 
@@ -141,11 +143,16 @@ class Control:
         return terms is not None and terms.lasts_beyond(self._me.clock.now_ms())
 
     def allow_replicas(self) -> None:
-        """Accept Raft messages of the voters and learners that are known now. This voter's log may not name them yet."""
+        """Accept Raft messages of the voters and learners that are known now.
+
+        This voter's log may not name them yet.
+        """
         self.log.allow([raft_id(tag) for tag in self._trust.known_voters.replicas])
 
     async def fetch_enrol_key(self) -> None:
-        """Fetch the keys that this voter has missed, if the current enrol key is one of them. Its backups need it.
+        """Fetch the keys that this voter has missed, if the current enrol key is one of them.
+
+        Its backups need it.
 
         :raises NoQuorum: if the voters that answer do not have them
         """
@@ -169,13 +176,18 @@ class Control:
         )
 
     async def elections(self) -> list[GroupRow] | None:
-        """The elections that have a leader. Only the leader of the voters knows them, if a majority answers it; otherwise None."""
+        """The elections that have a leader.
+
+        Only the leader of the voters knows them, if a majority answers it; otherwise None.
+        """
         with contextlib.suppress(NotLeader, NoQuorum):
             return await self._elections.groups()
         return None
 
     async def raft_channel(self, sender: Identity, request: Nothing) -> Nothing:
-        """Answer `raft_channel`: this voter accepts Raft messages on the channel that the query has set up."""
+        """Answer `raft_channel`: this voter accepts Raft messages on the channel that the query
+        has set up.
+        """
         self._trust.require_voter(sender)
         return NOTHING
 
@@ -193,7 +205,9 @@ class Control:
         return msgspec.convert(self.status(), GroupRow)
 
     async def group_step_down(self, sender: Identity, request: StepDown) -> GroupRow:
-        """Answer `group_step_down`: make the leader of the control log or of an election step down. Returns who that was.
+        """Answer `group_step_down`: make the leader of the control log or of an election step down.
+
+        Returns who that was.
 
         :raises GrantDenied: if the sender holds no grant with KEY_ADMIN
         :raises WiringError: for the control log if it has one voter
@@ -240,7 +254,10 @@ class Control:
 
 
 class LeaderHandlers:
-    """Registers handlers that only the leader runs. Other voters answer with `NotLeader`. A dormant member is refused."""
+    """Registers handlers that only the leader runs.
+
+    Other voters answer with `NotLeader`. A dormant member is refused.
+    """
 
     def __init__(self, responder: Responder, control: Control) -> None:
         self._responder = responder

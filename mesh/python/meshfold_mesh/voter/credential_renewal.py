@@ -1,7 +1,7 @@
 """Renews what expires of a member: its login, its identity, and its grants.
 
-The voter that leads signs with its own issuer, and only extends the time. A grant is renewed as far as its terms say, and a revoked
-one never is.
+The voter that leads signs with its own issuer, and only extends the time.
+A grant is renewed as far as its terms say, and a revoked one never is.
 """
 
 from __future__ import annotations
@@ -63,7 +63,10 @@ class Renewed:
 
 @lru_cache(maxsize=1024)
 def logged_grant(raw: bytes) -> Grant:
-    """Parse a grant of the control log. Cached, because each query for keys reads all that its sender ever had."""
+    """Parse a grant of the control log.
+
+    Cached, because each query for keys reads all that its sender ever had.
+    """
     return Grant.parse(raw)
 
 
@@ -84,7 +87,10 @@ def is_revoked(grant: Grant, revoked: frozenset[bytes]) -> bool:
 
 
 def is_default(grant: Grant, member: Identity, *, is_open: bool) -> bool:
-    """Whether an issuer gave this grant to the member for its name. It is renewable without a mark, as long as it is valid."""
+    """Whether an issuer gave this grant to the member for its name.
+
+    It is renewable without a mark, as long as it is valid.
+    """
     return (
         grant.tag == member.tag
         and len(grant.links) == 2
@@ -254,8 +260,8 @@ def renew_grants(
 ) -> list[Grant]:
     """Issue new grants for the renewable ones that have less than a third of their time left.
 
-    Of the grants with the same capabilities, only the one that ends last counts. So they get one new grant, and none if that
-    would not end later.
+    Of the grants with the same capabilities, only the one that ends last counts.
+    So they get one new grant, and none if that would not end later.
 
     :param held: the node's grants that are not revoked, and if they are not renewable, not expired
     :param renewable: those of them that have these `terms`

@@ -1,7 +1,10 @@
-"""Members that were away for longer than the `dormant_after` of their roles. They wait until an operator approves them.
+"""Members that were away for longer than the `dormant_after` of their roles.
 
-A member that runs asks the leader for keys every ten minutes. The control log has the time of such a request, and is updated a few
-times in each `dormant_after`, and at least daily. Voters and their operators are never dormant: nobody could approve them.
+They wait until an operator approves them.
+
+A member that runs asks the leader for keys every ten minutes. The control log has the time of such a request,
+and is updated a few times in each `dormant_after`, and at least daily. Voters and their operators are never
+dormant: nobody could approve them.
 """
 
 from __future__ import annotations
@@ -23,7 +26,8 @@ from meshfold_security.identity import utc
 
 __all__ = ("Dormancy",)
 
-#: The time in the log is updated after this part of `dormant_after`, or after a day. A member has that much more time.
+#: The time in the log is updated after this part of `dormant_after`, or after a day.
+#: A member has that much more time.
 STEPS: Final = 8
 STEP_MS_MAX: Final = 86_400_000
 #: A member that runs asks more often than this. It has that much more time, too.
@@ -43,7 +47,8 @@ class Dormancy:
         self._trust = trust
         self._log = log
         self._rules = rules
-        #: the dormant members that this voter has refused, by tag, with when it last did by the monotonic clock
+        #: the dormant members that this voter has refused, by tag,
+        #: with when it last did by the monotonic clock
         self._refused: dict[bytes, tuple[Identity, int]] = {}
 
     def _limit_ms(self, member: Identity) -> int | None:
@@ -83,7 +88,10 @@ class Dormancy:
         return f"{member.name} was last here at {utc(self._seen_ms(member))}, and is dormant after {limit}"
 
     async def note_seen(self, member: Identity) -> None:
-        """Note that a member is here, if that is due. A time of a clock that was ahead is replaced. Raises as the log."""
+        """Note that a member is here, if that is due.
+
+        A time of a clock that was ahead is replaced. Raises as the log.
+        """
         away_ms = self._clock.now_ms() - self._seen_ms(member)
         if abs(away_ms) >= _step_ms(self._limit_ms(member)):
             await self.approve(member)

@@ -59,7 +59,8 @@ class EarlierKeyHandlers:
             for action in wanted.values():
                 self._book.require(sender.tag, action, address)
         store = self._control.policy_store
-        # A current key is sent only in a packet. The voters rely on that when they decide what an expired grant has had.
+        # A current key is sent only in a packet. The voters rely on that when they decide what an expired
+        # grant has had.
         if request.epochs >= store.record.epochs.vector(address.tokens, self._me.clock.now_ms()):
             return EarlierKey("not_ended")
         term = term_of(store.history, address, request.epochs)

@@ -1,7 +1,8 @@
 """Answers the queries about elections.
 
-A candidate needs a grant with LEAD that names the election. Any grant allows to see who leads. KEY_ADMIN on the election allows
-to make the leader step down. The elections `work/NAME/TASK` need the grant of that consumer instead of LEAD.
+A candidate needs a grant with LEAD that names the election. Any grant allows to see who leads. KEY_ADMIN on
+the election allows to make the leader step down. The elections `work/NAME/TASK` need the grant of that
+consumer instead of LEAD.
 """
 
 from __future__ import annotations
@@ -91,7 +92,10 @@ class ElectionHandlers:
         )
 
     async def keep(self, sender: Identity, request: HeldLease) -> Nothing:
-        """Answer `election_keep`: extend a lease. The grant is checked again, because it may have been revoked."""
+        """Answer `election_keep`: extend a lease.
+
+        The grant is checked again, because it may have been revoked.
+        """
         self._require_lead(sender, request.name)
         if request.signer and request.signer not in self._trust.known_voters.replicas:
             # Nobody accepts the token of a removed voter. The lease ends, and the next one has a valid token.

@@ -1,7 +1,7 @@
 """Deletes the grants that have ended from the control log, so that it does not grow with each renewal.
 
-Two kinds stay. The newest generation of a right that is renewed stays, because its holder may come back. A grant stays while the
-policy revokes it, because its end tells when that revocation can go.
+Two kinds stay. The newest generation of a right that is renewed stays, because its holder may come back.
+A grant stays while the policy revokes it, because its end tells when that revocation can go.
 """
 
 from __future__ import annotations
@@ -19,14 +19,18 @@ from meshfold_security import Grant
 
 __all__ = ("forget_ended_grants",)
 
-#: A grant is kept so long after it was ended. Until the voters have read what its holder stored, they need it as proof.
+#: A grant is kept so long after it was ended. Until the voters have read what its holder stored,
+#: they need it as proof.
 KEPT_MS: Final = 86_400_000
 #: Grants that are deleted in one round.
 ROUND_MAX: Final = 256
 
 
 async def forget_ended_grants(clock: HybridClock, control: Control, clock_check: ClockCheck) -> None:
-    """Delete the grants that nobody needs any more, if this voter leads. Call it regularly. Raises as the log."""
+    """Delete the grants that nobody needs any more, if this voter leads.
+
+    Call it regularly. Raises as the log.
+    """
     log = control.log
     if not control.leads or clock_check.problem():
         return
@@ -36,7 +40,8 @@ async def forget_ended_grants(clock: HybridClock, control: Control, clock_check:
     if not names:
         return
     await control.policy_store.lead()
-    # A holder shows a valid grant again if it was deleted by a wrong clock. The terms of a right would be lost.
+    # A holder shows a valid grant again if it was deleted by a wrong clock.
+    # The terms of a right would be lost.
     needed = _needed(control, now_ms if clock_check.confirmed else 0)
     for name in sorted(names - needed)[:ROUND_MAX]:
         # The mark goes last, so that the next leader finishes this.

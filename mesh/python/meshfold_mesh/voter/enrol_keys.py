@@ -1,9 +1,12 @@
-"""`EnrolKeys`: the secrets that only voters have, and from which they derive link keys, link tokens and the key of stored invites.
+"""`EnrolKeys`: the secrets that only voters have, and from which they derive link keys, link tokens and the
+key of stored invites.
 
-The first is `enrol.key` of the issuer. Each removal of a voter, and each rebuild, generates another one. The voters exchange these like all
-keys (`shared_keys`), and the control log names the current one. Whatever is created uses the current key, and records its id.
+The first is `enrol.key` of the issuer. Each removal of a voter, and each rebuild, generates another one. The
+voters exchange these like all keys (`shared_keys`), and the control log names the current one. Whatever is
+created uses the current key, and records its id.
 
-Invariant: a key becomes current only if it was generated after the last removal, and a majority of the voters has it on disk.
+Invariant: a key becomes current only if it was generated after the last removal,
+and a majority of the voters has it on disk.
 """
 
 from __future__ import annotations
@@ -38,7 +41,10 @@ class EnrolKeys:
         return FIRST_ID if saved is None else int(saved.value)
 
     def has(self, key_id: int) -> bool:
-        """Return whether this voter has a key. The leader lacks one only after a rebuild from a voter that had missed it."""
+        """Return whether this voter has a key.
+
+        The leader lacks one only after a rebuild from a voter that had missed it.
+        """
         return key_id == FIRST_ID or key_id in self._store.enrol_keys()
 
     def issuer(self, key_id: int) -> Issuer:

@@ -1,8 +1,8 @@
 """Ends the issuer of a removed voter, without locking out the nodes that it admitted.
 
-The leader signs a copy of each grant of that issuer which the control log has. Running nodes fetch the copies, and a new
-identity. After `HANDOVER_S` the issuer's keys are revoked. A node that was away gets its copies when it returns: the voters
-recognise its old identity by the log.
+The leader signs a copy of each grant of that issuer which the control log has. Running nodes fetch the
+copies, and a new identity. After `HANDOVER_S` the issuer's keys are revoked. A node that was away gets its
+copies when it returns: the voters recognise its old identity by the log.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ __all__ = ("COPIES", "FormerIssuers", "copies_of")
 
 #: Prefix of the log keys that have the copy of a grant, before the hash of the original.
 COPIES: Final = "grant-copy/"
-#: The log key with the seconds that have counted for each former issuer. So neither a restart nor a new voter begins anew.
+#: The log key with the seconds that have counted for each former issuer.
+#: So neither a restart nor a new voter begins anew.
 SERVED_KEY: Final = "voters/handover"
 #: Seconds in which running nodes fetch new credentials.
 HANDOVER_S: Final = 60.0
@@ -101,7 +102,10 @@ class FormerIssuers:
             await log.put(GRANTS + copy.hash.hex(), copy.raw)
 
     def _count_time(self, former: list[IssuerCertificate], logged: dict[str, float]) -> None:
-        """Nodes get their copies only from a leader, and only after the removal is finished. Later changes do not delay that."""
+        """Nodes get their copies only from a leader, and only after the removal is finished.
+
+        Later changes do not delay that.
+        """
         log = self._control.log
         now_s = self._loop.time()
         step_s = now_s - self._checked_s if log.status().leader is not None else 0.0

@@ -1,8 +1,8 @@
 """Ends what the holder of an expired grant still has: keys, logins and consumers.
 
-The voter that leads does this for the rights that no other grant of the holder covers, and then marks the grant in the control
-log. So it happens once, also if no voter ran at that time. If the leader fails before the mark, the next one repeats the steps,
-but rotates no key that is already newer than the grant.
+The voter that leads does this for the rights that no other grant of the holder covers, and then marks the
+grant in the control log. So it happens once, also if no voter ran at that time. If the leader fails before
+the mark, the next one repeats the steps, but rotates no key that is already newer than the grant.
 """
 
 from __future__ import annotations
@@ -31,13 +31,14 @@ from meshfold_security.identity import SKEW_MS
 
 __all__ = ("ENDED", "GrantExpiry")
 
-#: Prefix of the log keys that mark the grants which were ended, before the hash of the grant. The value is the time.
+#: Prefix of the log keys that mark the grants which were ended, before the hash of the grant.
+#: The value is the time.
 ENDED: Final = "grant-ended/"
-#: A grant is ended so long after its time. It is accepted for `SKEW_MS` more, and its last key packet may have an epoch that was
-#: announced and begins within two seconds.
+#: A grant is ended so long after its time. It is accepted for `SKEW_MS` more, and its last key packet may
+#: have an epoch that was announced and begins within two seconds.
 DELAY_MS: Final = SKEW_MS + 2_000
-#: Its logins are ended so long after its time. By then they open nothing, and a busy holder has had time to fetch a login for its
-#: other grants, with which it connects again at once.
+#: Its logins are ended so long after its time. By then they open nothing, and a busy holder has had time to
+#: fetch a login for its other grants, with which it connects again at once.
 LOGIN_DELAY_MS: Final = 15_000
 #: Grants that are ended in one round. The keys that it rotates are newer than the other expired grants, too.
 ROUND_MAX: Final = 256
@@ -86,7 +87,10 @@ class GrantExpiry:
         self._keyless: set[str] = set()
 
     async def end_expired(self) -> None:
-        """End the grants that have expired, if this voter leads. Call it regularly. Raises as `PolicyStore.change`."""
+        """End the grants that have expired, if this voter leads.
+
+        Call it regularly. Raises as `PolicyStore.change`.
+        """
         async with self._ending:
             if not self._control.leads:
                 return
@@ -115,7 +119,9 @@ class GrantExpiry:
                     self._keyless.discard(name)
 
     async def _end_keys(self, losses: Sequence[_Loss]) -> None:
-        """Rotate keys, delete consumers, and have the holders fetch a login for the grants that they still have."""
+        """Rotate keys, delete consumers, and have the holders fetch a login for the grants that
+        they still have.
+        """
         if losses:
             async with self._store.choosing_rotations:
                 await self._rotate_keys(losses)
@@ -148,7 +154,10 @@ class GrantExpiry:
         ]
 
     def _ended_early(self, now_ms: int) -> list[str]:
-        """The grants that were ended by a clock that was ahead. They get keys again, so they have to be ended again."""
+        """The grants that were ended by a clock that was ahead.
+
+        They get keys again, so they have to be ended again.
+        """
         logged = self._log.state.values
         return [
             name
@@ -157,7 +166,10 @@ class GrantExpiry:
         ]
 
     async def _agreed_now_ms(self) -> int:
-        """The time, by the clocks of the other voters if ours is ahead. Members are not asked, because they could delay an end."""
+        """The time, by the clocks of the other voters if ours is ahead.
+
+        Members are not asked, because they could delay an end.
+        """
         ahead_ms = 0
         if len(self._known_voters.voters) > 1:
             await self._clock_check.compare()
@@ -207,7 +219,10 @@ class GrantExpiry:
         return loss.holder is not None and self._control.renewal.is_renewable(grant, loss.holder)
 
     def _began_after(self, since_ms: int, last_keys_ms: int) -> bool:
-        """Whether a key is newer than the last keys of a holder. One with a date in the future is not known to be."""
+        """Whether a key is newer than the last keys of a holder.
+
+        One with a date in the future is not known to be.
+        """
         return last_keys_ms <= since_ms <= self._clock.now_ms() + ANNOUNCED_MS_MAX
 
     async def _end_logins(self, losses: Sequence[_Loss]) -> None:

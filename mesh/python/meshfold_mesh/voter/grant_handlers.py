@@ -1,7 +1,7 @@
 """Answers the queries about grants and keys of members: hand out keys, list, show, issue and revoke grants.
 
-Each grant is an entry `grant/HASH` of the control log before it is announced. The handlers run after this voter has proved that
-it leads, so what it has applied is current.
+Each grant is an entry `grant/HASH` of the control log before it is announced.
+The handlers run after this voter has proved that it leads, so what it has applied is current.
 """
 
 from __future__ import annotations
@@ -114,7 +114,8 @@ class GrantHandlers:
         self._replica_grants = ReplicaGrants(me.clock, control)
         #: held while a grant is revoked, so that it is not issued again meanwhile
         self.revoking = asyncio.Lock()
-        #: tags of the members whose grants have changed, and that have neither heard of it nor fetched them since
+        #: tags of the members whose grants have changed,
+        #: and that have neither heard of it nor fetched them since
         self._unnotified: dict[bytes, None] = {}
         self._challenges = Challenges(me.context.cluster, me.keys.node_pub)
         # Every voter answers `challenge`, because a proof of possession is made for one voter.
@@ -149,7 +150,8 @@ class GrantHandlers:
         )
 
     async def keys(self, sender: Identity, request: FetchKeys) -> MemberKeys:
-        """Answer `keys`: register the member, check its grants, and send the keys and credentials that it is entitled to.
+        """Answer `keys`: register the member, check its grants,
+        and send the keys and credentials that it is entitled to.
 
         :raises ConfigError: if another member has its name
         :raises GrantDenied: if it holds no valid grant, and none is renewed; it gets no key then
@@ -214,7 +216,8 @@ class GrantHandlers:
         )
 
     async def keys_of(self, sender: Identity, request: KeysOf) -> KeyDelivery:
-        """Answer `keys_of`: the policy and the key packet of another member, which the sender passes on and cannot open.
+        """Answer `keys_of`: the policy and the key packet of another member,
+        which the sender passes on and cannot open.
 
         :raises GrantDenied: if one of the two holds no valid grant
         """
@@ -257,7 +260,8 @@ class GrantHandlers:
         for grant in self._book.grants_of(sender.tag):
             is_new = GRANTS + grant.hash.hex() not in self._log.state.values
             if is_new and (terms := self._renewal.terms_of(grant, sender)) is not None:
-                # Such as the first grant of a voter. Without its terms it would not be given again once it has ended.
+                # Such as the first grant of a voter.
+                # Without its terms it would not be given again once it has ended.
                 await self._log.put(RENEWABLE + grant.hash.hex(), terms.encode())
             await self._note(grant)
         return self._store.grants_with_keys(sender.tag)
@@ -272,14 +276,16 @@ class GrantHandlers:
 
     async def note_renewable(self, grants: Mapping[Grant, RenewalTerms]) -> None:
         """Write grants that are renewed before they expire. Raises as the log."""
-        # The book has all of them before anything is awaited, so that another query does not renew them again.
+        # The book has all of them before anything is awaited,
+        # so that another query does not renew them again.
         for grant in grants:
             self._book.add(grant, self._me.clock.now_ms())
         revision = self._rules.revision
         self._renewal.being_written.update(grants)
         try:
             for grant, terms in grants.items():
-                # The terms come first. Without them, the next leader would take the grant for one that nobody renews.
+                # The terms come first. Without them,
+                # the next leader would take the grant for one that nobody renews.
                 await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", terms.encode())
                 await self._note(grant)
         finally:
@@ -289,7 +295,10 @@ class GrantHandlers:
                 self._rules.late_grants += 1
 
     async def copy_to_replica(self, node: Identity) -> None:
-        """Give a replica the grants of its member that the rules do not give. Do nothing for another node. Raises as the log."""
+        """Give a replica the grants of its member that the rules do not give.
+
+        Do nothing for another node. Raises as the log.
+        """
         if not self._replica_grants.uncopied(node):
             return
         async with self.revoking:
@@ -332,13 +341,17 @@ class GrantHandlers:
         )
 
     async def notify(self, tag: bytes) -> None:
-        """Have a node whose grants have changed fetch them and a new login. If it does not answer, `notify_again` repeats that."""
+        """Have a node whose grants have changed fetch them and a new login.
+
+        If it does not answer, `notify_again` repeats that.
+        """
         directory = self._trust.directory
         holder = directory.lookup(tag)
         if holder is not None and self._me.is_ours(holder):
             await self._responder.answer_self(GRANTED, NOTHING)
         else:
-            # Also if it is not known here yet: it may have fetched its grants a moment ago, from another voter.
+            # Also if it is not known here yet: it may have fetched its grants a moment ago,
+            # from another voter.
             self._unnotified[tag] = None
             if holder is not None and directory.alive(tag):
                 with contextlib.suppress(MeshfoldError):
@@ -350,7 +363,9 @@ class GrantHandlers:
         await all_of(self.notify(tag) for tag in list(self._unnotified) if self._trust.directory.alive(tag))
 
     def _opens(self, pattern: str) -> Opens:
-        """Which past events a grant of this pattern opens: those since the current epoch of its key tree node began."""
+        """Which past events a grant of this pattern opens:
+        those since the current epoch of its key tree node began.
+        """
         since_ms, epochs = self._store.record.epochs.timeline(path_of(pattern))[-1]
         return Opens(pattern, since_ms, list(epochs))
 
@@ -370,7 +385,8 @@ class GrantHandlers:
         require_admin(self._book, sender, "change grants", patterns_of(grant))
         if _source(logged_terms(self._log, grant)) == "rules":
             raise ConfigError(
-                f"the rules give this grant to {self._name_of(grant.subject_pub)}, so the voters would issue it again",
+                f"the rules give this grant to {self._name_of(grant.subject_pub)},"
+                " so the voters would issue it again",
                 fix="change rules.toml and run `meshfold apply`, or retire the node",
                 item=request.id,
             )
@@ -380,7 +396,8 @@ class GrantHandlers:
             now_ms = self._me.clock.now_ms()
             valid = {other.hash for other in generations if now_ms <= other.not_after_ms + SKEW_MS}
             record = await self._store.revoke(copies_of(self._log, {grant.hash, *valid}), grant)
-        # The policy drops a revocation when the grant has expired. Without terms it is not renewed after that.
+        # The policy drops a revocation when the grant has expired.
+        # Without terms it is not renewed after that.
         for revoked in generations:
             await self._log.delete(f"{RENEWABLE}{revoked.hash.hex()}")
         return SignedChange(GrantRevocation(request.id, record.policy_epoch), record.encode())
@@ -391,7 +408,9 @@ class GrantHandlers:
         return grant.tag == sender.tag or administers(self._book, sender, patterns_of(grant))
 
     async def _visible(self, sender: Identity, prefix: str) -> dict[str, Grant]:
-        """The grants that the sender may see and whose hash begins so, by hash: its own, and those that it administers."""
+        """The grants that the sender may see and whose hash begins so, by hash:
+        its own, and those that it administers.
+        """
         is_admin = holds_action(self._book, sender, Action.KEY_ADMIN)
         return {
             key.removeprefix(GRANTS): grant

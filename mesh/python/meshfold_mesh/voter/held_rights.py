@@ -1,6 +1,7 @@
 """`HeldRights`: since when each node has had its rights to keys. Grants are replaced, so they cannot say it.
 
-A right has no break while some grant in the log covers it that is not revoked, and that is valid or will be renewed.
+A right has no break while some grant in the log covers it that is not revoked,
+and that is valid or will be renewed.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ class HeldRights:
         self._changing = asyncio.Lock()
         #: the grants that were noted, and may not be in the log yet
         self._coming: list[Grant] = []
-        #: for each node, the entry and the capabilities that last agreed. Comparing them again would take milliseconds
+        #: for each node, the entry and the capabilities that last agreed.
+        #: Comparing them again would take milliseconds
         self._settled: dict[bytes, object] = {}
 
     def of(self, node_pub: bytes) -> list[HeldRight]:
@@ -54,7 +56,10 @@ class HeldRights:
         return [] if saved is None else msgspec.msgpack.decode(saved.value, type=list[HeldRight])
 
     async def note(self, grant: Grant) -> None:
-        """Note the rights of a grant. Call it just before the grant is written to the log. Raises as the log."""
+        """Note the rights of a grant.
+
+        Call it just before the grant is written to the log. Raises as the log.
+        """
         async with self._changing:
             node_pub = grant.subject_pub
             now_ms = self._clock.now_ms()

@@ -1,4 +1,5 @@
-"""One voter's part in renewing the issuers: it confirms the voter list, and collects the confirmations of the others.
+"""One voter's part in renewing the issuers: it confirms the voter list,
+and collects the confirmations of the others.
 
 This needs no keys, no grant and no decision of the log, so it also works after every issuer has ended.
 """
@@ -55,6 +56,9 @@ class IssuerRenewal:
         )
 
     def _now_ms(self) -> int:
-        """The time, by the clocks of the other voters if ours is ahead. Members are not asked, because they could end the term."""
+        """The time, by the clocks of the other voters if ours is ahead.
+
+        Members are not asked, because they could end the term.
+        """
         ahead_ms = (self._clock_check.offset_ms or 0) if len(self._known.voters) > 1 else 0
         return self._me.clock.now_ms() - max(0, ahead_ms)

@@ -1,4 +1,5 @@
-"""Answers the queries about keys (list, rotate, shred, declare, decide), rotates keys that are due, and publishes the policy.
+"""Answers the queries about keys (list, rotate, shred, declare, decide), rotates keys that are due, and
+publishes the policy.
 
 Changes need KEY_ADMIN. `PolicyStore` makes them.
 """
@@ -97,7 +98,9 @@ class KeyHandlers:
         handlers.serve(NODE_DECIDE, self.decide)
 
     def start(self, scope: Scope) -> None:
-        """Publish the policy, rotate keys and remove ended revocations from now on, whenever this voter leads."""
+        """Publish the policy, rotate keys and remove ended revocations from now on,
+        whenever this voter leads.
+        """
         scope.every(
             "publishing the policy",
             HEARTBEAT_MS / 1000,
@@ -172,7 +175,9 @@ class KeyHandlers:
         return parse_address(text).tokens
 
     async def listing(self, sender: Identity, request: Nothing) -> EpochList:
-        """Answer `key_ls`: every node of the key tree with its epochs; of shreddable routes also the former ones."""
+        """Answer `key_ls`: every node of the key tree with its epochs;
+        of shreddable routes also the former ones.
+        """
         self._require_admin(sender, "list key epochs")
         record = self._store.record
         rows = [
@@ -212,7 +217,9 @@ class KeyHandlers:
         return NOTHING
 
     async def shred(self, sender: Identity, request: ShredKey) -> SignedChange[Shredding]:
-        """Answer `key_shred`: erase an epoch of a shreddable route here and at every grantee. The answer names who confirmed.
+        """Answer `key_shred`: erase an epoch of a shreddable route here and at every grantee.
+
+        The answer names who confirmed.
 
         :raises WiringError: if the route is not shreddable
         """
@@ -266,7 +273,8 @@ class KeyHandlers:
         if not refused:
             raise WiringError(
                 f"{incarnation.hex()} is not one of several copies of {name}",
-                fix="`meshfold status` names them. If a copy has restarted since, name the life that it had then",
+                fix="`meshfold status` names them. If a copy has restarted since,"
+                " name the life that it had then",
                 item="incarnation",
             )
         record = await self._store.decide_clone(identity.tag, refused)

@@ -1,4 +1,7 @@
-"""Decides when a key is rotated: by its age, and by the number of frames sealed under it. Time and counts are inputs."""
+"""Decides when a key is rotated: by its age, and by the number of frames sealed under it.
+
+Time and counts are inputs.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,11 @@ FRAMES_MAX: Final = 2**32
 ROUTES_MAX: Final = 16_384
 #: Incarnations of producers that are counted for one route. Beyond that the oldest is dropped.
 INCARNATIONS_MAX: Final = 64
-#: Routes that are rotated at once. Their owners state the counts, so they could claim any number of rotations.
+#: Routes that are rotated at once. Their owners state the counts,
+#: so they could claim any number of rotations.
 DUE_MAX: Final = 8
-#: The shortest time between two rotations that one producer causes. It cannot seal `FRAMES_MAX` frames faster.
+#: The shortest time between two rotations that one producer causes.
+#: It cannot seal `FRAMES_MAX` frames faster.
 CAUSED_MS: Final = 600_000
 Path = tuple[str, ...]
 
@@ -54,7 +59,8 @@ class RotationPlan:
     def due(self, now_ms: int, root_age_ms: int = 0) -> list[Path]:
         """The nodes of the key tree to rotate now, a few at a time. The root covers every route.
 
-        :param root_age_ms: how long the root has had its epoch; negative if that was dated by a clock that was ahead
+        :param root_age_ms: how long the root has had its epoch;
+            negative if that was dated by a clock that was ahead
         """
         if abs(root_age_ms) >= self._age_ms_max:
             return [()]

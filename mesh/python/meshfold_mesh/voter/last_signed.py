@@ -1,6 +1,7 @@
 """Remembers the rank of the last policy record that a voter signed. It must not sign two records of one rank.
 
-The file has the same 48 bytes twice, so that one copy may be damaged: policy epoch 4 | log index 8 | digest 32 | crc32c 4
+The file has the same 48 bytes twice, so that one copy may be damaged:
+policy epoch 4 | log index 8 | digest 32 | crc32c 4
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Admits and removes other sites, and tells the node that runs the links what to run. The voter that leads does it."""
+"""Admits and removes other sites, and tells the node that runs the links what to run.
+
+The voter that leads does it.
+"""
 
 from __future__ import annotations
 
@@ -116,7 +119,8 @@ class LinkHandlers:
     async def invite(self, sender: Identity, request: InviteSites) -> LinkToken:
         """Answer `link_invite`.
 
-        :raises ConfigError: if the rules have no such link or name no relay for it, or there are too many tokens
+        :raises ConfigError: if the rules have no such link or name no relay for it,
+            or there are too many tokens
         """
         require_admin(self._book, sender, "invite a site")
         table = self._table(request.link)
@@ -158,9 +162,12 @@ class LinkHandlers:
         return WithdrawnTokens(sum(token.until_ms >= self._clock.now_ms() for token in tokens.values()))
 
     async def join(self, sender: Identity, request: JoinSite) -> SiteRow:
-        """Answer `link_join`. The other site decides whether the token has ended: this one's clock may be wrong.
+        """Answer `link_join`.
 
-        :raises ConfigError: if the token is invalid or of this mesh, the rules have no link for its site, or that name is taken
+        The other site decides whether the token has ended: this one's clock may be wrong.
+
+        :raises ConfigError: if the token is invalid or of this mesh, the rules have no link for its site,
+            or that name is taken
         """
         require_admin(self._book, sender, "join another site")
         token = SiteToken.parse(request.token.strip())
@@ -201,7 +208,10 @@ class LinkHandlers:
             known = self._registry.site(name)
             if known is not None and known.card == application.card and not known.removed_at:
                 if known.key_id != request.key_id:
-                    what = f"{name} is linked with another key of this site; `meshfold link rm {name}` there ends that"
+                    what = (
+                        f"{name} is linked with another key of this site;"
+                        f" `meshfold link rm {name}` there ends that"
+                    )
                     raise ConfigError(what, fix="then invite it again", item=name)
                 self._check_name(table, known)
                 return _row(known)
@@ -271,7 +281,9 @@ class LinkHandlers:
         return _row(site)
 
     async def remove(self, sender: Identity, request: RemoveSite) -> SiteRow:
-        """Answer `link_remove`. On return, the routes that the site got have new keys, and its token has ended.
+        """Answer `link_remove`.
+
+        On return, the routes that the site got have new keys, and its token has ended.
 
         :raises ConfigError: if there is no such site
         """
@@ -313,7 +325,10 @@ class LinkHandlers:
         if lost := [site.name for site in sites if not self._is_in_rules(site)]:
             return f"the rules have no link for {_some(lost)}; put it back, or run `meshfold link rm`"
         if lost := [site.name for site in sites if not self._enrol_keys.has(site.key_id)]:
-            return f"the key of the link to {_some(lost)} was lost in a rebuild; run `meshfold link rm` at both sites, and link them again"
+            return (
+                f"the key of the link to {_some(lost)} was lost in a rebuild;"
+                " run `meshfold link rm` at both sites, and link them again"
+            )
         if sites and await self.runner() is None:
             return (
                 f"no node runs the links to {_some([site.name for site in sites])}; start `meshfold link run`"

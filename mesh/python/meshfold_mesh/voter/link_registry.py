@@ -22,7 +22,8 @@ __all__ = ("IssuedToken", "LinkRegistry", "Revoked")
 T = TypeVar("T")
 
 PREFIX: Final = "link/"
-#: By a hash of producer and route: key epochs, each with the time in ns after which no voucher below them may be used.
+#: By a hash of producer and route: key epochs, each with the time in ns after which no voucher below
+#: them may be used.
 Revoked = dict[str, list[tuple[tuple[int, ...], int]]]
 
 

@@ -1,8 +1,9 @@
 """Answers the queries about the control log: the keys of applications, for nodes that were granted them.
 
 Keys of applications are `app/OWNER/...`. Writing one needs OWN, and reading one PAYLOAD_OPEN, on the address
-`state.internal.OWNER.control.log.state`. Each node has both for its own name. KEY_ADMIN on that address allows to delete keys.
-Keys of the mesh itself (members, grants, elections) can be read with KEY_ADMIN on `>`, and change only by their own commands.
+`state.internal.OWNER.control.log.state`. Each node has both for its own name. KEY_ADMIN on that address
+allows to delete keys. Keys of the mesh itself (members, grants, elections) can be read with KEY_ADMIN on `>`,
+and change only by their own commands.
 """
 
 from __future__ import annotations
@@ -55,7 +56,8 @@ PAGE_BYTES_MAX: Final = 512 * 1024
 HELD_MAX: Final = 128
 HELD_EACH_MAX: Final = 16
 HOLD_S_MAX: Final = 1.0
-#: Snapshots that are read page by page, of all nodes and of one. A new one replaces the oldest, whose reader starts again.
+#: Snapshots that are read page by page, of all nodes and of one.
+#: A new one replaces the oldest, whose reader starts again.
 SNAPSHOTS_MAX: Final = 64
 SNAPSHOTS_EACH_MAX: Final = 4
 
@@ -149,7 +151,10 @@ class LogHandlers:
         return Committed(await self._log.submit(command))
 
     async def watch(self, sender: Identity, request: WatchLog) -> ChangePage:
-        """Answer `log_watch`: the changes after an index. Without any, wait for one for at most `HOLD_S_MAX`."""
+        """Answer `log_watch`: the changes after an index.
+
+        Without any, wait for one for at most `HOLD_S_MAX`.
+        """
         self._require(sender, request.prefix, Action.PAYLOAD_OPEN)
         changes, upto = self._page(request.prefix, request.after)
         if not changes and self._held.total() < HELD_MAX and self._held[sender.tag] < HELD_EACH_MAX:

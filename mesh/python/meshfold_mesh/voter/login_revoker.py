@@ -1,9 +1,10 @@
-"""Revokes logins at the broker, so that a node whose grant was revoked or has expired is disconnected before its login expires.
+"""Revokes logins at the broker, so that a node whose grant was revoked or has expired is disconnected before
+its login expires.
 
 The voter that leads does this, and keeps the revoked logins in the control log for the next one.
 It sends the servers a new account JWT that names login keys, each with a time: logins
-issued until then are refused. A node with grants left has `LEAD_S` to fetch a login for them first. All logins of a retired node
-are refused. A restarted server has lost the revocations, and gets them again.
+issued until then are refused. A node with grants left has `LEAD_S` to fetch a login for them first.
+All logins of a retired node are refused. A restarted server has lost the revocations, and gets them again.
 """
 
 from __future__ import annotations
@@ -120,7 +121,9 @@ class LoginRevoker:
         self._term = term
 
     async def end_logins(self, until_s: Mapping[Identity, int]) -> None:
-        """Refuse the logins that members got until a time, in seconds since 1970. Call it after `PolicyStore.lead`.
+        """Refuse the logins that members got until a time, in seconds since 1970.
+
+        Call it after `PolicyStore.lead`.
 
         It is in the log on return, and the servers are told soon. Raises as the log, and `OSError`.
         """
@@ -161,7 +164,10 @@ class LoginRevoker:
     async def _record(
         self, revoked: frozenset[bytes], until_s: Mapping[Identity, int], retired: Iterable[Identity]
     ) -> None:
-        """Write revoked logins to the authority's folder and to the log. Those of nodes with grants left are spared for now."""
+        """Write revoked logins to the authority's folder and to the log.
+
+        Those of nodes with grants left are spared for now.
+        """
         now_s = int(time.time())
         with_grants = frozenset(holder.login_pub for holder in until_s if self._book.grants_of(holder.tag))
         self._spared = with_grants | (self._spared or frozenset())
@@ -239,7 +245,10 @@ class LoginRevoker:
         raise TransportTimeout("no server takes the account", subject=subject, timeout_s=ASK_S)
 
     async def _finish(self) -> None:
-        """Finish the current step without its pauses, or make a last one. Cancelling a connect would leave its connection open."""
+        """Finish the current step without its pauses, or make a last one.
+
+        Cancelling a connect would leave its connection open.
+        """
         self._closing.set()
         with contextlib.suppress(MeshfoldError, OSError):
             async with asyncio.timeout(CLOSE_S):
@@ -250,5 +259,7 @@ class LoginRevoker:
 
 
 def _ends_s(retired: Identity, now_s: int) -> int:
-    """When the identity of a retired node and its last login with an end have expired, in seconds since 1970."""
+    """When the identity of a retired node and its last login with an end have expired,
+    in seconds since 1970.
+    """
     return max(retired.not_after_ms // 1000, now_s + LOGIN_S_MAX) + 1

@@ -61,7 +61,9 @@ class MemberHandlers:
         return RecordedMembers(sorted(rows, key=lambda row: (row.name, row.id)))
 
     async def approve(self, sender: Identity, request: WhichMember) -> RecordedMember:
-        """Answer `member_approve`: let a dormant member come back. For any other, its absence counts from now on.
+        """Answer `member_approve`: let a dormant member come back.
+
+        For any other, its absence counts from now on.
 
         :raises ConfigError: if no member matches, several do, or it is retired
         """
@@ -88,7 +90,8 @@ class MemberHandlers:
                 item=identity.name,
             )
         store = self._control.policy_store
-        # A client repeats a query that takes long. The second one waits for the first, and then has nothing to do.
+        # A client repeats a query that takes long.
+        # The second one waits for the first, and then has nothing to do.
         async with self._revoking:
             if not self._control.members.is_retired(identity.node_pub):
                 family = [identity, *self._control.members.replicas_of(identity)]

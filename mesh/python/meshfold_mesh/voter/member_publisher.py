@@ -1,6 +1,9 @@
-"""Publishes the signed member list and its changes. A voter knows who is alive, because it receives all heartbeats.
+"""Publishes the signed member list and its changes.
 
-A subscriber leaves a query open, which is answered at the next change. Without queries, the list costs nothing.
+A voter knows who is alive, because it receives all heartbeats.
+
+A subscriber leaves a query open, which is answered at the next change.
+Without queries, the list costs nothing.
 """
 
 from __future__ import annotations

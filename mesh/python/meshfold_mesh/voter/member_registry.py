@@ -18,9 +18,11 @@ from meshfold_security import Identity
 __all__ = ("LIVES", "PREFIX", "RESTORED", "RETIRED", "SEEN", "MemberRegistry")
 
 PREFIX: Final = "member/"
-#: Prefix of the log keys that mark retired nodes which the policy no longer names, before the public key in hex.
+#: Prefix of the log keys that mark retired nodes which the policy no longer names,
+#: before the public key in hex.
 RETIRED: Final = "retired/"
-#: Prefixes of the log keys with the last incarnations of a member, and with the time of its last restore, before its tag.
+#: Prefixes of the log keys with the last incarnations of a member, and with the time of its last restore,
+#: before its tag.
 LIVES: Final = "lives/"
 RESTORED: Final = "restored/"
 #: The same for the time when it was last here.
@@ -64,12 +66,17 @@ class MemberRegistry:
         return None
 
     def member_behind(self, node: Identity) -> Identity:
-        """The member of a replica. For any other node, and for a replica whose member is retired, the node itself."""
+        """The member of a replica.
+
+        For any other node, and for a replica whose member is retired, the node itself.
+        """
         name = member_of(node.name)
         return node if name == node.name else self.by_name(name) or node
 
     def replicas_of(self, member: Identity) -> list[Identity]:
-        """The replicas of the member with this name that are not retired, as far as this voter has applied the log."""
+        """The replicas of the member with this name that are not retired,
+        as far as this voter has applied the log.
+        """
         text = f"{member.name}~".encode()
         records = (saved.value for saved in self._log.state.snapshot(PREFIX).values() if text in saved.value)
         return [
@@ -91,7 +98,9 @@ class MemberRegistry:
         return identity.name == name and not self.is_retired(identity.node_pub)
 
     async def note(self, identity: Identity) -> None:
-        """Write the identity of a member, if it is new and its key is not revoked. Call it after `PolicyStore.lead`.
+        """Write the identity of a member, if it is new and its key is not revoked.
+
+        Call it after `PolicyStore.lead`.
 
         :raises ConfigError: if another member has its name
         :raises NotLeader, NoQuorum: if it could not be logged
@@ -118,6 +127,7 @@ class MemberRegistry:
         if holder is not None and holder.node_pub != node_pub:
             raise ConfigError(
                 f"the name {name} belongs to the member {holder.tag.hex()}",
-                fix=f"choose another name, or end that membership first: meshfold node retire {holder.tag.hex()}",
+                fix="choose another name, or end that membership first:"
+                f" meshfold node retire {holder.tag.hex()}",
                 item=name,
             )

@@ -1,4 +1,7 @@
-"""Which policy records may follow each other, and which parts of the key tree a change concerns. Pure functions."""
+"""Which policy records may follow each other, and which parts of the key tree a change concerns.
+
+Pure functions.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,9 @@ Path = tuple[str, ...]
 
 
 def follows(old: PolicyRecord, new: PolicyRecord, ended: frozenset[bytes] = frozenset()) -> bool:
-    """Whether a record may replace another one: it keeps every revocation that has not ended, and lowers no epoch."""
+    """Whether a record may replace another one: it keeps every revocation that has not ended,
+    and lowers no epoch.
+    """
     if new.rank <= old.rank or not old.revoked <= new.revoked | ended or new.suite != old.suite:
         return False
     paths = {raised.path for raised in old.epochs.raises}
@@ -48,8 +53,8 @@ def ended_revocations(
 ) -> frozenset[bytes]:
     """The revocations of links and keys that have expired by now.
 
-    A link expires at its own time. A key expires with its identity and every grant that names it. The key of an issuer
-    stays revoked: it may have a newer delegation than any grant shows.
+    A link expires at its own time. A key expires with its identity and every grant that names it.
+    The key of an issuer stays revoked: it may have a newer delegation than any grant shows.
     """
     revoked = record.revoked
     before_ms = now_ms - ENDED_MS
@@ -84,7 +89,9 @@ def topmost(paths: Iterable[Path]) -> list[Path]:
 
 
 def loses_rights(ended: Grant, remaining: Sequence[Grant]) -> bool:
-    """Whether a grant allowed an action that none of the holder's remaining grants allows on its whole pattern."""
+    """Whether a grant allowed an action that none of the holder's remaining grants allows on its
+    whole pattern.
+    """
     return any(
         capability.actions & ~_allowed(remaining, capability.pattern) for capability in ended.capabilities
     )
@@ -115,7 +122,10 @@ def _allowed(grants: Iterable[Grant | GrantedRights], pattern: str) -> Action:
 
 
 def shreddable_below(epochs: Epochs, paths: Iterable[Path]) -> list[Path]:
-    """The shreddable routes below these nodes. Their keys are not derived from the tree, so they change separately."""
+    """The shreddable routes below these nodes.
+
+    Their keys are not derived from the tree, so they change separately.
+    """
     above = list(paths)
     outside = {raised.path for raised in epochs.raises if raised.shreddable}
     return sorted(

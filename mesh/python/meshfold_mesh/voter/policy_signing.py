@@ -1,11 +1,11 @@
 """How several voters sign one policy record, and hold the same keys.
 
-The voter that leads sends the record and its new keys to the others. Each of them checks that the record follows its own log,
-fetches keys that it misses, and signs. Only voters ask and are answered.
+The voter that leads sends the record and its new keys to the others. Each of them checks that the record
+follows its own log, fetches keys that it misses, and signs. Only voters ask and are answered.
 
-Invariants: a voter signs only for the leader as it knows it, only a record that follows its own log, only if it holds the keys
-that the record names, and at most one record of a rank, over restarts too. A record without the signatures of a majority is
-never used.
+Invariants: a voter signs only for the leader as it knows it, only a record that follows its own log, only if
+it holds the keys that the record names, and at most one record of a rank, over restarts too. A record without
+the signatures of a majority is never used.
 """
 
 from __future__ import annotations
@@ -43,7 +43,8 @@ from meshfold_security import Identity, KeyTree, PolicyRecord, voters_hash
 
 __all__ = ("PolicySigning",)
 
-#: How far ahead a rank may be that another voter claims to have signed. A larger one would use up the epochs of the mesh.
+#: How far ahead a rank may be that another voter claims to have signed.
+#: A larger one would use up the epochs of the mesh.
 AHEAD_MAX: Final = 64
 
 
@@ -90,7 +91,9 @@ class PolicySigning:
     # -- asking --
 
     async def collect(self, record: PolicyRecord) -> tuple[PolicyRecord | None, Rank]:
-        """Return the record with the signatures of a majority. If voters have signed this rank already: None, and their rank.
+        """Return the record with the signatures of a majority.
+
+        If voters have signed this rank already: None, and their rank.
 
         :raises NoQuorum: if no majority signs it
         """
@@ -135,7 +138,9 @@ class PolicySigning:
     async def _ask_signature(
         self, voter: Identity, record: PolicyRecord, request: SignPolicy
     ) -> _Signature | Rank | str:
-        """The signature of a voter; or the rank that it has signed already; or the reason why there is neither."""
+        """The signature of a voter; or the rank that it has signed already;
+        or the reason why there is neither.
+        """
         try:
             answer = await self._requester.ask(voter, POLICY_SIGN, request)
             if answer.signed is not None:
@@ -163,7 +168,8 @@ class PolicySigning:
         missing = self._shared.missing(wanted)
         if missing:
             raise NoQuorum(
-                f"{self._me.identity.name} misses {len(missing)} keys that the voters which answer do not have",
+                f"{self._me.identity.name} misses {len(missing)} keys that the voters which answer"
+                " do not have",
                 fix="start the voters that are away: a majority of all has every key",
                 group=GROUP,
             )
@@ -237,7 +243,9 @@ class PolicySigning:
             raise FrameRejected("policy", "a record that unsays something")
 
     async def _fetch_new(self, leader: Identity, known: PolicyRecord, keys: Mapping[str, bytes]) -> None:
-        """Fetch the keys that the leader generated, and those that our log lists and this voter missed while it was away."""
+        """Fetch the keys that the leader generated,
+        and those that our log lists and this voter missed while it was away.
+        """
         noted = self._shared.applied(known.epochs)
         for name, value in keys.items():
             if noted.get(name, value) != value:
@@ -263,7 +271,10 @@ class PolicySigning:
                 raise FrameRejected("commit", f"another key of {'.'.join(raised.path) or '>'}")
 
     async def _sign(self, record: PolicyRecord) -> _Signature | None:
-        """Sign a record, unless this voter has signed another one of its rank, or a higher rank. The rank is on disk first."""
+        """Sign a record, unless this voter has signed another one of its rank, or a higher rank.
+
+        The rank is on disk first.
+        """
         # A cancelled caller must not let the next write begin before this one has ended.
         return await uninterrupted(self._sign_next(record))
 

@@ -1,7 +1,7 @@
 """The policy of the mesh, as one signed record in the control log, and the keys that follow from it.
 
-A change has this order: the record is signed and logged; nodes that are entitled to new keys get a key packet; then the record
-is published. One node publishes both, so the packets arrive first.
+A change has this order: the record is signed and logged; nodes that are entitled to new keys get a key
+packet; then the record is published. One node publishes both, so the packets arrive first.
 """
 
 from __future__ import annotations
@@ -62,11 +62,13 @@ POLICY_KEY: Final = "policy"
 #: The log keys of the voter list in force, and of the next one while a change is under way.
 VOTERS_KEY: Final = "voters/list"
 NEXT_KEY: Final = "voters/next"
-#: The log key with the time at which the root's first epoch began, in ms since 1970. The record dates only later ones.
+#: The log key with the time at which the root's first epoch began, in ms since 1970.
+#: The record dates only later ones.
 FIRST_EPOCH_KEY: Final = "first-epoch"
 #: Prefix of the log keys of former raises. They tell when each key was used.
 PAST_PREFIX: Final = "epochs/"
-#: Former raises below the root that are kept. Earlier epochs of shreddable routes cannot be read any more. Those of the root are all kept.
+#: Former raises below the root that are kept. Earlier epochs of shreddable routes cannot be read any more.
+#: Those of the root are all kept.
 PAST_MAX: Final = 16_384
 #: Shreddable routes of one owner, and of all. Each has an entry in every policy record.
 DECLARED_EACH_MAX: Final = 64
@@ -106,7 +108,8 @@ class PolicyStore:
         self._signing = signing
         self._changing = asyncio.Lock()
         self._leading = asyncio.Lock()
-        #: held from the decision that keys are too old until they are rotated, so that two causes make one rotation
+        #: held from the decision that keys are too old until they are rotated,
+        #: so that two causes make one rotation
         self.choosing_rotations = asyncio.Lock()
         #: the term in which this voter verified that it has every key
         self._verified_term = 0
@@ -120,9 +123,11 @@ class PolicyStore:
         self.packets = 0
 
     async def restore_lost_record(self) -> None:
-        """At the start of the only voter: put the policy that it has saved as a node into the log, if the log has an older one.
+        """At the start of the only voter: put the policy that it has saved as a node into the log,
+        if the log has an older one.
 
-        That is so after the damaged end of the log was discarded. Other nodes have the newer record, too, and refuse older ones.
+        That is so after the damaged end of the log was discarded.
+        Other nodes have the newer record, too, and refuse older ones.
 
         :raises ConfigError: if the saved policy is not signed by this voter
         """
@@ -134,7 +139,8 @@ class PolicyStore:
             own.verify(self._me.context.cluster, self._trust.voters_by_tag)
         except FrameRejected as error:
             raise ConfigError(
-                f"this voter has saved a newer policy than its control log has, and cannot verify it: {error}",
+                "this voter has saved a newer policy than its control log has,"
+                f" and cannot verify it: {error}",
                 fix="meshfold voter rebuild --dir DIR --key-file FILE",
                 item="policy",
             ) from None
@@ -143,12 +149,15 @@ class PolicyStore:
         await self._log.put(POLICY_KEY, own.encode())
 
     async def lead(self) -> None:
-        """Return when this voter may decide: it leads, has the newest record, and holds every key that the log lists.
+        """Return when this voter may decide: it leads, has the newest record,
+        and holds every key that the log lists.
 
         :raises NotLeader: if another voter leads
-        :raises NoQuorum: if no majority answers or has renewed the issuers, or none of the voters that answer has a missing key
+        :raises NoQuorum: if no majority answers or has renewed the issuers,
+            or none of the voters that answer has a missing key
         """
-        # The read proves the leadership. It is outside the lock, so that concurrent callers share a round of heartbeats.
+        # The read proves the leadership. It is outside the lock,
+        # so that concurrent callers share a round of heartbeats.
         await self._log.get(POLICY_KEY)
         async with self._leading:
             self._take(self._log.state.values.get(POLICY_KEY))
@@ -190,11 +199,15 @@ class PolicyStore:
             raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
 
     def _require_term(self) -> None:
-        """Return if the grants of the issuers count. After a long time without voters they do not, for a moment."""
+        """Return if the grants of the issuers count.
+
+        After a long time without voters they do not, for a moment.
+        """
         known = self._trust.known_voters
         if not known.in_term(self._me.clock.now_ms()):
             raise NoQuorum(
-                f"by the clock of {self._me.name}, the issuers ended at {utc(known.term_ends_ms)} and are not renewed yet",
+                f"by the clock of {self._me.name}, the issuers ended at {utc(known.term_ends_ms)} and are"
+                " not renewed yet",
                 fix="start the voters that are away, and check their clocks",
                 group=GROUP,
             )
@@ -219,7 +232,9 @@ class PolicyStore:
                 self.tree.store.shred(raised.path, raised.epoch)
 
     async def _remember(self) -> None:
-        """Copy the raises of the record to the log, because the record drops those that no live frame needs."""
+        """Copy the raises of the record to the log,
+        because the record drops those that no live frame needs.
+        """
         saved = await self._log.snapshot(PAST_PREFIX)
         for raised in self.record.epochs.raises:
             key = f"{PAST_PREFIX}{raised.activate_ms:016d}/{'.'.join(raised.path) or '>'}/{raised.epoch}"
@@ -282,7 +297,10 @@ class PolicyStore:
         raise NoQuorum("the policy was changed by others all the time", group=GROUP)
 
     def grants_with_keys(self, tag: bytes) -> list[Grant]:
-        """The valid grants of a node that the log has. Only these get keys, because the end of others would not be noticed."""
+        """The valid grants of a node that the log has.
+
+        Only these get keys, because the end of others would not be noticed.
+        """
         logged = self._log.state.values
         return [grant for grant in self._trust.book.grants_of(tag) if GRANTS + grant.hash.hex() in logged]
 
@@ -312,7 +330,8 @@ class PolicyStore:
             outside = [path for path, raised in made.items() if raised.shreddable]
             if len(outside) == len(made):
                 raise
-            # The record has no room for further nodes. A new epoch of the root covers them, and replaces all others.
+            # The record has no room for further nodes.
+            # A new epoch of the root covers them, and replaces all others.
             return self._raised(epochs, [(), *outside], policy_epoch, activate_ms)
 
     def _next(self, epochs: Epochs, path: Path, policy_epoch: int, activate_ms: int) -> Raise:
@@ -335,12 +354,14 @@ class PolicyStore:
     def _stamped_ms(self) -> int:
         """Now by our stamps, which may be ahead of the wall clock.
 
-        The stamp of a frame decides its key, and the announcement of a change must be sealed under the keys from before it.
+        The stamp of a frame decides its key, and the announcement of a change must be sealed under the keys
+        from before it.
         """
         return self._me.clock.stamp() >> 16
 
     async def rotate(self, *paths: Path, lead_ms: int = LEAD_MS, members: bool = False) -> PolicyRecord:
-        """Begin new epochs for nodes of the key tree, with one change of the record, and distribute their keys.
+        """Begin new epochs for nodes of the key tree, with one change of the record,
+        and distribute their keys.
 
         :param members: whether the members' key is replaced, too
         """
@@ -368,7 +389,10 @@ class PolicyStore:
         return now_ms - int(self._log.state.values[FIRST_EPOCH_KEY].value)
 
     async def _draw_members(self) -> int:
-        """Generate the next members' key, and return when it begins. The voters that sign the next record fetch it."""
+        """Generate the next members' key, and return when it begins.
+
+        The voters that sign the next record fetch it.
+        """
         # Not during a change, which would list the key in the log before a majority has it.
         async with self._changing:
             store = self.tree.store
@@ -377,7 +401,10 @@ class PolicyStore:
         return at_ms
 
     async def rotate_all(self, revoked: frozenset[bytes] = frozenset()) -> None:
-        """Replace every key, because a node that knows them all is no longer a voter. Also revoke these public keys."""
+        """Replace every key, because a node that knows them all is no longer a voter.
+
+        Also revoke these public keys.
+        """
         await self.lead()
         at_ms = await self._draw_members()
         async with self._changing:
@@ -394,7 +421,9 @@ class PolicyStore:
         await self._announce([()], members=True)
 
     async def revoke(self, items: Iterable[bytes], grant: Grant | None) -> PolicyRecord:
-        """Revoke grants or keys. The policy epoch rises, and the routes that the grant opened get new keys at once.
+        """Revoke grants or keys.
+
+        The policy epoch rises, and the routes that the grant opened get new keys at once.
 
         :param grant: None replaces every key
         """
@@ -448,7 +477,10 @@ class PolicyStore:
         return True
 
     async def declare_shreddable(self, address: Address) -> PolicyRecord:
-        """Take a route out of the key tree. Its keys are generated from now on, not derived, so they can be erased alone."""
+        """Take a route out of the key tree.
+
+        Its keys are generated from now on, not derived, so they can be erased alone.
+        """
         if self.record.epochs.outside(address.tokens):
             return self.record
         self._check_declared(address)
@@ -497,7 +529,9 @@ class PolicyStore:
                 )
 
     async def shred(self, address: Address, epoch: int) -> PolicyRecord:
-        """Make an epoch of a shreddable route unreadable. The current epoch is replaced first, then the keys are erased.
+        """Make an epoch of a shreddable route unreadable.
+
+        The current epoch is replaced first, then the keys are erased.
 
         :raises WiringError: if the route is not shreddable, or has no such epoch
         """
@@ -563,7 +597,10 @@ class PolicyStore:
             _log.warning("%s gets no key packet: %s", grantee.name, error)
 
     def _concerned(self, tag: bytes, grants: list[Grant], paths: list[Path]) -> bool:
-        """Whether the holder of these grants needs a packet. A node with the key of an ancestor derives the new keys itself."""
+        """Whether the holder of these grants needs a packet.
+
+        A node with the key of an ancestor derives the new keys itself.
+        """
         held = [
             path
             for grant in grants

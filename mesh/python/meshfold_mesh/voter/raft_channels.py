@@ -1,7 +1,7 @@
 """Seals Raft messages on the secure channels between voters, which needs no signature and no key exchange.
 
-A voter uses a channel after its peer has answered the query `raft_channel`. Until then, and with a version that does not know this
-query, messages go in boxes.
+A voter uses a channel after its peer has answered the query `raft_channel`.
+Until then, and with a version that does not know this query, messages go in boxes.
 """
 
 from __future__ import annotations

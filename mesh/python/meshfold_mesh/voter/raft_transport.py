@@ -1,11 +1,11 @@
 """Carries the Raft messages of the voters over the broker, in frames of kind CONSENSUS.
 
-Each message is sealed to one voter and bound to its subject. So the voters share no key that would have to exist before the
-log does, or be replaced when a voter leaves.
+Each message is sealed to one voter and bound to its subject.
+So the voters share no key that would have to exist before the log does, or be replaced when a voter leaves.
 
-Invariants: only frames of voters are opened; messages may be lost, repeated and late, so the queue is bounded and drops the
-oldest; every lost or refused message is counted with its reason. The age of a box is not checked, because Raft's terms and
-indexes show it; each frame is accepted once.
+Invariants: only frames of voters are opened; messages may be lost, repeated and late, so the queue is bounded
+and drops the oldest; every lost or refused message is counted with its reason. The age of a box is not
+checked, because Raft's terms and indexes show it; each frame is accepted once.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ __all__ = ("RaftTransport", "raft_id")
 
 #: Messages that wait to be sealed and sent.
 WAITING_MAX: Final = 256
-#: After this time without a message of the leader, the server is asked whether it is still connected. Heartbeats come every 50 ms.
+#: After this time without a message of the leader, the server is asked whether it is still connected.
+#: Heartbeats come every 50 ms.
 PROBE_S: Final = 0.075
 #: The answer to a message on an unknown channel, usually after a restart.
 NO_CHANNEL: Final = b"\0no channel"
@@ -118,7 +119,9 @@ class RaftTransport:
         self._scope.defer(subscription.close)
 
     async def _watch_leader(self, log: RaftLog) -> None:
-        """Replace a leader whose connection to the server has ended, without waiting for the election timeout."""
+        """Replace a leader whose connection to the server has ended,
+        without waiting for the election timeout.
+        """
         loop = self._scope.loop
         while True:
             await log.wait_for_company()
@@ -131,7 +134,10 @@ class RaftTransport:
                 await log.replace_leader()
 
     async def _is_gone(self, voter: Identity) -> bool:
-        """Whether the server says that nobody subscribes to a voter's messages. A voter ignores the empty request."""
+        """Whether the server says that nobody subscribes to a voter's messages.
+
+        A voter ignores the empty request.
+        """
         try:
             await self._connection.transport.request(
                 self._connection.subjects.raft(self._group, voter.tag), b"", timeout_s=PROBE_S

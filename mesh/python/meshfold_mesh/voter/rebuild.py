@@ -1,9 +1,11 @@
 """Rebuilds the control log from one stopped voter, after a majority of the voters was lost for good.
 
-The lost voters may have decided things that this one never saw, and nodes may know of them. So every counter that nodes compare
-skips ahead: log indexes, which are the fencing tokens, the policy's rank, key epochs, and the number of the voter list.
+The lost voters may have decided things that this one never saw, and nodes may know of them. So every counter
+that nodes compare skips ahead: log indexes, which are the fencing tokens, the policy's rank, key epochs, and
+the number of the voter list.
 
-The log is replaced in one step, and then the voter list. After a crash between the two, the voter finds the list in its log.
+The log is replaced in one step, and then the voter list.
+After a crash between the two, the voter finds the list in its log.
 """
 
 from __future__ import annotations
@@ -52,7 +54,10 @@ POLICIES_SKIPPED: Final = 1 << 16
 EPOCHS_SKIPPED: Final = 256
 
 MAY_BE_LOST: Final = (
-    "revocations, unless --policy has them: compare `meshfold grant ls` and `meshfold node ls` with what you know, and revoke again",
+    (
+        "revocations, unless --policy has them: compare `meshfold grant ls` and `meshfold node ls` with what"
+        " you know, and revoke again"
+    ),
     "grants and members: nodes that run show theirs again; others may have to join again",
     "later revisions of the rules: compare with `meshfold plan`, and apply them again",
     "values that applications wrote to the control log",
@@ -76,10 +81,11 @@ def rebuild(
 ) -> Rebuilt:
     """Make the stopped voter `name` the only voter of its mesh. It is on disk on return. Blocks.
 
-    :param newer_policy: the file `policy` of a node that has seen more than this voter. Its revocations are kept, and the counters
-        skip ahead of it. It is needed if the same copy was rebuilt before.
+    :param newer_policy: the file `policy` of a node that has seen more than this voter. Its revocations are
+        kept, and the counters skip ahead of it. It is needed if the same copy was rebuilt before.
     :param dry_run: change nothing
-    :raises ConfigError: if the node runs or is no voter, the lock is the wrong one, or the policy is not one of this mesh
+    :raises ConfigError: if the node runs or is no voter, the lock is the wrong one,
+        or the policy is not one of this mesh
     :raises StoreDamaged: if its log is damaged
     :raises OSError: if the disk cannot be written; call this again
     """
@@ -106,7 +112,8 @@ def rebuild(
         tree = KeyTree(context.cluster, KeyStore.load(folder / "keys"))
         record = _policy(seen, own, tree, {voter.node_pub for voter in lost}, now_ms)
         _rewrite(state, record, voters, tree.store.draw_enrol())
-        # The original of a backup may have started again. With an incarnation in between, this copy is not taken for its clone.
+        # The original of a backup may have started again.
+        # With an incarnation in between, this copy is not taken for its clone.
         files.begin(own.keys, context.cluster, os.urandom(8), now_ms << 16)
         write_group(folder / "raft", raft_id(identity.tag), state, term + 1)
         known.take(VoterState(voters.encode()))
@@ -168,10 +175,14 @@ def _policy(
 
 
 def _new_keys(tree: KeyTree, epochs: Epochs, policy_epoch: int, now_ms: int) -> Epochs:
-    """Replace every key. No older one is needed afterwards, so it does not matter which of them this voter has."""
+    """Replace every key.
+
+    No older one is needed afterwards, so it does not matter which of them this voter has.
+    """
     store = tree.store
     root = epochs.timeline(())[-1][1][0] + EPOCHS_SKIPPED
-    # The policy does not name the epoch of the members' key. It skips as far as the root, and so past every earlier rebuild.
+    # The policy does not name the epoch of the members' key.
+    # It skips as far as the root, and so past every earlier rebuild.
     skipped = root - max(
         (epoch for epoch in range(root - EPOCHS_SKIPPED + 1) if store.has_root(epoch)), default=0
     )
@@ -188,13 +199,17 @@ def _new_keys(tree: KeyTree, epochs: Epochs, policy_epoch: int, now_ms: int) -> 
 
 
 def _rewrite(state: KeyValues, record: PolicyRecord, voters: VoterList, enrol_key_id: int) -> None:
-    """Change the state. The voter finishes the rebuild like any change of voters, and lists its keys again."""
+    """Change the state.
+
+    The voter finishes the rebuild like any change of voters, and lists its keys again.
+    """
     values = {key: saved.value[:8] for key, saved in state.snapshot(INVITES).items()}
     values |= {POLICY_KEY: record.encode(), VOTERS_KEY: voters.encode(), NEXT_KEY: voters.encode()}
     values[CURRENT_KEY] = b"%d" % enrol_key_id
     commands = [Command(Op.PUT, key, value) for key, value in values.items()]
     commands += [Command(Op.DELETE, key) for key in state.snapshot(KEYS)]
-    # Each earlier rebuild may have skipped ahead of the clock. The policy tells how many there were, even if this log is older.
+    # Each earlier rebuild may have skipped ahead of the clock.
+    # The policy tells how many there were, even if this log is older.
     by_clock = (voters.issued_ms << 6) + record.policy_epoch // POLICIES_SKIPPED * INDEXES_SKIPPED
     for index, command in enumerate(commands, max(state.applied + INDEXES_SKIPPED, by_clock)):
         state.apply(index, command)

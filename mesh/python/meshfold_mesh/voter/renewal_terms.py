@@ -1,7 +1,9 @@
-"""`RenewalTerms`: why a grant is renewed, and until when. The control log has them beside each grant that is renewed.
+"""`RenewalTerms`: why a grant is renewed, and until when.
 
-The grants of one holder with the same capabilities and the same terms are *generations* of one right. The voters renew the newest,
-and revoke all of them together.
+The control log has them beside each grant that is renewed.
+
+The grants of one holder with the same capabilities and the same terms are *generations* of one right.
+The voters renew the newest, and revoke all of them together.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""`ReplicaGrants`: gives replicas those grants of their member that do not come from the rules, such as that of its invitation.
+"""`ReplicaGrants`: gives replicas those grants of their member that do not come from the rules,
+such as that of its invitation.
 
-The rules need none of this: they know a replica by the name of its member. A grant that another node has passed on is not copied,
-because the copy would outlive the grant that it came from.
+The rules need none of this: they know a replica by the name of its member. A grant that another node has
+passed on is not copied, because the copy would outlive the grant that it came from.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ class ReplicaGrants:
         )
 
     def uncopied(self, replica: Identity) -> dict[Grant, RenewalTerms | None]:
-        """Return the valid grants of its member that a replica lacks, with their terms. Any other node lacks none."""
+        """Return the valid grants of its member that a replica lacks, with their terms.
+
+        Any other node lacks none.
+        """
         control = self._control
         member = control.members.member_behind(replica)
         if member.tag == replica.tag or control.members.is_retired(replica.node_pub):
@@ -64,7 +68,10 @@ class ReplicaGrants:
         )
 
     def in_family(self, grant: Grant) -> list[Grant]:
-        """Return the same grant as the other nodes in the family of its holder have it. They are revoked together."""
+        """Return the same grant as the other nodes in the family of its holder have it.
+
+        They are revoked together.
+        """
         members = self._control.members
         holder = members.by_tag(grant.tag)
         if holder is None:

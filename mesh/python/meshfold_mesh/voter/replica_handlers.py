@@ -1,4 +1,7 @@
-"""Admits the replicas of a member, at the voter that leads. The member's signature takes the place of a join token."""
+"""Admits the replicas of a member, at the voter that leads.
+
+The member's signature takes the place of a join token.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Notices members that were restored from an older image, for the audit log and `meshfold status`.
 
-The leader keeps the last incarnations of each member in the control log. An incarnation that follows any of them but the newest is
-a restore. Whether its frames are accepted is decided at each node, by its `StartBook`.
+The leader keeps the last incarnations of each member in the control log. An incarnation that follows any of
+them but the newest is a restore. Whether its frames are accepted is decided at each node, by its `StartBook`.
 """
 
 from __future__ import annotations
@@ -42,11 +42,15 @@ class Restores:
         self._control = control
         #: for each member, the incarnation that the log is known to have
         self._recorded: dict[bytes, bytes] = {}
-        #: for each member, an incarnation that may be a restore, and when it was first heard by the monotonic clock
+        #: for each member, an incarnation that may be a restore,
+        #: and when it was first heard by the monotonic clock
         self._suspects: dict[bytes, tuple[bytes, int]] = {}
 
     async def record(self) -> None:
-        """At the leader: write the incarnations that have appeared. Call it regularly. Raises as `PolicyStore.lead`."""
+        """At the leader: write the incarnations that have appeared.
+
+        Call it regularly. Raises as `PolicyStore.lead`.
+        """
         if not self._control.leads:
             return
         fenced = self._starts.fenced

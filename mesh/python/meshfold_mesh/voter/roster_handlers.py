@@ -1,6 +1,7 @@
 """Answers the query `work_roster`: which nodes are candidates for a consumer, and what each reported last.
 
-The roster is in the memory of the leader of the voters. Candidates report several times a second, so a new leader soon has it.
+The roster is in the memory of the leader of the voters.
+Candidates report several times a second, so a new leader soon has it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """`RuleGrants`: keeps the grants of all members equal to the rules.
 
-It compares the control log with the rules, and remembers nothing. So a new leader finishes what the last one began. A member gets its
-new grants first, and a running one has a moment to show them to others. Then the old ones are revoked, and the keys that only those gave
-are rotated. So the rights that it keeps are not interrupted.
+It compares the control log with the rules, and remembers nothing. So a new leader finishes what the last
+one began. A member gets its new grants first, and a running one has a moment to show them to others. Then
+the old ones are revoked, and the keys that only those gave are rotated. So the rights that it keeps are
+not interrupted.
 """
 
 from __future__ import annotations
@@ -56,7 +57,10 @@ def rotated_paths(differences: Iterable[GrantDifference]) -> list[Path]:
 
 
 class RuleGrants:
-    """Issues and revokes the grants that follow from the rules, at the voter that leads. Its methods raise as the log."""
+    """Issues and revokes the grants that follow from the rules, at the voter that leads.
+
+    Its methods raise as the log.
+    """
 
     def __init__(
         self, clock: HybridClock, directory: Directory, control: Control, grants: GrantHandlers

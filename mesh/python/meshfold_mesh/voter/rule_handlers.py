@@ -1,7 +1,7 @@
 """Answers the queries about the rules: export, plan and apply. All need KEY_ADMIN on `>`.
 
-The control log has the last plans, each as a digest of its text and one of its result. Applying a text that was planned fails if
-the result would now be another one.
+The control log has the last plans, each as a digest of its text and one of its result.
+Applying a text that was planned fails if the result would now be another one.
 """
 
 from __future__ import annotations
@@ -101,7 +101,9 @@ class RuleHandlers:
             return plan
 
     async def apply(self, sender: Identity, request: RulesText) -> RulesPlan:
-        """Answer `rules_apply`: write the next revision, unless the text is in force. All grants follow it on return.
+        """Answer `rules_apply`: write the next revision, unless the text is in force.
+
+        All grants follow it on return.
 
         :raises ConfigError: as `parse_rules`
         :raises VersionConflict: if the text was planned, and the mesh has changed since
@@ -154,7 +156,8 @@ class RuleHandlers:
         ]
         if self._rules.is_open:
             notes.append(
-                "this mesh is open: whatever the rules say, every node may read everything and lead every election"
+                "this mesh is open: whatever the rules say, every node may read everything and lead"
+                " every election"
             )
         notes += [
             f"{name} administers the mesh by its invitation" for name in _invited_administrators(listed)

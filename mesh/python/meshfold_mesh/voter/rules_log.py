@@ -57,7 +57,8 @@ class RulesLog:
         self._rules = NO_RULES
         #: by node
         self._shares: dict[str, _Share] = {}
-        #: counts the grants that were written while the rules changed, so that they are compared with them again
+        #: counts the grants that were written while the rules changed,
+        #: so that they are compared with them again
         self.late_grants = 0
 
     def _read(self) -> None:
@@ -121,7 +122,10 @@ class RulesLog:
         return next((table.store_bytes for table in tables), None)
 
     def store_limit_bytes(self, node: str, pool_bytes: int) -> tuple[int, bool]:
-        """Return how much of the store the rules let a node or `@SITE` use, and whether a role says so. Called for each stored message."""
+        """Return how much of the store the rules let a node or `@SITE` use, and whether a role says so.
+
+        Called for each stored message.
+        """
         if node.startswith("@"):
             size_bytes = self._site_bytes(node.removeprefix("@"))
             return (pool_bytes, False) if size_bytes is None else (size_bytes, True)

@@ -1,10 +1,11 @@
 """The keys that every voter holds, and how a voter verifies that it has them.
 
-The control log has the digest of each key as `keys/NAME`, never the key itself. Voters send keys to each other in sealed
-messages.
+The control log has the digest of each key as `keys/NAME`, never the key itself.
+Voters send keys to each other in sealed messages.
 
-Invariants: a key is listed in the log only after a majority of the voters has it on disk, and used only after that. So the next
-leader, with a majority behind it, finds every key that was ever used. A received key is stored only if its digest matches.
+Invariants: a key is listed in the log only after a majority of the voters has it on disk, and used only after
+that. So the next leader, with a majority behind it, finds every key that was ever used. A received key is
+stored only if its digest matches.
 """
 
 from __future__ import annotations
@@ -65,8 +66,8 @@ class SharedKeys:
     def missing(self, wanted: Mapping[str, bytes]) -> dict[str, bytes]:
         """The wanted digests that no key in the store has.
 
-        A members' key that newer ones have pushed out of the store is not missing. The log still lists it if the leader failed
-        while it replaced that key.
+        A members' key that newer ones have pushed out of the store is not missing.
+        The log still lists it if the leader failed while it replaced that key.
         """
         held = self.held()
         epochs = [members_key[0] for members_key in self._store.members()]
@@ -86,7 +87,8 @@ class SharedKeys:
     def take(self, wanted: Mapping[str, bytes], given: Mapping[str, bytes]) -> None:
         """Store keys from another voter. They are on disk on return.
 
-        :raises FrameRejected: with reason `commit` if a key does not match its digest; those before it are stored
+        :raises FrameRejected: with reason `commit` if a key does not match its digest;
+            those before it are stored
         """
         for name, key in given.items():
             if wanted.get(name) != digest_of(name, key):
@@ -94,7 +96,10 @@ class SharedKeys:
             self._store.adopt(name, key)
 
     async def note(self) -> None:
-        """Write the digests of new keys to the log, and delete those of keys that are gone. Raises as the log."""
+        """Write the digests of new keys to the log, and delete those of keys that are gone.
+
+        Raises as the log.
+        """
         noted = await self._log.snapshot(PREFIX)
         held = self.held()
         puts = [

@@ -1,4 +1,6 @@
-"""Passes keys between sites: the leader writes vouchers for the other site's voters, and opens theirs for entitled readers."""
+"""Passes keys between sites: the leader writes vouchers for the other site's voters,
+and opens theirs for entitled readers.
+"""
 
 from __future__ import annotations
 
@@ -144,7 +146,10 @@ class SiteHandlers:
         return pinned if site is None else {*pinned, site.card.fingerprint, *site.earlier_fingerprints}
 
     def _checked(self, raw: bytes, mirror: Address) -> Voucher:
-        """Return a voucher that the site of a mirror has signed. So no link can pass one site off as another."""
+        """Return a voucher that the site of a mirror has signed.
+
+        So no link can pass one site off as another.
+        """
         voucher = Voucher.check(raw)
         if voucher.fingerprint not in self._fingerprints(mirror.variant):
             raise FrameRejected("cluster", "the voucher is from another mesh")

@@ -1,4 +1,6 @@
-"""The operator's side of changing the voters: proposes a voter list with the root key, and asks until it is in force."""
+"""The operator's side of changing the voters: proposes a voter list with the root key,
+and asks until it is in force.
+"""
 
 from __future__ import annotations
 
@@ -102,8 +104,9 @@ async def recorded_member(directory: Directory, voter_client: VoterClient, name:
 class VoterAdmin:
     """Changes the voters through an administrator's node that runs beside an authority.
 
-    Every method continues an interrupted call, and does nothing if its work is done. They raise `ConfigError` if the change is
-    refused, and `NoQuorum` if it is not finished in time; the voters may still finish it then.
+    Every method continues an interrupted call, and does nothing if its work is done. They raise
+    `ConfigError` if the change is refused, and `NoQuorum` if it is not finished in time; the voters may
+    still finish it then.
 
     :param wait_s: seconds that one change may take
     :param progress: called with a sentence whenever the change waits for something else
@@ -160,7 +163,10 @@ class VoterAdmin:
         return progress.waiting
 
     async def _drive(self, propose: Callable[[], Awaitable[VoterList | None]]) -> None:
-        """Submit proposals until there is nothing to propose. That is decided by the signed list, not by a voter's word."""
+        """Submit proposals until there is nothing to propose.
+
+        That is decided by the signed list, not by a voter's word.
+        """
         loop = asyncio.get_running_loop()
         said = ""
         pause_s = PAUSE_S
@@ -273,8 +279,10 @@ class VoterAdmin:
         if 2 * len(states) <= len(voters):
             silent = ", ".join(voter.name for voter in voters if voter.tag not in states)
             raise ConfigError(
-                f"refused: only {len(states)} of the {len(voters)} future voters would respond, which is no majority",
-                fix=f"start {silent}, and wait until `meshfold status` lists them; or if a voter is lost, remove that one first",
+                f"refused: only {len(states)} of the {len(voters)} future voters would respond,"
+                " which is no majority",
+                fix=f"start {silent}, and wait until `meshfold status` lists them; or if a voter is lost,"
+                " remove that one first",
                 item="voters",
                 because="silent",
             )

@@ -1,8 +1,8 @@
 """Changes the voters, by one voter at a time. The root key has signed the proposed list.
 
 1. A new voter becomes a learner. It receives the log, and fetches every key.
-2. If it is ready, and a majority of the new list responds, the leader writes the list to `voters/next`. This is the decision: from
-   here on, whoever leads finishes the change.
+2. If it is ready, and a majority of the new list responds, the leader writes the list to `voters/next`.
+   This is the decision: from here on, whoever leads finishes the change.
 3. A majority of the previous voters signs the list. A voter signs only what its log has in `voters/next`.
 4. Raft changes its members by joint consensus.
 5. The list is written to `voters/list` and published, and the new voters sign the policy.
@@ -94,7 +94,8 @@ class VoterChanges:
         responder.serve(VOTER_GRACE, self.grace)
 
     async def change(self, sender: Identity, request: ChangeVoters) -> VoterProgress:
-        """Answer `voter_change`: finish a change that was decided, then take the `proposal` as far as possible, if there is one.
+        """Answer `voter_change`: finish a change that was decided, then take the `proposal` as far as
+        possible, if there is one.
 
         The answer has the voter list, and in `waiting` why the proposal is not in force yet.
 
@@ -216,7 +217,9 @@ class VoterChanges:
         return answers
 
     async def _follow(self, sender: Identity, request: LeaderPosition) -> None:
-        """Return when this voter has applied the leader's log, and will still know the learners after a restart."""
+        """Return when this voter has applied the leader's log,
+        and will still know the learners after a restart.
+        """
         self._known.take(VoterState.decode(request.voter_state))
         self._trust.require_voter(sender)
         state = self._control.log.state

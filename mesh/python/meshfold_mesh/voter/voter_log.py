@@ -1,4 +1,7 @@
-"""The files of a voter: `voter/TAG/raft`, `voter/TAG/keys` and `voter/TAG/signed`. Voters on one machine have separate folders."""
+"""The files of a voter: `voter/TAG/raft`, `voter/TAG/keys` and `voter/TAG/signed`.
+
+Voters on one machine have separate folders.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +35,16 @@ def group_folder(state_dir: Path, identity: Identity) -> Path:
 
 
 def _refuse_log_of_one(state_dir: Path) -> None:
-    """Raise `ConfigError` if a single voter has kept its log here. Several new voters would outvote it, and start from nothing."""
+    """Raise `ConfigError` if a single voter has kept its log here.
+
+    Several new voters would outvote it, and start from nothing.
+    """
     for snapshot in state_dir.glob("voter/*/raft/snapshot.*"):
         if not (snapshot.parent / SHARED).exists():
             raise ConfigError(
                 f"{state_dir / 'voter'} holds the log of a mesh with one voter",
-                fix="start it with the voters it was founded with; `meshfold voter add` and `remove` change them",
+                fix="start it with the voters it was founded with; `meshfold voter add` and `remove`"
+                " change them",
                 item=str(state_dir / "voter"),
             )
 
@@ -45,8 +52,8 @@ def _refuse_log_of_one(state_dir: Path) -> None:
 def open_group(me: ThisNode, trust: MeshTrust, wire: Wire) -> RaftLog:
     """Open this voter's replica of the log. It takes part after `start`.
 
-    :raises ConfigError: if the folder cannot be used, or belongs to another voter or mesh; or if the identity has voted and its
-        replica is gone, so that it could vote differently
+    :raises ConfigError: if the folder cannot be used, or belongs to another voter or mesh;
+        or if the identity has voted and its replica is gone, so that it could vote differently
     :raises StoreDamaged: if acknowledged entries are damaged
     """
     identity = me.identity
@@ -65,7 +72,8 @@ def open_group(me: ThisNode, trust: MeshTrust, wire: Wire) -> RaftLog:
         if len(trust.voters) == 1:
             replacement = "restore a backup with `meshfold restore`"
         raise ConfigError(
-            f"{identity.name} has voted, and its log {path} is gone: under the same identity it could vote otherwise",
+            f"{identity.name} has voted, and its log {path} is gone: under the same identity it could"
+            " vote otherwise",
             fix=f"put the folder back; or {replacement}",
             item=str(path),
         )
@@ -86,7 +94,10 @@ def open_group(me: ThisNode, trust: MeshTrust, wire: Wire) -> RaftLog:
 
 
 def erase_keys(state_dir: Path, identity: Identity) -> None:
-    """Overwrite and remove the keys of a former voter. Its log stays: it has the votes, in case the node is added again."""
+    """Overwrite and remove the keys of a former voter.
+
+    Its log stays: it has the votes, in case the node is added again.
+    """
     folder = group_folder(state_dir, identity) / "keys"
     for path in folder.glob("*.key"):
         destroy(path)

@@ -151,7 +151,10 @@ class VoterRole:
             self.services.on_policy(record)
 
     def _erase(self) -> None:
-        """Erase the secrets of a former voter. The folder where the mesh was made keeps its authority, which others use."""
+        """Erase the secrets of a former voter.
+
+        The folder where the mesh was made keeps its authority, which others use.
+        """
         me = self._me
         if me.context.member == me.name:
             AuthorityFolder.erase(self._authority_dir)
@@ -174,7 +177,8 @@ class VoterRole:
     async def appoint(self, sender: Identity, request: Appoint) -> Nothing:
         """Answer `voter_appoint`: store the issuer that a proposed voter list names for this node.
 
-        :raises FrameRejected: if the root key did not propose this node with this issuer, or the node is a learner already
+        :raises FrameRejected: if the root key did not propose this node with this issuer,
+            or the node is a learner already
         """
         known = self._trust.known_voters
         require_admin(self._trust.book, sender, "change the voters")
@@ -214,7 +218,10 @@ class VoterRole:
         return [self.services.control.status()] if self.services is not None else []
 
     def silent_members(self) -> list[str]:
-        """The members that a voter does not hear any more. Empty on other nodes, which do not receive all heartbeats."""
+        """The members that a voter does not hear any more.
+
+        Empty on other nodes, which do not receive all heartbeats.
+        """
         return self.services.contacts.silent() if self.services is not None else []
 
     def journals(self) -> list[str]:

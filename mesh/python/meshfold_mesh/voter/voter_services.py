@@ -45,7 +45,8 @@ from meshfold_security import PolicyRecord
 
 __all__ = ("VoterParts", "VoterServices")
 
-#: Seconds between two checks for work that the last leader left, and between two checks of the authority's folder.
+#: Seconds between two checks for work that the last leader left,
+#: and between two checks of the authority's folder.
 LEAD_S: Final = 0.5
 FOLDER_S: Final = 5.0
 #: Seconds between two updates of the expected members, and the time for the last one.
@@ -75,7 +76,10 @@ class VoterParts(NamedTuple):
 
 
 class VoterServices:
-    """The services of one voter. They exist only while the node is a voter or a learner, and end with their scope."""
+    """The services of one voter.
+
+    They exist only while the node is a voter or a learner, and end with their scope.
+    """
 
     def __init__(self, parts: VoterParts, scope: Scope, control: Control) -> None:
         from meshfold_mesh.voter.store import StoreHandlers
@@ -156,7 +160,10 @@ class VoterServices:
         scope.every("expected members", EXPECTED_S, self.expected.record, quiet=TRANSIENT)
 
     async def start(self) -> None:
-        """Publish the policy, and admit nodes with join tokens. Call it when this node has its keys, and again after an error."""
+        """Publish the policy, and admit nodes with join tokens.
+
+        Call it when this node has its keys, and again after an error.
+        """
         if not self._runs_tasks:
             self._runs_tasks = True
             self._start_tasks()

@@ -19,7 +19,8 @@ from meshfold_security.key_tree import path_of
 
 __all__ = ("WithdrawnRoutes",)
 
-#: The log key with the last revision whose withdrawn routes have new keys. So a new leader finishes what the last one began.
+#: The log key with the last revision whose withdrawn routes have new keys.
+#: So a new leader finishes what the last one began.
 ROTATED_KEY: Final = "rules-rotated"
 
 
@@ -34,7 +35,9 @@ class WithdrawnRoutes:
         return [site for site in LinkRegistry(self._log).sites() if not site.removed_at]
 
     def paths(self, earlier: Iterable[MeshRules], later: MeshRules) -> list[Path]:
-        """The nodes of the key tree with routes that a site got by some earlier rules, and does not get by the later ones."""
+        """The nodes of the key tree with routes that a site got by some earlier rules,
+        and does not get by the later ones.
+        """
         return topmost(
             path_of(pattern)
             for rules in earlier

@@ -22,7 +22,8 @@ def main() -> None:
     try:
         from meshfold_ops.cli.interrupts import exit_on_interrupt
 
-        # Imports create many objects and no garbage. Without this, the collector would examine them again and again.
+        # Imports create many objects and no garbage.
+        # Without this, the collector would examine them again and again.
         gc.disable()
         with exit_on_interrupt():
             from meshfold_ops.cli.app import run

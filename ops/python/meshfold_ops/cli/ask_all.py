@@ -1,4 +1,6 @@
-"""How commands end after a query to all nodes. They must name the nodes that did not answer: what these know is missing."""
+"""How commands end after a query to all nodes. They must name the nodes that did not answer:
+what these know is missing.
+"""
 
 from __future__ import annotations
 

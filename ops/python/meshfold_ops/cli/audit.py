@@ -85,7 +85,8 @@ def log(
         Path | None, typer.Option("--file", help="a log on disk instead of a running mesh")
     ] = None,
 ) -> None:
-    """Show who did or was refused what, and verify the log's chain and signatures; exit code 1 if one does not hold or a node did not answer.
+    """Show who did or was refused what, and verify the log's chain and signatures;
+    exit code 1 if one does not hold or a node did not answer.
 
     Example: meshfold audit log --refused
     """

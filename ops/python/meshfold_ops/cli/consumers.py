@@ -1,4 +1,6 @@
-"""`meshfold consumer`: list and move handlers, pipelines, sinks and queues, and show, redrive or discard their dead letters."""
+"""`meshfold consumer`: list and move handlers, pipelines, sinks and queues, and show,
+redrive or discard their dead letters.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +56,10 @@ def _table(rows: list[ConsumerRow]) -> list[str]:
     width = max(4, *map(len, labels))
     node_width = max(4, *(len(row.node) for row in rows))
     lines = [
-        f"{'NAME':<{width}}  {'KIND':<8}  {'NODE':<{node_width}}  {'LAG':>8}  {'DEAD':>5}  {'MISSED':>6}  STATE"
+        (
+            f"{'NAME':<{width}}  {'KIND':<8}  {'NODE':<{node_width}}  {'LAG':>8}  {'DEAD':>5} "
+            f" {'MISSED':>6}  STATE"
+        )
     ]
     for label, row in zip(labels, rows, strict=True):
         state = "running" if row.running else "stopped" if row.reachable else "unreachable"
@@ -62,7 +67,8 @@ def _table(rows: list[ConsumerRow]) -> list[str]:
         state += f", {row.pending} pending" if row.pending else ""
         lag = "?" if row.lag is None else row.lag
         lines.append(
-            f"{label:<{width}}  {row.kind:<8}  {row.node:<{node_width}}  {lag:>8}  {row.dead:>5}  {row.missed:>6}  {state}"
+            f"{label:<{width}}  {row.kind:<8}  {row.node:<{node_width}}  {lag:>8}  {row.dead:>5} "
+            f" {row.missed:>6}  {state}"
         )
     return lines
 
@@ -106,7 +112,8 @@ def _details(rows: list[ConsumerRow]) -> list[str]:
 def ls(
     call: Invocation, node: Annotated[str, typer.Option("--node", help="only those of this node")] = ""
 ) -> None:
-    """List all consumers, also those that do not run, with the stored events that they have not finished. Each partition has a row.
+    """List all consumers, also those that do not run, with the stored events that they have not finished.
+    Each partition has a row.
 
     Example: meshfold consumer ls
     """
@@ -130,7 +137,8 @@ def show(
     node: OfNode = "",
     event: Annotated[str, typer.Option("--event", help="show only this dead letter, with its value")] = "",
 ) -> None:
-    """Show a consumer, and its newest dead letters with their reasons; exit code 1 if `--event` is not among them.
+    """Show a consumer, and its newest dead letters with their reasons;
+    exit code 1 if `--event` is not among them.
 
     Example: meshfold consumer show save
     """
@@ -156,11 +164,15 @@ def _change_letters(
     if action == "redrive" and changed.events:
         lines = [
             f"events queued for another attempt: {changed.events}",
-            f"those that fail can become dead letters again: see `meshfold consumer show {name}{node and ' --node '}{node}`",
+            (
+                "those that fail can become dead letters again:"
+                f" see `meshfold consumer show {name}{node and ' --node '}{node}`"
+            ),
         ]
     if changed.unusable:
         lines.append(
-            f"dead letters that stay: {changed.unusable}. They have no event or no payload, or this version cannot read it;"
+            f"dead letters that stay: {changed.unusable}. They have no event or no payload,"
+            " or this version cannot read it;"
             " `meshfold consumer rewind` reads stored events again"
         )
     call.emit({"name": name, done: changed.events, "unusable": changed.unusable}, lambda _: lines)
@@ -171,7 +183,8 @@ def _change_letters(
 @app.command()
 @on_mesh
 def redrive(call: Invocation, name: Name, node: OfNode = "", event: Events = None) -> None:
-    """Queue dead letters for another attempt; exit code 1 if one cannot be, or a named one is not there. The consumer must run.
+    """Queue dead letters for another attempt; exit code 1 if one cannot be, or a named one is not there.
+    The consumer must run.
 
     Example: meshfold consumer redrive save
     """
@@ -205,7 +218,10 @@ def _seek(
     if refusal:
         line = f"{name} cannot {action}: {refusal}"
     elif not is_applied:
-        line = f"{name} will {action} as soon as it runs and reaches a voter; `meshfold consumer cancel` withdraws the command"
+        line = (
+            f"{name} will {action} as soon as it runs and reaches a voter;"
+            " `meshfold consumer cancel` withdraws the command"
+        )
     else:
         line = f"{name} has done the {action}" + (
             f"; events left out: {skipped}" if action == "skip" and skipped is not None else ""
@@ -234,7 +250,8 @@ def skip(
     ] = "",
     yes: Yes = False,
 ) -> None:
-    """Pass one event, or all that were stored before a time. The state stays. A stopped consumer does it at its next start.
+    """Pass one event, or all that were stored before a time. The state stays.
+    A stopped consumer does it at its next start.
 
     Example: meshfold consumer skip save --to now --yes
     """
@@ -253,7 +270,8 @@ def skip(
 @app.command()
 @on_mesh
 def rewind(call: Invocation, name: Name, node: OfNode = "", to: RewindTo = "first", yes: Yes = False) -> None:
-    """Read the stored events again. A pipeline begins with an empty state, and publishes its results as new events.
+    """Read the stored events again. A pipeline begins with an empty state,
+    and publishes its results as new events.
 
     Example: meshfold consumer rewind save --yes
     """
@@ -276,7 +294,8 @@ def reset(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> 
 @app.command()
 @on_mesh
 def cancel(call: Invocation, name: Name, node: OfNode = "") -> None:
-    """Withdraw a pending skip, rewind or reset; exit code 1 if there is none. A task that has already received it still applies it.
+    """Withdraw a pending skip, rewind or reset; exit code 1 if there is none.
+    A task that has already received it still applies it.
 
     Example: meshfold consumer cancel save
     """
@@ -295,10 +314,12 @@ def cancel(call: Invocation, name: Name, node: OfNode = "") -> None:
 @app.command()
 @on_mesh
 def forget(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> None:
-    """Remove a stopped consumer from the list, with its pending command. Its checkpoint stays, so it can still continue.
+    """Remove a stopped consumer from the list, with its pending command.
+    Its checkpoint stays, so it can still continue.
 
-    A node with failover that waits for this checkpoint stops waiting. It continues from the broker's copy, and without one as a new
-    consumer, by default at the first event. If there may be such a node, `--yes` is needed.
+    A node with failover that waits for this checkpoint stops waiting. It continues from the broker's
+    copy, and without one as a new consumer, by default at the first event. If there may be such a node,
+    `--yes` is needed.
 
     Example: meshfold consumer forget save --yes
     """
@@ -310,7 +331,8 @@ def forget(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) ->
             raise ConfigError(f"{name} runs on {running[0]}", fix="stop it first", item=name)
         if any(task.may_fail_over and not task.failover for task in tasks):
             confirm(
-                f"a node that waits for this checkpoint of {name} may begin at the first event, and repeat results",
+                f"a node that waits for this checkpoint of {name} may begin at the first event,"
+                " and repeat results",
                 yes=yes,
             )
         await asking.query(CONSUMER_FORGET, consumer_of(tasks[0]))

@@ -34,7 +34,8 @@ def _lines(answers: dict[str, RecentExceptions]) -> Iterator[str]:
 def exceptions(
     call: Invocation, node: Annotated[str | None, typer.Option("--node", help="ask only this node")] = None
 ) -> None:
-    """Show the last exceptions of handlers, connectors and links, with tracebacks; exit code 1 if a node does not answer.
+    """Show the last exceptions of handlers, connectors and links, with tracebacks;
+    exit code 1 if a node does not answer.
 
     They can hold any value, so this needs the right to read all routes, or to administer the mesh.
 

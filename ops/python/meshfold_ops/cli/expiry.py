@@ -56,7 +56,8 @@ class Expiry(Record, frozen=True):
 def expiry(call: Invocation) -> None:
     """List everything that has an end, and who renews it; exit code 1 if a node did not answer.
 
-    What the voters do not renew comes last. Logins and TLS certificates are listed only for the nodes that run.
+    What the voters do not renew comes last. Logins and TLS certificates are listed only for the
+    nodes that run.
 
     Example: meshfold expiry --json
     """

@@ -86,7 +86,8 @@ def export(
     since: Annotated[str | None, typer.Option("--since", help=f"the beginning, {_TIME_HELP}")] = None,
     until: Annotated[str | None, typer.Option("--until", help="the end, which is not included")] = None,
 ) -> None:
-    """Write stored events to a file that is not encrypted, with a column for each field. Exit code 1 if events may be missing.
+    """Write stored events to a file that is not encrypted, with a column for each field.
+    Exit code 1 if events may be missing.
 
     Example: meshfold route export '{vehicle}/gps/position' positions.parquet --since 1d
     """

@@ -40,7 +40,9 @@ __all__ = (
 def surroundings_of(
     config: Path | None, modules: list[str] | None, allowed: Mapping[str, Any], *, enforces: bool = True
 ) -> Surroundings:
-    """Return what the operator's settings and options give a file. Raises `ConfigError` if they are invalid."""
+    """Return what the operator's settings and options give a file.
+    Raises `ConfigError` if they are invalid.
+    """
     return Surroundings(
         Effects(**msgspec.structs.asdict(load_allow_settings(config, allowed))),
         actors_of(modules),
@@ -63,7 +65,9 @@ def actors_in(file: Path, modules: list[str] | None, config: Path | None) -> Net
 
 
 def review_gateway(file: Path, modules: list[str] | None, config: Path | None) -> dict[str, Any]:
-    """Return what `review` does, and what the gateway `needs`: what to allow, its extras, and the rules of its node."""
+    """Return what `review` does, and what the gateway `needs`:
+    what to allow, its extras, and the rules of its node.
+    """
     plan = Plan(file, read_file(file), surroundings_of(config, modules, {}, enforces=False))
     with Graph() as graph:
         net = None if plan.errors else plan.declare(graph)[0]
@@ -87,7 +91,8 @@ def review_gateway(file: Path, modules: list[str] | None, config: Path | None) -
 
 
 def open_gateway(file: Path, surroundings: Surroundings, find_folder: Callable[[], Path]) -> Gateway:
-    """Return a gateway that has a version to run, so that a mistake is found before its node joins or connects.
+    """Return a gateway that has a version to run,
+    so that a mistake is found before its node joins or connects.
 
     :param find_folder: returns the folder of the node. It is called only if the file has an error
     :raises MeshfoldError: the first error of the file, unless that folder has a saved version that may run

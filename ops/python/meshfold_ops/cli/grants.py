@@ -49,7 +49,8 @@ RouteText = Annotated[str, typer.Argument(help="owner/family/stream, or all six 
 Pattern = Annotated[
     str,
     typer.Argument(
-        help="a route, OWNER/> or OWNER/FAMILY/> for all below it, > for all; with --action LEAD the name of an election"
+        help="a route, OWNER/> or OWNER/FAMILY/> for all below it, > for all; with --action LEAD the name of"
+        " an election"
     ),
 ]
 NodeName = Annotated[str, typer.Argument(help="name of a member")]
@@ -171,7 +172,8 @@ def issue(
     ] = 0,
     caveat: Caveats = None,
 ) -> None:
-    """Give a node temporary access. It has it at once if it runs, else from its next start. Lasting rights belong in the rules.
+    """Give a node temporary access. It has it at once if it runs, else from its next start.
+    Lasting rights belong in the rules.
 
     Example: meshfold grant issue outsider edge/host/cpu --action reads --for 2h
     """
@@ -223,7 +225,8 @@ def issue(
 
 
 async def key_of(node: Node, chosen: Context, name: str) -> bytes:
-    """Return the public key of a member, as recorded when it joined. A node that was enrolled here may not have started yet.
+    """Return the public key of a member, as recorded when it joined.
+    A node that was enrolled here may not have started yet.
 
     :raises ConfigError: if there is no such node
     :raises FrameRejected: if the identity in the answer is not signed by the authority, or has another name
@@ -290,7 +293,8 @@ def attenuate(
         Path | None, typer.Option("--out", help="write the grant here; default: print it in hex")
     ] = None,
 ) -> None:
-    """Pass on less than a grant of this node allows, signed by its own key: no voter, issuer or network is asked.
+    """Pass on less than a grant of this node allows, signed by its own key:
+    no voter, issuer or network is asked.
 
     Whoever receives it puts the file into its node's folder as NAME.grant.
 
@@ -350,7 +354,8 @@ def revoke(
 ) -> None:
     """Revoke a grant: the policy epoch rises and every node that is here refuses it.
 
-    Example: meshfold grant revoke $(meshfold grant ls --json | python -c "import json,sys; print(json.load(sys.stdin)['grants'][0]['id'])")
+    Example: meshfold grant revoke $(meshfold grant ls --json | python -c "import json,sys;
+    print(json.load(sys.stdin)['grants'][0]['id'])")
     """
     call.emit(
         call.run(lambda node: revoke_grant(node, grant_id)),

@@ -23,7 +23,9 @@ _ANY: Final = {"0.0.0.0": "127.0.0.1", "[::]": "::1"}
 
 
 def ask_health(listen: str, path: str) -> dict[str, Any]:
-    """Request a page of the health endpoint at `listen` (host:port). Return `healthy`, `status` (0: no answer) and `detail`."""
+    """Request a page of the health endpoint at `listen` (host:port). Return `healthy`, `status` (0:
+    no answer) and `detail`.
+    """
     host, _, port = listen.rpartition(":")
     connection = http.client.HTTPConnection(_ANY.get(host, host.strip("[]")), int(port), timeout=ASK_S)
     try:
@@ -59,7 +61,8 @@ def health(
     if chosen is None:
         raise ConfigError(
             "no address to ask",
-            fix="name it with --health-listen, MESHFOLD_HEALTH_LISTEN or health_listen in the file of --config",
+            fix="name it with --health-listen, MESHFOLD_HEALTH_LISTEN or health_listen in the file"
+            " of --config",
             item="--health-listen",
         )
     answer = ask_health(chosen, "/livez" if live else "/readyz?verbose")

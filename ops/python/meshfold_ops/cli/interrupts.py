@@ -11,10 +11,11 @@ __all__ = ("exit_on_interrupt",)
 
 @contextmanager
 def exit_on_interrupt() -> Generator[None]:
-    """Let Ctrl-C end the process at once while the block runs. Use it around imports, when there is nothing to clean up.
+    """Let Ctrl-C end the process at once while the block runs.
+    Use it around imports, when there is nothing to clean up.
 
-    A `KeyboardInterrupt` could be lost there: Python ignores exceptions in the callbacks of its import locks. If the process was started
-    with SIGINT ignored, as shells do for `&`, it stays ignored.
+    A `KeyboardInterrupt` could be lost there: Python ignores exceptions in the callbacks of its import locks.
+    If the process was started with SIGINT ignored, as shells do for `&`, it stays ignored.
     """
     if signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
         yield

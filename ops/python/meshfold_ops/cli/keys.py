@@ -37,7 +37,9 @@ def _text(target: str) -> str:
 
 
 def epochs_of(policy: PolicyRecord, pattern: str) -> tuple[int, ...]:
-    """Return the current epochs of the key tree, from its root down to a pattern. They compare greater after a rotation."""
+    """Return the current epochs of the key tree, from its root down to a pattern.
+    They compare greater after a rotation.
+    """
     from meshfold_security.key_tree import path_of
 
     return policy.epochs.timeline(path_of(pattern))[-1][1]
@@ -65,7 +67,8 @@ def ls(call: Invocation) -> None:
 @app.command()
 @on_mesh
 def rotate(call: Invocation, route: Target) -> None:
-    """Begin a new epoch for a route, or for everything below a prefix. Nothing is lost; old keys open nothing new.
+    """Begin a new epoch for a route, or for everything below a prefix. Nothing is lost;
+    old keys open nothing new.
 
     Example: meshfold key rotate edge/host/cpu
     """
@@ -90,7 +93,8 @@ def shred(
     route: Annotated[str, typer.Argument(help="a route declared with shreddable=True")],
     epoch: Annotated[int, typer.Argument(help="the epoch to erase, see `key ls`", min=0, max=65_535)],
 ) -> None:
-    """Erase an epoch of a shreddable route at voters and grantees, and say who has not confirmed; exit code 1 then.
+    """Erase an epoch of a shreddable route at voters and grantees, and say who has not confirmed;
+    exit code 1 then.
 
     Copies of disks that were taken before are not reached by it.
 

@@ -76,7 +76,10 @@ def invite(
     write_private(out, f"{made.token}\n".encode())
     lines = [
         f"the token is valid until {utc(made.until_ms)}",
-        f"at each other site, add [links.{request.name}] to the rules, and run: meshfold link join --token-file {out.name}",
+        (
+            f"at each other site, add [links.{request.name}] to the rules, and run:"
+            f" meshfold link join --token-file {out.name}"
+        ),
         "here, run: meshfold link run",
     ]
     call.emit({"link": link, "token_file": str(out), "until_ms": made.until_ms}, lambda _: lines)
@@ -102,7 +105,8 @@ def join(
     ],
     name: OwnName = None,
 ) -> None:
-    """Join the site that has written a token. It need not be reachable now. The rules must have a link for it.
+    """Join the site that has written a token. It need not be reachable now.
+    The rules must have a link for it.
 
     Example: meshfold link join --token-file ships.token --as ship-7
     """
@@ -121,7 +125,8 @@ def join(
 @app.command()
 @on_mesh
 def rm(call: Invocation, site: Site, yes: Yes = False) -> None:
-    """End the link to a site, and the token that admitted it. What it has sent stays, and so do the other sites.
+    """End the link to a site, and the token that admitted it.
+    What it has sent stays, and so do the other sites.
 
     Example: meshfold link rm ship-7 --yes
     """
@@ -139,7 +144,8 @@ def run(
     ] = None,
     health_listen: HealthListen = None,
 ) -> None:
-    """Run all links until it is stopped. It follows the rules without a restart. A second one with another name is a standby.
+    """Run all links until it is stopped. It follows the rules without a restart.
+    A second one with another name is a standby.
 
     Example: meshfold link run
     """
@@ -194,7 +200,10 @@ def _report_lines(link: LinkReport) -> list[str]:
         f"{link.site}: {link.state}",
         f"  fingerprint {link.fingerprint}, ours {link.own_fingerprint}",
         f"  link {link.link}" + ", blind" * link.blind,
-        f"  bytes: {link.sent_bytes:,} sent ({link.repair_bytes:,} repairs), {link.received_bytes:,} received{budget}",
+        (
+            f"  bytes: {link.sent_bytes:,} sent ({link.repair_bytes:,} repairs),"
+            f" {link.received_bytes:,} received{budget}"
+        ),
     ]
     lines += [
         f"  {row.direction:<3} {_lane(row)}: {row.delivered:,} delivered, {row.backlog:,} backlog,"
@@ -215,7 +224,8 @@ def _report_lines(link: LinkReport) -> list[str]:
 @app.command()
 @on_mesh
 def show(call: Invocation, site: Site) -> None:
-    """Show one link with all its routes. Its journal is read if that is on this machine, which also works without the mesh.
+    """Show one link with all its routes. Its journal is read if that is on this machine,
+    which also works without the mesh.
 
     Example: meshfold link show ship-7
     """
@@ -260,7 +270,8 @@ def _verify_lines(document: dict[str, list[LinkVerdict]]) -> list[str]:
 def verify(
     call: Invocation, site: Annotated[str | None, typer.Argument(help="default: all sites")] = None
 ) -> None:
-    """Compare the frames here with the digests that the other site signed, and list the events that differ; exit code 1 then.
+    """Compare the frames here with the digests that the other site signed, and list the events that differ;
+    exit code 1 then.
 
     Run it on the machine that runs the links.
 

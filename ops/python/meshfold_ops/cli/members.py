@@ -77,7 +77,8 @@ Grace = Annotated[
     str | None,
     typer.Option(
         "--grace",
-        help="how long routes work without a voter, and a revoked reader may read from a producer that hears none; default: 1h",
+        help="how long routes work without a voter, and a revoked reader may read from a producer that hears"
+        " none; default: 1h",
     ),
 ]
 IsOpen = Annotated[
@@ -109,14 +110,16 @@ def init(
         str | None,
         typer.Option(
             "--sync-interval",
-            help="when a server syncs stored events to its disk: always, or a duration; default: always, and 1s in a cluster",
+            help="when a server syncs stored events to its disk: always, or a duration; default: always,"
+            " and 1s in a cluster",
         ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
     """Make a mesh: its sealed root, its issuer, its voters, and the configuration of a nats-server for it.
 
-    The first voter runs from the folder. Each further one gets a folder of its own in it, to be moved to its machine.
+    The first voter runs from the folder. Each further one gets a folder of its own in it,
+    to be moved to its machine.
 
     Example: meshfold init --dir ./mesh --key-file ./root.key --nats nats://broker:4222
     """
@@ -174,7 +177,8 @@ def _show_new_mesh(
             else f"on each server's host: meshfold service install --nats-config {cluster_config}",
             f"start the voter: meshfold node run --dir {folder}",
             *(
-                f"move {path} to the machine of that voter, and start it there: meshfold node run --dir FOLDER"
+                f"move {path} to the machine of that voter, and start it there:"
+                " meshfold node run --dir FOLDER"
                 for path in made.voter_folders
             ),
             "the mesh is open: every node may read everything and lead every election"
@@ -220,13 +224,16 @@ def _url_of(text: str) -> str:
     urls = check_urls(text)
     if all(urlsplit(url).hostname in ("127.0.0.1", "localhost", "::1") for url in urls):
         say(
-            f"note: this token leads to {text}, which is the joining machine itself; --nats names another server"
+            f"note: this token leads to {text}, which is the joining machine itself;"
+            " --nats names another server"
         )
     return ",".join(urls)
 
 
 def _ask_several(chosen: Context, ask: Callable[[Node], Awaitable[AnswerT]]) -> AnswerT | None:
-    """Send a query about tokens to the voters. None if only this folder counts: it has all voters' tokens, or nobody answers."""
+    """Send a query about tokens to the voters. None if only this folder counts:
+    it has all voters' tokens, or nobody answers.
+    """
     from meshfold_mesh.member.enrolment.voter_state import ever_changed
 
     if not ever_changed(chosen.state_dir):
@@ -331,7 +338,9 @@ def invite(
 
 
 def _token_text(token_file: Path | None) -> str:
-    """Read the token from a file, the environment or stdin. A command line would be visible to other users."""
+    """Read the token from a file, the environment or stdin.
+    A command line would be visible to other users.
+    """
     from meshfold_security.join import TOKEN_TEXT_MAX
 
     if token_file is not None:
@@ -352,7 +361,8 @@ def join(
     creds: Annotated[Path | None, typer.Option("--creds", help="creds file for a server of your own")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Join a mesh with a token from a file, MESHFOLD_JOIN_TOKEN or stdin. Asked again, it goes on where it stopped.
+    """Join a mesh with a token from a file, MESHFOLD_JOIN_TOKEN or stdin.
+    Asked again, it goes on where it stopped.
 
     Example: meshfold join --dir ./edge-1 --token-file edge-1.token
     """
@@ -411,7 +421,8 @@ def run(
         typer.Option(
             "--wait",
             metavar="SECONDS",
-            help="how long a voter or a new node waits for its server; default: until it is there. Others start without it",
+            help="how long a voter or a new node waits for its server; default: until it is there."
+            " Others start without it",
         ),
     ] = None,
 ) -> None:

@@ -94,7 +94,10 @@ async def inspect_mesh(node: Node) -> MeshState:
 def server_check(state: MeshState) -> CheckResult:
     """Check the NATS server: version, name and maximum message size."""
     said = state.server
-    detail = f"nats-server {said.get('version')} {said.get('server_name')}, messages to {state.max_payload_bytes} bytes"
+    detail = (
+        f"nats-server {said.get('version')} {said.get('server_name')},"
+        f" messages to {state.max_payload_bytes} bytes"
+    )
     if said.get("cluster"):
         detail += f", cluster {said['cluster']}"
     return check(
@@ -120,8 +123,10 @@ def fence_check(state: MeshState) -> CheckResult:
     return check(
         "fences",
         True,
-        "the inner fence alone holds: the server lets every login subscribe to everything. Frames stay sealed and"
-        " signed; subjects, sizes and timing are open to whoever may connect. A server with the configuration that"
+        "the inner fence alone holds: the server lets every login subscribe to everything."
+        " Frames stay sealed and"
+        " signed; subjects, sizes and timing are open to whoever may connect."
+        " A server with the configuration that"
         " `meshfold init` writes has both fences",
     )
 

@@ -1,4 +1,6 @@
-"""Checks of a nats-server through its monitoring address: open protocols and feature flags, which clients cannot see."""
+"""Checks of a nats-server through its monitoring address:
+open protocols and feature flags, which clients cannot see.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +54,9 @@ def server_info(url: str) -> dict[str, Any]:
 
 
 def monitor_check(facts: Mapping[str, Any]) -> CheckResult:
-    """Check that the server has no unused protocols open, and no feature flag that the client library does not support."""
+    """Check that the server has no unused protocols open,
+    and no feature flag that the client library does not support.
+    """
     problems: list[str] = []
     for door in ("mqtt", "websocket"):
         settings = facts.get(door)

@@ -60,7 +60,9 @@ class Where(NamedTuple):
         return self.node is not None or self.folder is not None
 
     def node_folder(self) -> Path:
-        """Return the folder of the node's own files, without opening the node. Raises `ConfigError` if no mesh is found."""
+        """Return the folder of the node's own files, without opening the node.
+        Raises `ConfigError` if no mesh is found.
+        """
         from meshfold_ops.cli.node_run import find_node_folder
 
         options = {"name": self.node, "dir": None if self.folder is None else str(self.folder)}
@@ -105,7 +107,8 @@ def run_network(
             return _serve(net, for_s=for_s, once=once, watch=watch, as_json=where.call.as_json)
         if store is not None or once:
             raise ConfigError(
-                "on a node, a network has its checkpoints in the folder of that node, and waits for further events",
+                "on a node, a network has its checkpoints in the folder of that node,"
+                " and waits for further events",
                 fix="leave out --store and --once, or --node",
                 item="--node",
             )
@@ -149,7 +152,9 @@ def _naming_options() -> Generator[None]:
 
 
 def _serve(net: Network, *, for_s: float | None, once: bool, watch: bool, as_json: bool) -> bool:
-    """Run a network, drain it and stop it. Return False if events are left, or with `once` if a tick has failed."""
+    """Run a network, drain it and stop it. Return False if events are left,
+    or with `once` if a tick has failed.
+    """
     output = _Output(net, as_json, shows_values=not watch)
     output.follow(net)
     with net:
@@ -162,7 +167,9 @@ def _serve(net: Network, *, for_s: float | None, once: bool, watch: bool, as_jso
 def _serve_on_node(
     node: Node, create: Callable[[Graph, Placement], Network], output: _Output, for_s: float | None
 ) -> bool:
-    """Run the part of a node as a consumer with the name of the network. Return False if a failure has stopped an actor."""
+    """Run the part of a node as a consumer with the name of the network.
+    Return False if a failure has stopped an actor.
+    """
     from meshfold_mesh.member.work_names import default_name
     from meshfold_mesh.node.placement import NodePlacement
 
@@ -179,7 +186,9 @@ def _serve_on_node(
 
 
 def _wait(output: _Output, for_s: float | None, is_done: Callable[[], bool]) -> None:
-    """Show what happens until a signal. A second signal ends the process, because the handlers are removed."""
+    """Show what happens until a signal. A second signal ends the process,
+    because the handlers are removed.
+    """
     with contextlib.ExitStack() as held:
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             held.callback(signal.signal, number, signal.signal(number, output.end))

@@ -1,4 +1,6 @@
-"""Rates, queue depths and failures of actors. They come from the ordinary queries of a graph, so grants apply."""
+"""Rates, queue depths and failures of actors. They come from the ordinary queries of a graph,
+so grants apply.
+"""
 
 from __future__ import annotations
 

@@ -63,10 +63,11 @@ def run(
     ] = False,
     config: Config = None,
 ) -> None:
-    """Run a network until SIGTERM or Ctrl-C, then drain it. Prints a line for each value of an exposed output.
+    """Run a network until SIGTERM or Ctrl-C, then drain it.
+    Prints a line for each value of an exposed output.
 
-    Exit code 1 if it could not drain, or with --once if a tick failed. A gateway needs --node or --dir, and follows the changes
-    of its file.
+    Exit code 1 if it could not drain, or with --once if a tick failed.
+    A gateway needs --node or --dir, and follows the changes of its file.
 
     Example: meshfold network run desk.toml --once
     """
@@ -92,9 +93,11 @@ def check(
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:
-    """Find unknown names, type errors, cycles, orphans and unbounded state. Starts no actor. Exit code 1 for errors.
+    """Find unknown names, type errors, cycles, orphans and unbounded state. Starts no actor.
+    Exit code 1 for errors.
 
-    For a gateway it also lists what must be allowed and installed, and the rules of its node. It reads no secret.
+    For a gateway it also lists what must be allowed and installed, and the rules of its node.
+    It reads no secret.
 
     Example: meshfold network check desk.toml
     """
@@ -136,7 +139,8 @@ def probe(
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:
-    """Read each source of a gateway once, and print its values. It needs no mesh, and disturbs no session of a running gateway.
+    """Read each source of a gateway once, and print its values.
+    It needs no mesh, and disturbs no session of a running gateway.
 
     Exit code 1 if a source gives nothing, or a reading is not good.
 
@@ -204,7 +208,8 @@ def watch(
     every: Annotated[str, typer.Option(help="time between two samples")] = "1s",
     for_: For = None,
 ) -> None:
-    """Show rates, queue depths and failures of the actors on all nodes, live. Without a terminal, show one sample.
+    """Show rates, queue depths and failures of the actors on all nodes, live.
+    Without a terminal, show one sample.
 
     Example: meshfold network watch desk
     """

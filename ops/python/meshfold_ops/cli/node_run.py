@@ -52,7 +52,8 @@ def run_in_foreground(
     app = _with_traceback(load_app(settings.app, settings.read) if gateway is None else gateway.run)
     # At once, because the app may be upgraded on the disk while this process waits for the mesh.
     options = options | {"app_version": settings.app_version or find_app_version(settings.app or "")}
-    # Process 1 of a container ignores signals without a handler. This one makes it stoppable while it joins and connects.
+    # Process 1 of a container ignores signals without a handler.
+    # This one makes it stoppable while it joins and connects.
     while True:
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         asyncio.run(_run(config, options, settings, state_folder(Path(settings.dir)), app, wait_s, announces))

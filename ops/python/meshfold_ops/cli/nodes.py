@@ -70,9 +70,11 @@ def approve(call: Invocation, node: Which) -> None:
 
 @on_mesh
 def retire(call: Invocation, node: Which) -> None:
-    """End a membership: its grants, leases and consumers end, and the keys it had are replaced. There is no way back.
+    """End a membership: its grants, leases and consumers end, and the keys it had are replaced.
+    There is no way back.
 
-    Events that the node has recorded and not sent are never accepted. If you need them, let it send them first.
+    Events that the node has recorded and not sent are never accepted.
+    If you need them, let it send them first.
 
     Example: meshfold node retire edge-1
     """

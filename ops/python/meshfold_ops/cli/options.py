@@ -28,7 +28,8 @@ Chosen = Annotated[
     str | None,
     typer.Option(
         "--context",
-        help="a mesh's name, a context file, or a context of the nats command; default: the mesh that runs on this machine",
+        help="a mesh's name, a context file, or a context of the nats command; default:"
+        " the mesh that runs on this machine",
     ),
 ]
 Server = Annotated[
@@ -63,9 +64,11 @@ class Invocation:
         publishing: bool = False,
         needs_keys: bool = True,
     ) -> T:
-        """Run `work(node)` with a node of the chosen mesh. It has the operator's grants if this machine holds them.
+        """Run `work(node)` with a node of the chosen mesh.
+        It has the operator's grants if this machine holds them.
 
-        :param publishing: whether the node publishes, and so must be a visible member; otherwise it only queries and reads
+        :param publishing: whether the node publishes, and so must be a visible member;
+            otherwise it only queries and reads
         :param needs_keys: False if the work only sends queries, and should also run while no voter answers
         :raises ConfigError: if it publishes and another process already uses this identity
         :raises GrantDenied: if the node holds no grant

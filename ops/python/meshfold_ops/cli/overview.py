@@ -34,7 +34,9 @@ class ByTask(TyperGroup):
 
 
 def summarize(group: Any) -> None:
-    """Give all commands below a group their first sentence as a summary. Click would cut it at the end of the line."""
+    """Give all commands below a group their first sentence as a summary.
+    Click would cut it at the end of the line.
+    """
     for command in group.commands.values():
         text = " ".join(command.help.split())
         command.short_help = re.split(r"\.(?: |$)|; exit code", text, maxsplit=1)[0] + "."

@@ -1,4 +1,6 @@
-"""The checks of `meshfold doctor` that show the problems of a mesh. Each problem is in exactly one of them."""
+"""The checks of `meshfold doctor` that show the problems of a mesh.
+Each problem is in exactly one of them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""`meshfold queue`: remove jobs from a work queue. `meshfold consumer` shows queues, and handles their dead letters."""
+"""`meshfold queue`: remove jobs from a work queue.
+`meshfold consumer` shows queues, and handles their dead letters.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,8 @@ Name = Annotated[str, typer.Argument(help="the name of the queue")]
 def cancel(
     call: Invocation, name: Name, job: Annotated[list[str], typer.Option("--job", help="the id of a job")]
 ) -> None:
-    """Remove jobs that wait, run or are dead letters. One that still waits in the route is removed when the queue reads it.
+    """Remove jobs that wait, run or are dead letters.
+    One that still waits in the route is removed when the queue reads it.
 
     Example: meshfold queue cancel thumbnails --job ID
     """

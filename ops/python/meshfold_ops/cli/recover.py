@@ -24,7 +24,8 @@ def recover(
     ],
     as_json: AsJson = False,
 ) -> None:
-    """Give up the damaged end of a control log. What stood there is lost, except the policy that the voter has saved, with its revocations.
+    """Give up the damaged end of a control log. What stood there is lost, except the policy that the voter
+    has saved, with its revocations.
 
     Example: meshfold recover ./mesh --recover-to 4891
     """
@@ -48,7 +49,13 @@ def recover(
     document = {"log": str(logs[0]), "term": term, "commit": state.applied, "keys": len(state.values)}
     lines = [
         f"{logs[0]}: {len(state.values)} keys are left, the next entry is {state.applied + 1}",
-        "at its next start the voter goes on from the policy that it has saved, with its revocations and key epochs",
-        "later grants, members and uses of join tokens are gone: compare `meshfold grant ls` and `meshfold node ls` with what you know",
+        (
+            "at its next start the voter goes on from the policy that it has saved,"
+            " with its revocations and key epochs"
+        ),
+        (
+            "later grants, members and uses of join tokens are gone: compare `meshfold grant ls` and"
+            " `meshfold node ls` with what you know"
+        ),
     ]
     emit(document, as_json=as_json, lines=lambda _: lines)

@@ -152,7 +152,9 @@ def _route_lines(route: MeshRoute, shown: _Shown) -> list[str]:
 
 
 async def _latest_event(node: Node, route: MeshRoute) -> QueriedEvent | None:
-    """The latest event at the owners; if they have none, in the store, or else at a node that reads the route."""
+    """The latest event at the owners; if they have none, in the store,
+    or else at a node that reads the route.
+    """
 
     async def ask(*names: str) -> QueriedEvent | None:
         answers = await all_of(node.query(LATEST, AskLatest(route.address), node=name) for name in names)
@@ -204,7 +206,8 @@ def ls(call: Invocation) -> None:
 @app.command()
 @on_mesh
 def show(call: Invocation, route: RouteText) -> None:
-    """Show a route's address, schema, owner and readers; of a durable route also its retention and what is stored.
+    """Show a route's address, schema, owner and readers;
+    of a durable route also its retention and what is stored.
 
     Exit code 1 if a node did not answer.
 
@@ -231,7 +234,8 @@ def keep(
     unpin: Annotated[bool, typer.Option("--unpin", help="let `share` lengthen the retention again")] = False,
     yes: Yes = False,
 ) -> None:
-    """Set the retention of a durable route, and pin it, so that no `share` changes it. Limits that you leave out stay.
+    """Set the retention of a durable route, and pin it, so that no `share` changes it.
+    Limits that you leave out stay.
 
     This is the only way to shorten a retention.
 
@@ -290,7 +294,8 @@ def purge(
 @app.command()
 @on_mesh
 def latest(call: Invocation, route: RouteText) -> None:
-    """The latest event of a route, by its time if several nodes publish. It is one event, also if the route has many keys.
+    """The latest event of a route, by its time if several nodes publish.
+    It is one event, also if the route has many keys.
 
     Of a value of more than 64 KiB it shows only the size.
 
@@ -374,8 +379,8 @@ def publish(
 ) -> None:
     """Publish values on a route that this login owns, or ask the owner of a request route to write them.
 
-    Lines of stdin go out as they come; an invalid line stops the command, and the error names it. Durable routes are refused.
-    Exit code 1 if a device refused a request, or did not answer it in time.
+    Lines of stdin go out as they come; an invalid line stops the command, and the error names it.
+    Durable routes are refused. Exit code 1 if a device refused a request, or did not answer it in time.
 
     Example: meshfold route publish operator/notes/line '"all well"'
     """

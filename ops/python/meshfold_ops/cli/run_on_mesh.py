@@ -39,7 +39,10 @@ def run_on_mesh(
     with contextlib.ExitStack() as held:
         if publishing and mesh_context.member:
             # Two processes with the same identity would be reported as a cloned node.
-            fix = "let a further node join with `meshfold invite` and `meshfold join`, and pass its context.json as --context"
+            fix = (
+                "let a further node join with `meshfold invite` and `meshfold join`,"
+                " and pass its context.json as --context"
+            )
             held.enter_context(
                 FolderLock(mesh_context.state_dir, "process that publishes with this identity", fix=fix)
             )

@@ -54,7 +54,8 @@ def install(
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Install and start systemd units. Each gets a user of its own, who cannot read the folders of the others. Run it as root.
+    """Install and start systemd units. Each gets a user of its own, who cannot read the folders of the
+    others. Run it as root.
 
     Example: meshfold service install --unit sensor --invite -- --app sampler
     """

@@ -56,7 +56,8 @@ class Status(Record, frozen=True, kw_only=True):
 
 @on_mesh
 def status(call: Invocation) -> None:
-    """Who is here, who leads, and the problems that somebody has to solve; exit code 1 if there is one, a node did not answer, or no voter leads.
+    """Who is here, who leads, and the problems that somebody has to solve;
+    exit code 1 if there is one, a node did not answer, or no voter leads.
 
     Warnings are printed too, but do not change the exit code.
 
@@ -106,7 +107,9 @@ async def status_of(node: Node) -> Status:
 
 
 def screen_of(state: Status, width: int, height: int) -> list[str]:
-    """Return the lines for a terminal, broken between words. If they are too many, nodes get only their names. Problems are last."""
+    """Return the lines for a terminal, broken between words.
+    If they are too many, nodes get only their names. Problems are last.
+    """
     wrapper = textwrap.TextWrapper(width, subsequent_indent="  ", break_on_hyphens=False)
     lines = _lines(state)
     nodes = state.nodes

@@ -32,7 +32,8 @@ def _node_line(usage: NodeUsage) -> str:
 @app.command()
 @on_mesh
 def usage(call: Invocation) -> None:
-    """How much each node has in the store, and its quota. It lists the 1,024 that use most, and all with a fixed quota.
+    """How much each node has in the store, and its quota.
+    It lists the 1,024 that use most, and all with a fixed quota.
 
     Example: meshfold store usage
     """
@@ -51,7 +52,8 @@ def quota(
     name: Annotated[str, typer.Argument(metavar="NODE", help="the name of a node")],
     size: Annotated[str, typer.Argument(help="such as 20GB; `shared` returns to the default")],
 ) -> None:
-    """Fix the quota of a node, and keep that space free for it. By default it may use half of what the others leave.
+    """Fix the quota of a node, and keep that space free for it.
+    By default it may use half of what the others leave.
 
     A lower quota removes no events.
 

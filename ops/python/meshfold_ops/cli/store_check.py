@@ -89,7 +89,9 @@ async def _server_config(context: Context) -> _ServerConfig | None:
 
 
 def judge_store(server: Mapping[str, object], state: StoreState) -> tuple[str, str]:
-    """Return what the store survives, and what should be changed, which is empty while no route is durable."""
+    """Return what the store survives, and what should be changed,
+    which is empty while no route is durable.
+    """
     store = state.summary
     if isinstance(store, MeshfoldError):
         fix = "check that a voter and most of the NATS servers run, or all of them if one has an empty disk"
@@ -112,7 +114,8 @@ def judge_store(server: Mapping[str, object], state: StoreState) -> tuple[str, s
         parts.append(f"{replicas} replicas survive the loss of {(replicas - 1) // 2} of their machines")
     else:
         parts.append(
-            f"replicas {replicas}: storing stops while a server is down, and a lost disk is refilled from outboxes"
+            f"replicas {replicas}: storing stops while a server is down,"
+            " and a lost disk is refilled from outboxes"
         )
         fixes += [f"nats stream edit {store.stream} --replicas 3"] if server.get("cluster") else []
     if config.sync_always:
@@ -124,7 +127,8 @@ def judge_store(server: Mapping[str, object], state: StoreState) -> tuple[str, s
         fixes += ["set sync_interval to 1s or always"] if sync_s > SYNC_S_MAX else []
     else:
         parts.append(
-            "strict and sync_interval are unknown without --monitor: by default, a power failure loses up to 2 minutes"
+            "strict and sync_interval are unknown without --monitor: by default,"
+            " a power failure loses up to 2 minutes"
         )
     if tuple(map(int, re.findall(r"\d+", str(server.get("version")))[:3])) < VERSION_MIN:
         parts.append(f"version {server.get('version')} may lose events after an error of the disk")

@@ -68,7 +68,9 @@ def put(text: str) -> None:
 
 
 def drop_unwritable_output() -> None:
-    """Drop buffered output that cannot be written. Otherwise Python tries again at exit and returns code 120."""
+    """Drop buffered output that cannot be written.
+    Otherwise Python tries again at exit and returns code 120.
+    """
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
@@ -90,7 +92,9 @@ def _plain(value: object) -> object:
 
 
 def exit_code_of(error: MeshfoldError) -> ExitCode:
-    """Return the exit code of an error: 3 for a missing grant, 1 if a retry may help, 2 for unusable input."""
+    """Return the exit code of an error: 3 for a missing grant, 1 if a retry may help,
+    2 for unusable input.
+    """
     if isinstance(error, (GrantDenied, GrantExpired, GrantRevoked)):
         return ExitCode.REFUSED
     return ExitCode.DOES_NOT_HOLD if error.retryable else ExitCode.UNUSABLE_INPUT

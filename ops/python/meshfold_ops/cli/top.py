@@ -85,7 +85,9 @@ def unread_routes(
 
 
 def _sent(rows: Rows) -> dict[str, tuple[int, int]]:
-    """The events that a node has sent and those that wait, by route. An output of a consumer has an outbox, but no bridge."""
+    """The events that a node has sent and those that wait, by route.
+    An output of a consumer has an outbox, but no bridge.
+    """
     stored = {row.route: (row.events, 0) for row in rows.outboxes}
     return stored | {row.route: (row.events, row.pending) for row in rows.bridges if row.direction == "out"}
 

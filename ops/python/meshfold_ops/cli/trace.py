@@ -37,7 +37,8 @@ def trace(
     call: Invocation,
     what: Annotated[str, typer.Argument(help="an event id, a trace id, or a route: its newest traced event")],
 ) -> None:
-    """The spans of a trace over all nodes, as a tree; exit code 1 if no node remembers one, or one did not answer.
+    """The spans of a trace over all nodes, as a tree;
+    exit code 1 if no node remembers one, or one did not answer.
 
     Example: meshfold trace hub/host/pressure
     """

@@ -72,7 +72,9 @@ def _next_link(url: str) -> None:
 
 @contextlib.asynccontextmanager
 async def _opened(url: str, *, wanted: bool) -> AsyncGenerator[None]:
-    """Open a browser on a private file that leads to the link. Other users could read a link on the browser's command line."""
+    """Open a browser on a private file that leads to the link.
+    Other users could read a link on the browser's command line.
+    """
     desktop = sys.platform == "darwin" or os.environ.keys() & {"DISPLAY", "WAYLAND_DISPLAY"}
     if not (wanted and desktop and sys.stderr.isatty()):
         yield

@@ -64,7 +64,8 @@ def up(
         ),
     ] = "always",
 ) -> None:
-    """Run a whole mesh on this machine, with a demonstration or empty. It is open, for development: every node may read everything.
+    """Run a whole mesh on this machine, with a demonstration or empty. It is open, for development:
+    every node may read everything.
 
     Example: meshfold up --for 15s --json
     """
@@ -122,6 +123,9 @@ def _lines(summary: Summary) -> list[str]:
     if broker is not None:
         lines += [
             f"{len(summary.refused)} refusals; leader {summary.leader.node} in term {summary.leader.term}",
-            f"{broker.frames_seen} frames seen by the tap, plaintext found {broker.plaintext_found}, control found {broker.control_found}",
+            (
+                f"{broker.frames_seen} frames seen by the tap, plaintext found {broker.plaintext_found},"
+                f" control found {broker.control_found}"
+            ),
         ]
     return lines + problem_lines(summary.problems, summary.warnings)

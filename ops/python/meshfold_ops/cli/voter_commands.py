@@ -1,4 +1,6 @@
-"""`meshfold voter`: list, add, remove and replace voters, rebuild a lost majority, and set the grace period."""
+"""`meshfold voter`: list, add, remove and replace voters, rebuild a lost majority,
+and set the grace period.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +98,8 @@ def add(
     key_file: KeyFile = None,
     wait: Wait = "60s",
 ) -> None:
-    """Make a running member a voter. It gets every key of the mesh, and an issuer. Run it again to continue after a failure.
+    """Make a running member a voter. It gets every key of the mesh, and an issuer.
+    Run it again to continue after a failure.
 
     Example: meshfold voter add hub-2 --key-file ./root.key
     """
@@ -141,8 +144,8 @@ def replace(
 def grace(call: Invocation, period: Annotated[str | None, typer.Argument(help="15s to 30d")] = None) -> None:
     """Show or set how long routes keep working without a voter.
 
-    For that long a producer that hears no voter does not learn of revocations, so a revoked reader can still read its events.
-    A hostile server can cause this.
+    For that long a producer that hears no voter does not learn of revocations, so a revoked reader can still
+    read its events. A hostile server can cause this.
 
     Example: meshfold voter grace 12h
     """
@@ -217,7 +220,10 @@ def rebuild(
         {**dataclasses.asdict(rebuilt), "rebuilt": yes, "may_be_lost": rebuilding.MAY_BE_LOST},
         as_json=as_json,
         lines=lambda _: [
-            f"{name} {'is' if yes else 'would be'} the only voter; retired: {', '.join(rebuilt.retired) or 'nobody'}",
+            (
+                f"{name} {'is' if yes else 'would be'} the only voter; retired:"
+                f" {', '.join(rebuilt.retired) or 'nobody'}"
+            ),
             f"its log ends at entry {rebuilt.last_index}. What was decided later may be lost:",
             *(f"- {line}" for line in rebuilding.MAY_BE_LOST),
             f"start it: meshfold node run --dir {folder}"

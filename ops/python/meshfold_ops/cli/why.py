@@ -20,7 +20,10 @@ __all__ = ("RETENTION_HINT", "cause_lines", "event_line", "silent_in", "why")
 
 #: Of more causes of the same kind in a row, only the first and the last are printed.
 SAME_MAX: Final = 5
-RETENTION_HINT: Final = "a producer forgets all causes at a restart or takeover. By default it keeps those of its last 8 events; for more, call graph.flow.retain(route, history=1000)"
+RETENTION_HINT: Final = (
+    "a producer forgets all causes at a restart or takeover. By default it keeps those of its last 8"
+    " events; for more, call graph.flow.retain(route, history=1000)"
+)
 
 
 @on_mesh
@@ -42,7 +45,8 @@ def why(
 ) -> None:
     """The causes of an event, across nodes; exit code 1 if it is unknown, or a node did not answer.
 
-    Example: meshfold why $(meshfold route latest hub/host/pressure --json | python -c "import json,sys; print(json.load(sys.stdin)['id'])")
+    Example: meshfold why $(meshfold route latest hub/host/pressure --json | python -c "import json,sys;
+    print(json.load(sys.stdin)['id'])")
     """
     if (event is None) == (route is None and trace is None and correlation is None):
         raise ConfigError(

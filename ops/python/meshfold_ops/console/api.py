@@ -1,6 +1,7 @@
 """The HTTP interface: the files of the page for everybody, feeds and actions for sessions only.
 
-The session key travels in the Authorization header. A cookie would also be sent to every other server on this machine.
+The session key travels in the Authorization header.
+A cookie would also be sent to every other server on this machine.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ STATIC: Final = Path(__file__).with_name("static")
 HEADERS: Final = (
     (
         "content-security-policy",
-        "default-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+        (
+            "default-src 'self'; img-src 'self' data:; base-uri 'none'; form-action 'none';"
+            " frame-ancestors 'none'"
+        ),
     ),
     ("x-content-type-options", "nosniff"),
     ("referrer-policy", "no-referrer"),
@@ -94,7 +98,9 @@ class Api:
 
 
 class _OwnPagesOnly:
-    """Refuses requests that a page of another site has caused, also if the name of that site leads to this machine."""
+    """Refuses requests that a page of another site has caused,
+    also if the name of that site leads to this machine.
+    """
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app

@@ -1,4 +1,7 @@
-"""The dead letters of consumers. They are listed and redriven as the commands do it, so their nodes check the user's rights."""
+"""The dead letters of consumers.
+
+They are listed and redriven as the commands do it, so their nodes check the user's rights.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +96,10 @@ async def letters_feed(node: Node, survey: Survey) -> AsyncGenerator[_Listing]:
 
 
 async def _candidates(node: Node, survey: Survey) -> list[tuple[ListedTask, int]]:
-    """Return the tasks with dead letters, and their last known number, the highest first. The voters learn that number late."""
+    """Return the tasks with dead letters, and their last known number, the highest first.
+
+    The voters learn that number late.
+    """
     reported = {
         (name, row.work, row.task, row.failover): row.gauges.get("dead_letters", 0)
         for name, report in survey.reports().items()

@@ -1,4 +1,7 @@
-"""`Envelope`: the chart of any number of events, in bounded memory. It keeps extremes, so that no spike gets lost."""
+"""`Envelope`: the chart of any number of events, in bounded memory.
+
+It keeps extremes, so that no spike gets lost.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ _Sample = tuple[float, float]
 
 
 class Envelope:
-    """The lowest and the highest number of each key and field, in each span of time. Events may come in any order."""
+    """The lowest and the highest number of each key and field, in each span of time.
+
+    Events may come in any order.
+    """
 
     def __init__(self) -> None:
         self._span_ms = 1

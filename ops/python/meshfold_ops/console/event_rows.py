@@ -31,7 +31,8 @@ class EventRow(Record, frozen=True):
     id: str
     key: str | None
     time_ms: float
-    #: the name and the text of each field. Nested ones have dotted names, and a value that is no record is `value`
+    #: the name and the text of each field. Nested ones have dotted names,
+    #: and a value that is no record is `value`
     cells: list[tuple[str, str]]
     #: fields beyond `FIELDS_MAX`
     more_fields: int

@@ -1,4 +1,7 @@
-"""What pages can ask for and do. All of it is a query of the mesh, which the answering node checks against the user's grants."""
+"""What pages can ask for and do.
+
+All of it is a query of the mesh, which the answering node checks against the user's grants.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,8 @@ __all__ = ("ACTIONS", "Document", "Feed", "feeds_of")
 
 #: A struct, or parts by name. A page is sent the fields or parts that have changed.
 Document: TypeAlias = msgspec.Struct | dict[str, Record | float]
-#: Yields the current document about a subject, such as a route, until the page leaves or nothing more can change.
+#: Yields the current document about a subject, such as a route,
+#: until the page leaves or nothing more can change.
 Feed = Callable[[str], AsyncGenerator[Document]]
 ROWS_MAX: Final = 1000
 

@@ -1,4 +1,7 @@
-"""The history of a stored route. All of it is read, but only the newest events and the envelope of the numbers are kept."""
+"""The history of a stored route.
+
+All of it is read, but only the newest events and the envelope of the numbers are kept.
+"""
 
 from __future__ import annotations
 

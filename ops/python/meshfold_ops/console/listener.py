@@ -14,7 +14,8 @@ __all__ = ("listen_on",)
 def listen_on(address: str) -> socket.socket:
     """Listen on `host:port`. Port 0 takes a free port.
 
-    :raises ConfigError: if the address cannot be used or is not on loopback, or the web server is not installed
+    :raises ConfigError: if the address cannot be used or is not on loopback,
+        or the web server is not installed
     """
     if not (find_spec("starlette") and find_spec("uvicorn")):
         raise ConfigError("the console needs the extra `ui`", fix="pip install starlette uvicorn", item="ui")

@@ -21,7 +21,10 @@ class Logins:
         self._sessions: deque[bytes] = deque(maxlen=SESSIONS_MAX)
 
     def redeem(self, token: str) -> str | None:
-        """Return a new session key and replace the token. Return None for any other token than the current one."""
+        """Return a new session key and replace the token.
+
+        Return None for any other token than the current one.
+        """
         if _digest(token) != _digest(self.token):
             return None
         self.token = secrets.token_urlsafe(18)

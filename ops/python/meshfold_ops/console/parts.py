@@ -1,4 +1,7 @@
-"""What the survey sends to the pages. `at` is when a node was asked, in seconds of the console's monotonic clock."""
+"""What the survey sends to the pages.
+
+`at` is when a node was asked, in seconds of the console's monotonic clock.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +96,8 @@ class SitePart(Record, frozen=True, kw_only=True):
     """Another site, as the node that runs the links reports it."""
 
     link: LinkSummary
-    #: the last counts of both directions with their times, and the events per second that follow. The first answer has none
+    #: the last counts of both directions with their times, and the events per second that follow.
+    #: The first answer has none
     samples: list[tuple[float, dict[str, int]]]
     rates: dict[str, float]
 

@@ -51,7 +51,8 @@ class RouteFeed:
         self._options: dict[str, tuple[Route[Any], ReadArguments]] = {}
 
     async def __call__(self, text: str) -> AsyncGenerator[_Values]:
-        """Yield the last events, the latest value of each key, and the numbers in the events since the last update.
+        """Yield the last events, the latest value of each key,
+        and the numbers in the events since the last update.
 
         :raises GrantDenied: as soon as no grant opens the route
         :raises ConfigError: if there is no such route

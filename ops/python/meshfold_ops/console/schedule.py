@@ -18,7 +18,8 @@ Part = tuple[str, str]
 
 STEP_S: Final = 0.2
 WATCHED_PER_STEP: Final = 2
-#: Seconds between the queries for a part that no page shows. `flow` and `catalog` are also asked for when the totals show new routes.
+#: Seconds between the queries for a part that no page shows.
+#: `flow` and `catalog` are also asked for when the totals show new routes.
 PERIODS_S: Final = {"totals": 2.0, "status": 3.0, "flow": 10.0, "catalog": 10.0, "link": 2.0}
 #: Rows that one node computes for a page in a second, at most.
 ROWS_PER_S: Final = 1000
@@ -41,7 +42,10 @@ class Schedule:
         self.asked: dict[Part, float] = {}
 
     def expire(self, part: Part) -> None:
-        """Ask for a part soon, because it has changed. A node that always changes cannot keep the others from their turn."""
+        """Ask for a part soon, because it has changed.
+
+        A node that always changes cannot keep the others from their turn.
+        """
         if part in self.asked:
             self.asked[part] -= 4 * PERIODS_S[part[0]]
 

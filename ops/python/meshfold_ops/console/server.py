@@ -29,7 +29,10 @@ class _Server(uvicorn.Server):
         self.stop = asyncio.Event()
 
     async def main_loop(self) -> None:
-        """Wait for `stop` instead of polling ten times a second. One call of `on_tick` is needed to set the response headers."""
+        """Wait for `stop` instead of polling ten times a second.
+
+        One call of `on_tick` is needed to set the response headers.
+        """
         await self.on_tick(0)
         await self.stop.wait()
 
@@ -47,7 +50,9 @@ class _Server(uvicorn.Server):
 
 @contextlib.asynccontextmanager
 async def serve(node: Node, listener: socket.socket, on_link: Callable[[str], None]) -> AsyncGenerator[str]:
-    """Serve the console with the grants of a node, and yield the first one-time link. The listener is closed at the end.
+    """Serve the console with the grants of a node, and yield the first one-time link.
+
+    The listener is closed at the end.
 
     :param on_link: gets the next link whenever one was used
     """

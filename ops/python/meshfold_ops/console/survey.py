@@ -1,6 +1,7 @@
 """The latest answers of all nodes, shared by all open pages.
 
-A new node is asked everything at once, and a few new nodes in each step. After that the schedule chooses the queries of each step. Without an open page there are no steps.
+A new node is asked everything at once, and a few new nodes in each step.
+After that the schedule chooses the queries of each step. Without an open page there are no steps.
 """
 
 from __future__ import annotations
@@ -65,7 +66,10 @@ DETAILED_SITES_MAX = 4
 
 
 class Survey:
-    """Keeps `parts` up to date: `mesh`, `stored`, and `KIND/NODE` for each answer. A part is replaced, never changed."""
+    """Keeps `parts` up to date: `mesh`, `stored`, and `KIND/NODE` for each answer.
+
+    A part is replaced, never changed.
+    """
 
     def __init__(self, node: Node, scope: Scope) -> None:
         self._scope = scope

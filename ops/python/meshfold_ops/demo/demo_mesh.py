@@ -1,6 +1,7 @@
 """`DemoMesh`: the processes of `meshfold up`. Each is restarted once.
 
-Start: server, wire tap, context, the voters (the hub is one), further members, outsider. An empty mesh has no wire tap.
+Start: server, wire tap, context, the voters (the hub is one), further members, outsider.
+An empty mesh has no wire tap.
 """
 
 from __future__ import annotations

@@ -22,7 +22,9 @@ class UpMembers(NamedTuple):
 
 
 def demo_members(nodes: int, voters: int | None) -> UpMembers:
-    """Return the nodes of the demonstration. By default three vote, or one of two members: the hub first, and the edge last.
+    """Return the nodes of the demonstration.
+
+    By default three vote, or one of two members: the hub first, and the edge last.
 
     :raises ConfigError: if more voters are wanted than there are members
     """

@@ -1,6 +1,7 @@
 """The program of the node processes of `up`: `python -m meshfold_ops.demo.node_main NAME CONTEXT [MARKS]`.
 
-Without marks, it takes no part in the demonstration. It writes messages to its parent as JSON lines on stdout, and stops cleanly on SIGTERM.
+Without marks, it takes no part in the demonstration.
+It writes messages to its parent as JSON lines on stdout, and stops cleanly on SIGTERM.
 """
 
 from __future__ import annotations
@@ -53,7 +54,9 @@ async def edge(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
 
 
 async def hub(node: Node, marks: dict[str, str], stop: asyncio.Event) -> None:
-    """Read everything, and derive one route from two while leading its election, so that only one hub derives it."""
+    """Read everything, and derive one route from two while leading its election,
+    so that only one hub derives it.
+    """
     for r in (*routes_of().values(), PRESSURE):
         node.graph.flow.retain(r, history=HISTORY)
     routes = routes_of()

@@ -40,7 +40,9 @@ class ControlLeader(Record, frozen=True):
 
 
 class BrokerView(Record, frozen=True):
-    """What the wire tap has seen: frames, values that should have been sealed, and values of the plaintext route."""
+    """What the wire tap has seen: frames, values that should have been sealed,
+    and values of the plaintext route.
+    """
 
     version: str
     frames_seen: int
@@ -74,7 +76,10 @@ class Summary(Record, frozen=True, kw_only=True):
 
     @property
     def holds(self) -> bool:
-        """Whether every lost event was counted. In the demonstration, events must also arrive, and none be readable at the broker."""
+        """Whether every lost event was counted.
+
+        In the demonstration, events must also arrive, and none be readable at the broker.
+        """
         if self.broker is None:
             return self.unexplained == 0
         return (

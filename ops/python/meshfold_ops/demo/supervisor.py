@@ -102,7 +102,9 @@ class Supervisor:
         self._ready_s = 0.0
 
     async def run(self) -> tuple[int, Summary | None]:
-        """Run until Ctrl-C, SIGTERM, SIGHUP or the given time. Return the exit code and the summary: None if it was not ready.
+        """Run until Ctrl-C, SIGTERM, SIGHUP or the given time.
+
+        Return the exit code and the summary: None if it was not ready.
 
         :raises ConfigError: if it cannot start
         """
@@ -119,7 +121,8 @@ class Supervisor:
             await self._demo.start()
             self._ready_s = round(time.monotonic() - begin, 2)
             self._say(
-                f"ready in {self._ready_s} s; open for development: every node may read everything; Ctrl-C stops"
+                f"ready in {self._ready_s} s; open for development: every node may read everything;"
+                " Ctrl-C stops"
             )
             if not self._members.is_demo:
                 self._say(
@@ -170,7 +173,8 @@ class Supervisor:
         await self._demo.children["edge"].stop()
         await asyncio.sleep(SETTLE_S)
         after = await self._summary(operator)
-        # The rows of the edge as a reader are from before it stopped. So are the problems and the leader, because it may be a voter.
+        # The rows of the edge as a reader are from before it stopped.
+        # So are the problems and the leader, because it may be a voter.
         routes = after.routes + [row for row in before.routes if row.reader == "edge"]
         return msgspec.structs.replace(
             after,

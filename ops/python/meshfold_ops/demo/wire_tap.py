@@ -1,7 +1,7 @@
 """`WireTap`: a TCP proxy between the nodes of `up` and the server, which looks for payloads in plaintext.
 
-Each route has a random mark in its payloads. The mark of a sealed route must never appear. The mark of the one plaintext route must,
-which proves that the tap works.
+Each route has a random mark in its payloads. The mark of a sealed route must never appear.
+The mark of the one plaintext route must, which proves that the tap works.
 """
 
 from __future__ import annotations

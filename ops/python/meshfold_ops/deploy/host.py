@@ -1,7 +1,7 @@
 """Installs units on a host: their users, folders and files. Everything here needs root, and can be repeated.
 
-Each unit runs as a user of its own, and only that user can open its folder. A file that a unit only reads belongs to root and to
-the group of its user.
+Each unit runs as a user of its own, and only that user can open its folder.
+A file that a unit only reads belongs to root and to the group of its user.
 """
 
 from __future__ import annotations
@@ -77,7 +77,9 @@ def share_file(path: Path, content: bytes, reader: pwd.struct_passwd) -> None:
 
 
 def invite_at_voter(name: str) -> bytes:
-    """Return a join token from the voter of this host. The voter's own user makes it, so that its files stay its own.
+    """Return a join token from the voter of this host.
+
+    The voter's own user makes it, so that its files stay its own.
 
     :raises ConfigError: if this host has no voter, or the token is refused
     """

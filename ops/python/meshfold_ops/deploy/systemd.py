@@ -47,7 +47,8 @@ FILES: Final = Path("/etc/meshfold")
 _OF_NODE: Final = "Meshfold node"
 CLUSTER_CONF: Final = "nats-cluster.conf"
 CLUSTER_PORT: Final = 6222
-#: With these pings, a server notices within seconds that another has lost power. The default takes over a minute.
+#: With these pings, a server notices within seconds that another has lost power.
+#: The default takes over a minute.
 CLUSTER_OPTIONS: Final = '  name: meshfold\n  no_advertise: true\n  ping_interval: "2s"\n  ping_max: 3\n'
 #: Begins the line of a configuration that lists the addresses of its servers.
 _SERVERS: Final = "# Each server is named after its address: "
@@ -151,7 +152,10 @@ def node_unit(name: str, user: str, folder: Path, options: Sequence[str], token:
 
 
 def _allowed_folders(options: Sequence[str]) -> list[str]:
-    """Return the folders that the settings of a node let its gateway file write. Raises `ConfigError` if they are invalid."""
+    """Return the folders that the settings of a node let its gateway file write.
+
+    Raises `ConfigError` if they are invalid.
+    """
     words = [word for option in options for word in option.split("=", 1)]
     config = next((Path(path) for word, path in pairwise(words) if word == "--config"), None)
     return load_allow_settings(config, {}).files if config is not None and config.exists() else []
@@ -168,10 +172,11 @@ def units_of_user(units: Path, user: str) -> list[str]:
 
 
 def server_name(config: str, units: Path) -> str:
-    """Return the name for the NATS server of this host: its address, or the host name if the configuration lists none.
+    """Return the name for the NATS server of this host:
+    its address, or the host name if the configuration lists none.
 
-    JetStream assigns replicas to names. So a host with the address of a lost one gets its replicas, and a server whose unit
-    is in the folder `units` keeps its name.
+    JetStream assigns replicas to names. So a host with the address of a lost one gets its replicas, and a
+    server whose unit is in the folder `units` keeps its name.
 
     :raises ConfigError: unless this host has exactly one of the addresses
     :raises OSError: if the unit cannot be read
@@ -206,13 +211,16 @@ def nats_unit(config: str, name: str) -> Unit:
         command=_command(find_server(), "--config", path) + f" --name {name} --store_dir %S/{NATS_UNIT}",
         more=f"StateDirectory={NATS_UNIT}\nStateDirectoryMode=0700\nKillSignal=SIGUSR2\nLimitNOFILE=65536",
     )
-    # `meshfold init` puts the store of a single server into the voter's folder, which this server cannot open.
+    # `meshfold init` puts the store of a single server into the voter's folder,
+    # which this server cannot open.
     own_store = re.sub(r"(?m)^(jetstream \{ )store_dir: .*, (sync_interval)", r"\1\2", config)
     return Unit(NATS_UNIT, NATS_UNIT, text, {path: own_store.encode()})
 
 
 def cluster_config(accounts: BrokerAccounts, urls: str, sync_interval: str | None = None) -> str | None:
-    """Return one configuration for all servers of `urls`. It contains a new password with which they log in to each other.
+    """Return one configuration for all servers of `urls`.
+
+    It contains a new password with which they log in to each other.
 
     Return None if there is only one server, or their ports differ.
 
@@ -235,7 +243,8 @@ def cluster_config(accounts: BrokerAccounts, urls: str, sync_interval: str | Non
 
 
 def write_cluster_config(made: NewMesh, sync_interval: str | None = None) -> Path | None:
-    """Write the configuration for the servers of a mesh into the folder of each voter, and return the first one's file.
+    """Write the configuration for the servers of a mesh into the folder of each voter,
+    and return the first one's file.
 
     A configuration that is there is kept, with its password. Return None where `cluster_config` does.
 

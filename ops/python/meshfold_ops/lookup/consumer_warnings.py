@@ -26,7 +26,9 @@ NAMED_MAX: Final = 5
 
 
 async def consumer_warnings(node: Node, answering: Collection[str]) -> list[Problem]:
-    """Return overdue commands, and results that are computed twice. There are none if the voters do not answer.
+    """Return overdue commands, and results that are computed twice.
+
+    There are none if the voters do not answer.
 
     :param answering: the names of the nodes that run
     """
@@ -63,8 +65,14 @@ def _overdue(task: ListedTask) -> Problem:
         ProblemKind.CONSUMERS,
         task.node,
         f"command of {task.name}",
-        f"{task.node}: the consumer {task.name} runs, but its {task.command.action} has been pending for more than a minute",
-        f"it can take effect at any time; to withdraw it, run `meshfold consumer cancel {task.name} --node {task.node}`",
+        (
+            f"{task.node}: the consumer {task.name} runs, but its {task.command.action} has been pending"
+            " for more than a minute"
+        ),
+        (
+            f"it can take effect at any time; to withdraw it, run `meshfold consumer cancel {task.name}"
+            f" --node {task.node}`"
+        ),
         "warning",
     )
 
@@ -76,7 +84,10 @@ def _doubled(tasks: Sequence[ListedTask]) -> Problem:
         ProblemKind.CONSUMERS,
         "",
         f"results of {name}",
-        f"the results of {name} are published more than once: consumers of that name on {nodes} have the same inputs and output",
+        (
+            f"the results of {name} are published more than once: consumers of that name on {nodes} have"
+            " the same inputs and output"
+        ),
         "keep it on one node, or declare it with failover=True on all of them",
         "warning",
     )

@@ -63,7 +63,10 @@ _NOT_RUNNING = (TransportTimeout, ConfigError, NotLeader)
 
 
 class ConsumerRow(msgspec.Struct, kw_only=True):
-    """A task as the commands show it. If it does not run, the numbers are those that it has last reported to the voters."""
+    """A task as the commands show it.
+
+    If it does not run, the numbers are those that it has last reported to the voters.
+    """
 
     name: str
     task: str
@@ -93,7 +96,10 @@ def consumer_of(task: ListedTask) -> ConsumerName:
 
 
 async def listed_tasks(node: Node, name: str = "") -> list[ListedTask]:
-    """Return the tasks that the voters know, of the consumers with a name or with "" of all. Raises as `Node.query`."""
+    """Return the tasks that the voters know, of the consumers with a name or with "" of all.
+
+    Raises as `Node.query`.
+    """
     tasks: list[ListedTask] = []
     after = ""
     for _ in range(PAGES_MAX):
@@ -114,7 +120,9 @@ async def listed_tasks(node: Node, name: str = "") -> list[ListedTask]:
 
 
 async def find_consumer(node: Node, name: str, of_node: str = "") -> list[ListedTask]:
-    """Return the tasks of one consumer. One with failover is meant, unless the node has one of that name on its disk.
+    """Return the tasks of one consumer.
+
+    One with failover is meant, unless the node has one of that name on its disk.
 
     :raises ConfigError: if there is none, or several
     """
@@ -182,7 +190,10 @@ async def _running(node: Node, tasks: Sequence[ListedTask], silent: set[str]) ->
 async def consumer_rows(
     node: Node, tasks: Sequence[ListedTask], *, letters: bool = False, event: str = ""
 ) -> list[ConsumerRow]:
-    """Return a row for each task, with its newest numbers if it runs. With `letters` it raises as `show_task`."""
+    """Return a row for each task, with its newest numbers if it runs.
+
+    With `letters` it raises as `show_task`.
+    """
     silent = set[str]()
     states = await (
         all_of(_show_task(node, task, event, silent) for task in tasks)
@@ -230,7 +241,9 @@ def _lag(task: ListedTask, progress: TaskProgress) -> int | None:
 async def change_letters(
     node: Node, tasks: Sequence[ListedTask], action: Literal["redrive", "discard"], events: list[str] | None
 ) -> ChangedLetters:
-    """Redrive or discard the dead letters with some ids, or with None all, in the tasks of one consumer. Raises as `Node.query`.
+    """Redrive or discard the dead letters with some ids, or with None all, in the tasks of one consumer.
+
+    Raises as `Node.query`.
 
     :raises ConfigError: if a task does not run. The others may have done it
     """

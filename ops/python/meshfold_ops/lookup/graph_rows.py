@@ -23,7 +23,8 @@ PAGES_MAX: Final = 200
 
 
 async def wiring_rows(ask: Callable[[AskGraph], Awaitable[Answer]], report: Report) -> list[Row]:
-    """Return the rows of `WIRING` from the node that `ask` asks: of its own graph, and of its pipelines that have actors.
+    """Return the rows of `WIRING` from the node that `ask` asks:
+    of its own graph, and of its pipelines that have actors.
 
     :param report: that of the node
     :raises TooLarge: if there are too many pages

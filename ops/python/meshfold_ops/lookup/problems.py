@@ -16,11 +16,16 @@ __all__ = ("problem_lines", "problems_of")
 
 
 def problems_of(node: Node, everyone: Answers[Report]) -> list[Problem]:
-    """Return the findings of the reports that a node has got, and what it knows to be wrong with its own clock."""
+    """Return the findings of the reports that a node has got,
+    and what it knows to be wrong with its own clock.
+    """
     problems = findings(everyone.answers, everyone.silent, node.inspector.voters)
     return problems + [problem for problem in node.inspector.clock_problems() if problem not in problems]
 
 
 def problem_lines(errors: list[str], warnings: list[str]) -> list[str]:
-    """Return what a command prints for two results of `lines_of`. Errors are last, so that they stay on the screen."""
+    """Return what a command prints for two results of `lines_of`.
+
+    Errors are last, so that they stay on the screen.
+    """
     return [*(f"warning: {line}" for line in warnings), *(f"problem: {line}" for line in errors)]

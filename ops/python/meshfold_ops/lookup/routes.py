@@ -55,7 +55,11 @@ LOAD_S: Final = 30.0
 
 
 class MeshRoute(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """A route. The fields of a `RouteRow` are those of its busiest owner `node`; they are None if only the store knows it."""
+    """A route.
+
+    The fields of a `RouteRow` are those of its busiest owner `node`;
+    they are None if only the store knows it.
+    """
 
     route: str
     address: str
@@ -182,7 +186,9 @@ def _merged(rows: list[tuple[str, RouteRow]], answers: Mapping[str, Rows]) -> Me
 
 
 async def describe_route(node: Node, text: str) -> tuple[MeshRoute, tuple[str, ...]]:
-    """Return a route, and the nodes that did not answer. A durable route is also found while its owner is offline.
+    """Return a route, and the nodes that did not answer.
+
+    A durable route is also found while its owner is offline.
 
     :raises ConfigError: if there is no such route
     :raises TransportTimeout: if a node that did not answer may know it
@@ -212,7 +218,10 @@ async def stored_if_known(node: Node, text: str) -> RouteState | None:
 
 
 async def find_route(node: Node, text: str) -> tuple[Route[Any], ReadArguments]:
-    """Return a route, and the arguments with which `Node.read` gives its current values. Raises as `describe_route`."""
+    """Return a route, and the arguments with which `Node.read` gives its current values.
+
+    Raises as `describe_route`.
+    """
     route, _ = await describe_route(node, text)
     stored = None if route.owners and route.published and route.live else await stored_if_known(node, text)
     if stored is None:

@@ -42,7 +42,8 @@ def read_archive(data: bytes) -> dict[str, bytes]:
 
     :raises PackRefused: with reason `format`, `path` or `size`
     """
-    # `zipfile` makes an object for each entry before they can be counted. Twice the limit, because a pack contains a wheel.
+    # `zipfile` makes an object for each entry before they can be counted.
+    # Twice the limit, because a pack contains a wheel.
     if len(data) > PACK_BYTES_MAX or data.count(_DIRECTORY_ENTRY) > 2 * FILES_MAX:
         raise PackRefused(
             f"the archive has more than {PACK_BYTES_MAX} bytes or {FILES_MAX} files", reason="size"
@@ -95,7 +96,9 @@ def check_paths(paths: Collection[str]) -> None:
 
 
 def write_archive(files: Mapping[str, bytes]) -> bytes:
-    """Return an archive without dates or compression, so that equal files give equal bytes on every machine."""
+    """Return an archive without dates or compression,
+    so that equal files give equal bytes on every machine.
+    """
     out = io.BytesIO()
     with zipfile.ZipFile(out, "w") as archive:
         for path in sorted(files):

@@ -28,14 +28,17 @@ RECIPE_BYTES_MAX: Final = 1024 * 1024
 def build_pack(folder: str | Path, out: str | Path = ".", *, keys: Iterable[PackKey] = ()) -> Path:
     """Build a pack, and return the path of its file. The same input gives the same bytes.
 
-    Each template is made once, to check it and to find its ports and parameters. So this imports the wheel of a Python pack.
+    Each template is made once, to check it and to find its ports and parameters.
+    So this imports the wheel of a Python pack.
 
-    :param folder: has `pack.toml` and the files that it names. No symbolic link may lead from them out of the folder.
+    :param folder: has `pack.toml` and the files that it names.
+        No symbolic link may lead from them out of the folder.
     :param out: the file to write, or a folder for `NAME-VERSION.mfpack`, which must not be a symbolic link
     :param keys: the keys that sign it
     :raises ConfigError: if a file cannot be read
     :raises WiringError: if `pack.toml` or a network is not valid, or `out` cannot be written
-    :raises PackRefused: if a source is not a regular file inside the folder, or the result could not be loaded or used
+    :raises PackRefused: if a source is not a regular file inside the folder,
+        or the result could not be loaded or used
     """
     path = Path(folder) / RECIPE
     document = parse(_read_source(Path(folder), RECIPE, RECIPE_BYTES_MAX), "toml", str(path))

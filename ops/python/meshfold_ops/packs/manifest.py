@@ -14,7 +14,8 @@ __all__ = ("ABI", "MANIFEST", "NAME", "Kind", "PackManifest", "PackTemplate", "r
 T = TypeVar("T")
 
 MANIFEST: Final = "pack.json"
-#: The version of the manifest and of the calling conventions. It does not change with releases that keep both.
+#: The version of the manifest and of the calling conventions.
+#: It does not change with releases that keep both.
 ABI: Final = 1
 JSON_BYTES_MAX: Final = 4 * 1024 * 1024
 NAME: Final = r"[a-z][a-z0-9_-]{0,63}"

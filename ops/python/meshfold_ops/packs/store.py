@@ -70,7 +70,8 @@ class Packs:
     def open(cls, config: str | Path | None = None) -> Packs:
         """Return the packs that the commands use: those of the table `[packs]` in `meshfold.toml`.
 
-        :param config: that file; None takes `MESHFOLD_CONFIG`. One in the working directory is not read unless it is named
+        :param config: that file; None takes `MESHFOLD_CONFIG`.
+            One in the working directory is not read unless it is named
         :raises ConfigError: if the settings are not valid
         """
         settings = load_pack_settings(None if config is None else Path(config))
@@ -84,7 +85,9 @@ class Packs:
         return not self.trust.isdisjoint(pack.signers)
 
     def allows(self, pack: Pack) -> bool:
-        """Whether a loaded pack may be used: a trusted key has signed it, or it was loaded with `unsigned`."""
+        """Whether a loaded pack may be used: a trusted key has signed it,
+        or it was loaded with `unsigned`.
+        """
         return self.trusts(pack) or (self.folder / pack.id / UNSIGNED).exists()
 
     def load(self, source: str | Path | bytes, *, unsigned: bool = False) -> Pack:
@@ -94,7 +97,8 @@ class Packs:
 
         :param source: the path of the file, or its content
         :param unsigned: also load it if no trusted key has signed it
-        :raises PackRefused: if it is not intact or not trusted, or another pack has its name and version; nothing was loaded
+        :raises PackRefused: if it is not intact or not trusted, or another pack has its name and version;
+            nothing was loaded
         :raises ConfigError: if the folder cannot be written; nothing was loaded
         """
         pack = Pack.inspect(source)
@@ -157,7 +161,8 @@ class Packs:
 
         :param name: such as `vision@2/resize`. The newest version that begins with the given numbers is used
         :raises WiringError: if there is no such pack or template
-        :raises PackRefused: if the pack is no longer intact or trusted, or the template is not what the manifest declares
+        :raises PackRefused: if the pack is no longer intact or trusted,
+            or the template is not what the manifest declares
         :raises ConfigError: if other users can change the folder, or the pack needs `meshfold[wasm]`
         """
         wanted, _, own = name.partition("/")
@@ -197,7 +202,10 @@ class Packs:
 
     @contextmanager
     def _changing(self) -> Generator[Path]:
-        """Lock the folder. Yield an empty folder in it, which is removed afterwards, or after a crash by the next change."""
+        """Lock the folder.
+
+        Yield an empty folder in it, which is removed afterwards, or after a crash by the next change.
+        """
         scratch = self.folder / ".scratch"
         try:
             self.folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -233,7 +241,10 @@ class Packs:
         write_private(home / ARCHIVE, write_archive(pack.files))
 
     def _record(self, action: str, pack_id: str, because: str, scratch: Path) -> None:
-        """Write an entry to the audit log of the folder. The log has its own key, because packs need no mesh."""
+        """Write an entry to the audit log of the folder.
+
+        The log has its own key, because packs need no mesh.
+        """
         keys = self.folder / "keys"
         if not keys.exists():
             fresh = scratch / "keys"
@@ -257,6 +268,7 @@ def _untrusted(pack: Pack) -> PackRefused:
     )
     return PackRefused(
         f"{pack.id} {signed}",
-        fix="add the key of its author to MESHFOLD_PACKS_TRUST or to packs.trust in the file of --config, or load it with --unsigned",
+        fix="add the key of its author to MESHFOLD_PACKS_TRUST or to packs.trust in the file of --config,"
+        " or load it with --unsigned",
         reason="key",
     )

@@ -73,7 +73,8 @@ class _Function:
         if not allowed or _signature(wanted.type) != ([], [_EFFECTS.get(name)]):
             raise PackRefused(
                 f"{self.declared.file} imports {wanted.module}.{name}",
-                fix="import only meshfold.clock() -> i64 and meshfold.random() -> f64, and declare them as effects",
+                fix="import only meshfold.clock() -> i64 and meshfold.random() -> f64,"
+                " and declare them as effects",
                 reason="abi",
             )
         return name
@@ -173,7 +174,9 @@ def _values(column: bytes, kind: str) -> list[Any]:
 
 
 def wasm_actor(name: str, declared: PackTemplate, code: bytes) -> type[Actor]:
-    """Compile a module, and return the class of the actors that call its function `name`. Runs no code of the module.
+    """Compile a module, and return the class of the actors that call its function `name`.
+
+    Runs no code of the module.
 
     :raises PackRefused: if the module is not valid, or does not match the declaration
     """

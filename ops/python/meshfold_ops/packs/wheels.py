@@ -1,7 +1,8 @@
 """Python packs: a wheel in a folder of its own, imported under a private name.
 
-The module `vision` of a pack is imported as `_meshfold_pack_<hash>.vision`, and the `import` statements of the pack are redirected
-there. So two versions can be used side by side, and neither hides a module of the program.
+The module `vision` of a pack is imported as `_meshfold_pack_<hash>.vision`, and the `import` statements
+of the pack are redirected there. So two versions can be used side by side, and neither hides a module
+of the program.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""`Accounts`: who may log in. Each account has its own subjects. Updates are kept in memory only, as by the memory resolver."""
+"""`Accounts`: who may log in.
+
+Each account has its own subjects. Updates are kept in memory only, as by the memory resolver.
+"""
 
 from __future__ import annotations
 

@@ -80,7 +80,9 @@ def verify(key: str, signature: str, data: bytes) -> None:
 
 @functools.lru_cache(CACHED_MAX)
 def read_claims(jwt: str, kind: str) -> Claims:
-    """Return the claims of an `operator`, `account` or `user`. The caller decides whether to trust their issuer.
+    """Return the claims of an `operator`, `account` or `user`.
+
+    The caller decides whether to trust their issuer.
 
     :raises ValueError: if the JWT is malformed, of another kind, or not signed by its issuer
     """

@@ -1,9 +1,9 @@
 """`Consumer`: pushes the messages of a stream to an inbox, each once and in order.
 
-It delivers while a client subscribes to exactly that inbox, and ends when none has for a while. Two things hold it back: *flow
-control* counts bytes until the client answers a request, and the *window* counts messages until it acknowledges them.
-A pull consumer has no inbox. It delivers what a request asks for, and ends when it has got none for a while.
-It is kept in memory, so it ends with the broker.
+It delivers while a client subscribes to exactly that inbox, and ends when none has for a while. Two things
+hold it back: *flow control* counts bytes until the client answers a request, and the *window* counts messages
+until it acknowledges them. A pull consumer has no inbox. It delivers what a request asks for, and ends when
+it has got none for a while. It is kept in memory, so it ends with the broker.
 """
 
 from __future__ import annotations
@@ -57,7 +57,9 @@ class ConsumerConfig(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class PullRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """The kind of pull request that is implemented: it has both limits, and does not wait for new messages."""
+    """The kind of pull request that is implemented:
+    it has both limits, and does not wait for new messages.
+    """
 
     batch: Annotated[int, msgspec.Meta(gt=0)]
     max_bytes: Annotated[int, msgspec.Meta(gt=0)]
@@ -173,7 +175,10 @@ class Consumer:
             self._window_timer.start(self._window[0][1] - self._loop.time())
 
     def pull(self, request: PullRequest, inbox: bytes) -> None:
-        """Deliver a batch, and a status that says why it has ended. There is none if it has exactly `max_bytes`."""
+        """Deliver a batch, and a status that says why it has ended.
+
+        There is none if it has exactly `max_bytes`.
+        """
         self._unused_timer.start(self.config.inactive_threshold / 1e9)
         if not self._router.match(inbox):
             return

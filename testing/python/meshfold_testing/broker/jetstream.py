@@ -1,4 +1,6 @@
-"""`JetStreamApi`: answers the calls on `$JS.API`, and takes acknowledgements and the answers of flow control."""
+"""`JetStreamApi`: answers the calls on `$JS.API`,
+and takes acknowledgements and the answers of flow control.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """`OpenStream`: a stream at a running broker. It stores what is published on its subjects, and has consumers.
 
-After a write to a full disk it is *frozen* until the broker restarts, even if there is space again: it can be read, but it
-stores and removes nothing, and publishers get no answer.
+After a write to a full disk it is *frozen* until the broker restarts, even if there is space again:
+it can be read, but it stores and removes nothing, and publishers get no answer.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""`Output`: the bytes on their way to one client. A client that does not take them in time is disconnected."""
+"""`Output`: the bytes on their way to one client.
+
+A client that does not take them in time is disconnected.
+"""
 
 from __future__ import annotations
 

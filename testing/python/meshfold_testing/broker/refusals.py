@@ -27,7 +27,9 @@ class ApiError(Exception):
 
 
 def unsupported(what: str) -> ApiError:
-    """Log that a client wants something that only a real server can do, and return the error for its answer."""
+    """Log that a client wants something that only a real server can do,
+    and return the error for its answer.
+    """
     description = f"the simulated broker does not implement {what}"
     _log.error("%s", description)
     return ApiError(400, BAD_REQUEST, description)

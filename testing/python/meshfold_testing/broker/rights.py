@@ -78,7 +78,10 @@ class Rights:
         return time.monotonic_ns() <= request.until_ns
 
     def admit(self, packet: Packet) -> bool:
-        """Whether the client may get a message that it has subscribed. If so, it may answer it from now on."""
+        """Whether the client may get a message that it has subscribed.
+
+        If so, it may answer it from now on.
+        """
         if self._subscribe.denies(packet.subject):
             return False
         if self._responses is not None and packet.reply:

@@ -1,7 +1,7 @@
 """`Router`: the subscriptions of one account.
 
-A *subscription* belongs to a client, or is a *service* of the broker itself, such as a stream. Both get a message within the
-call that publishes it.
+A *subscription* belongs to a client, or is a *service* of the broker itself, such as a stream.
+Both get a message within the call that publishes it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`Broker`: one run of a NATS server.
 
-A broker *serves* once. What must outlive it is in its `BrokerStore` at all times. It has no task but `serve`, and no timer but
-for the next thing that is due.
+A broker *serves* once. What must outlive it is in its `BrokerStore` at all times.
+It has no task but `serve`, and no timer but for the next thing that is due.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """`BrokerStore`: what a server has on its disk.
 
-A *store* has *streams*, and a stream has numbered *messages*. A number is used twice only after `truncate`. Nothing here refers to a
-broker or an event loop, and each change is complete when its call returns. So a broker may be killed between any two callbacks.
+A *store* has *streams*, and a stream has numbered *messages*. A number is used twice only after `truncate`.
+Nothing here refers to a broker or an event loop, and each change is complete when its call returns. So a
+broker may be killed between any two callbacks.
 """
 
 from __future__ import annotations
@@ -61,7 +62,10 @@ class Record(NamedTuple):
 
 
 class Stream:
-    """Messages by number and by subject. Where a call takes `filters`, these are patterns that do not overlap; none means all."""
+    """Messages by number and by subject.
+
+    Where a call takes `filters`, these are patterns that do not overlap; none means all.
+    """
 
     def __init__(self, config: StreamConfig) -> None:
         self.config = config
@@ -116,7 +120,10 @@ class Stream:
         return len(doomed)
 
     def truncate(self, since_ns: int) -> None:
-        """Lose the messages that were stored at this time or later, as if they had never come. Their numbers are used again."""
+        """Lose the messages that were stored at this time or later, as if they had never come.
+
+        Their numbers are used again.
+        """
         first = self.seq_at(since_ns)
         for seq in reversed(self._numbers[bisect_left(self._numbers, first) :]):
             self.remove(seq)
@@ -143,7 +150,9 @@ class Stream:
         return self.records.get(max((numbers[-1] for numbers in self._select(filters)), default=0))
 
     def seq_at(self, time_ns: int) -> int:
-        """Return the number of the first message that was stored at this time or later, or else the next number."""
+        """Return the number of the first message that was stored at this time or later,
+        or else the next number.
+        """
         return next(
             (seq for seq, record in self.records.items() if record.time_ns >= time_ns), self.last_seq + 1
         )
@@ -161,14 +170,17 @@ class Stream:
 
 
 class BrokerStore:
-    """The disk of a broker, in memory. Give it to the next `Broker` for a restart, or make a new one for a lost disk.
+    """The disk of a broker, in memory.
+
+    Give it to the next `Broker` for a restart, or make a new one for a lost disk.
 
     :param capacity_bytes: what all streams together may reserve and hold (`max_file_store`)
     """
 
     def __init__(self, capacity_bytes: int = CAPACITY_BYTES) -> None:
         self.capacity_bytes = capacity_bytes
-        #: while it is set, nothing can be written. A stream that has tried stays frozen until the broker restarts
+        #: while it is set, nothing can be written.
+        #: A stream that has tried stays frozen until the broker restarts
         self.full = False
         self.streams: dict[str, Stream] = {}
 

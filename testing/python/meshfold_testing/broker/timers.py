@@ -15,7 +15,8 @@ LATE_S: Final = 1.0
 class Timer:
     """Calls `callback` when its time has come.
 
-    :param patient: it waits for a client. After a jump of the clock it begins again, because the client had no time to act
+    :param patient: it waits for a client. After a jump of the clock it begins again,
+        because the client had no time to act
     """
 
     def __init__(self, callback: Callable[[], None], *, patient: bool = False) -> None:

@@ -1,4 +1,6 @@
-"""The disks of simulated machines. Files are real, but nothing waits for them to reach the device, and a disk can be full.
+"""The disks of simulated machines.
+
+Files are real, but nothing waits for them to reach the device, and a disk can be full.
 
 A kill loses nothing that was written, as on a machine that stays on. It releases the locks of the process.
 """
@@ -110,7 +112,10 @@ class _Database(sqlite3.Connection):
 
 
 def connect_database(process: Process, *arguments: Any, **options: Any) -> sqlite3.Connection:
-    """`sqlite3.connect`. When the process ends, the connection is closed, and an open transaction is rolled back."""
+    """`sqlite3.connect`.
+
+    When the process ends, the connection is closed, and an open transaction is rolled back.
+    """
     # The turns of an event loop are not always run by the same real thread.
     options["check_same_thread"] = False
     # Nothing else runs while SQLite waits for a lock, so that would only cost real time.

@@ -167,14 +167,19 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
         return [task for task in list(self.tasks.values()) if not task.done()]
 
     def report_dead_tasks(self) -> None:
-        """Report the tasks whose error nobody has asked for. asyncio would do so only when they are garbage."""
+        """Report the tasks whose error nobody has asked for.
+        asyncio would do so only when they are garbage.
+        """
         for task in list(self.tasks.values()):
             if getattr(task, "_log_traceback", False) and not self._was_about_to_ask(task):
                 message = f"the task {task.get_coro().__qualname__} has died"  # type: ignore[union-attr]
                 self.default_exception_handler({"message": message, "exception": task.exception()})
 
     def _was_about_to_ask(self, task: asyncio.Task[Any]) -> bool:
-        """Whether a kill or a pause may have come between the end of a task and its owner. Meshfold owns all of its tasks."""
+        """Whether a kill or a pause may have come between the end of a task and its owner.
+
+        Meshfold owns all of its tasks.
+        """
         if self.process.is_running:
             return False
         code = getattr(task.get_coro(), "cr_code", None)

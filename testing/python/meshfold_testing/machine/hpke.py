@@ -1,7 +1,9 @@
-"""HPKE whose ephemeral key comes from the seed. `cryptography` takes its own from the real system, and accepts no other.
+"""HPKE whose ephemeral key comes from the seed.
 
-Links compress what contains such boxes, so their bytes decide the sizes of messages. This is the sender of RFC 9180 in its base
-mode, only for the simulation. The library still decrypts.
+`cryptography` takes its own from the real system, and accepts no other.
+
+Links compress what contains such boxes, so their bytes decide the sizes of messages.
+This is the sender of RFC 9180 in its base mode, only for the simulation. The library still decrypts.
 """
 
 from __future__ import annotations

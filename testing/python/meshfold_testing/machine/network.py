@@ -1,6 +1,7 @@
 """`Network`: TCP between simulated machines.
 
-A connection loses no bytes and keeps their order. While a line is cut they wait, and neither end is told, as with a real cable.
+A connection loses no bytes and keeps their order.
+While a line is cut they wait, and neither end is told, as with a real cable.
 """
 
 from __future__ import annotations

@@ -43,7 +43,10 @@ class World:
 
 @dataclass(eq=False)
 class Machine:
-    """A computer with a wall clock, a disk and a line to the network. Faults are lists, because several can overlap."""
+    """A computer with a wall clock, a disk and a line to the network.
+
+    Faults are lists, because several can overlap.
+    """
 
     world: World
     name: str

@@ -1,9 +1,12 @@
 """`Scheduler`: decides what runs next, and what time it is.
 
 Nouns
-- A **runner** is a thread or an event loop of a simulated process. A **turn** is a run of it until it has to wait.
-- The **driver** is the real thread that gives out the turns. It runs the turns of event loops itself, which is fast.
-- A **sleeper** is a runner that has blocked, as in `time.sleep`. It keeps its real thread. If that was the driver, a new one starts.
+- A **runner** is a thread or an event loop of a simulated process.
+  A **turn** is a run of it until it has to wait.
+- The **driver** is the real thread that gives out the turns.
+  It runs the turns of event loops itself, which is fast.
+- A **sleeper** is a runner that has blocked, as in `time.sleep`. It keeps its real thread.
+  If that was the driver, a new one starts.
 
 Invariants
 - One real thread runs at a time. The others wait at their gates.
@@ -33,7 +36,8 @@ if TYPE_CHECKING:
 __all__ = ("Ended", "Runner", "Scheduler", "Sleeper", "Timer", "current", "nanoseconds", "outside")
 
 TURN_NS: Final = 1_000
-#: After so many turns without a rest, each takes about as long as a real one. So a loop that spins also gets to its end.
+#: After so many turns without a rest, each takes about as long as a real one.
+#: So a loop that spins also gets to its end.
 BUSY_TURNS: Final = 2_000
 BUSY_TURN_NS: Final = 50_000
 #: The monotonic clock at the start. No real one is 0.
@@ -191,7 +195,10 @@ class Scheduler:
             self._ready.append(runner)
 
     def call_at(self, due_ns: int, call: Callable[[], object]) -> Timer:
-        """Call a function between two turns, when the time has come. It belongs to no process, and must not block."""
+        """Call a function between two turns, when the time has come.
+
+        It belongs to no process, and must not block.
+        """
         timer = Timer(call)
         heapq.heappush(self._timers, (due_ns, next(self._numbers), timer))
         return timer
@@ -201,7 +208,9 @@ class Scheduler:
         return self.call_at(self.now_ns + after_ns, call)
 
     def run_until(self, is_done: Callable[[], bool]) -> None:
-        """Give out turns until a condition holds, or nothing is left to do. Call it from outside the simulation.
+        """Give out turns until a condition holds, or nothing is left to do.
+
+        Call it from outside the simulation.
 
         The calling thread only waits, so a signal such as Ctrl-C is raised here and never in simulated code.
         """

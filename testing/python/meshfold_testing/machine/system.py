@@ -1,7 +1,8 @@
 """The calls by which Python reaches the operating system, and what simulated code gets in their place.
 
-Meshfold, nats-py and applications call `time.time` and `os.urandom` as always. While a simulation runs, these names stand for
-functions that ask which process is calling. Threads outside the simulation still get the real thing.
+Meshfold, nats-py and applications call `time.time` and `os.urandom` as always. While a simulation runs,
+these names stand for functions that ask which process is calling. Threads outside the simulation still get
+the real thing.
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ __all__ = ("simulated_system",)
 PROCESS_ID: Final = 4242
 #: Modules that keep the real functions. Keys have to notice a real fork.
 _UNCHANGED: Final = ("_thread", "_queue", "_signal", "posix", fork.__name__)
-#: Packages whose global locks stay real, because they are held only for a moment, also by threads outside the simulation.
+#: Packages whose global locks stay real, because they are held only for a moment,
+#: also by threads outside the simulation.
 _OWN_LOCKS: Final = {*sys.stdlib_module_names, *OWN_PACKAGES}
 _REAL_STRFTIME: Final = time.strftime
 _REAL_ALL_TASKS: Final = asyncio.all_tasks

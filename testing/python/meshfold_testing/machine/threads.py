@@ -1,7 +1,9 @@
-"""Threads, locks and queues that take turns. They are real threads, but only one runs, and only until it has to wait.
+"""Threads, locks and queues that take turns.
 
-`threading` builds its events, conditions and semaphores from locks, so those follow. Outside the simulation all of these work
-as the real ones do.
+They are real threads, but only one runs, and only until it has to wait.
+
+`threading` builds its events, conditions and semaphores from locks, so those follow.
+Outside the simulation all of these work as the real ones do.
 """
 
 from __future__ import annotations
@@ -47,7 +49,10 @@ class Waiters:
             del self._sleepers[sleeper]
 
     def wait_until(self, condition: Callable[[], object], seconds: float | None) -> bool:
-        """Wait until a condition is true, which is asked after each `wake_all`. Return False if the time is over first."""
+        """Wait until a condition is true, which is asked after each `wake_all`.
+
+        Return False if the time is over first.
+        """
         assert current.process is not None
         scheduler = current.process.scheduler
         begun_ns = scheduler.now_ns
@@ -206,7 +211,10 @@ def join_thread(thread: threading.Thread, timeout: float | None = None) -> None:
 
 
 def submit_to_pool(pool: Any, work: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
-    """`ThreadPoolExecutor.submit`. A process uses a copy of a pool whose threads are real, or have ended with another process."""
+    """`ThreadPoolExecutor.submit`.
+
+    A process uses a copy of a pool whose threads are real, or have ended with another process.
+    """
     process = current.process
     if process is not None and not pool._shutdown and not _takes_turns(pool, process):
         if pool not in process.thread_pools:

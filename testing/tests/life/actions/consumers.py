@@ -1,4 +1,6 @@
-"""What can happen to a consumer of any kind: its code raises, it is rewound or added, or it gets or loses `failover`."""
+"""What can happen to a consumer of any kind: its code raises, it is rewound or added,
+or it gets or loses `failover`.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +102,10 @@ async def window_function_raises(plant: Plant, dice: Random) -> None:
 
 
 async def killed_after_a_result(plant: Plant, dice: Random) -> None:
-    """A result has left its pipeline, so its checkpoint is stored. If the next run got that reading again, it would fail."""
+    """A result has left its pipeline, so its checkpoint is stored.
+
+    If the next run got that reading again, it would fail.
+    """
     if (consumer := plant.choose(dice, PIPELINES)) is None:
         return
     mesh = plant.mesh
@@ -160,7 +165,10 @@ async def consumer_is_added(plant: Plant, dice: Random) -> None:
 
 
 async def failover_is_added_or_removed(plant: Plant, dice: Random) -> None:
-    """The workers get the version one after the other, and it may be rolled back. Sometimes the consumer has dead letters."""
+    """The workers get the version one after the other, and it may be rolled back.
+
+    Sometimes the consumer has dead letters.
+    """
     if (consumer := plant.choose(dice, MOVABLE)) is None:
         return
     if dice.random() < 0.4:

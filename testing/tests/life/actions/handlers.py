@@ -85,7 +85,10 @@ async def function_is_slow(plant: Plant, dice: Random) -> None:
 
 
 async def dead_letters_fill_up(plant: Plant, dice: Random) -> None:
-    """The singleton's function raises for more readings than its dead-letter store holds. The operator fixes it, and redrives them."""
+    """The singleton's function raises for more readings than its dead-letter store holds.
+
+    The operator fixes it, and redrives them.
+    """
     with plant.trouble("function raises"):
         plant.world.services[SUMMARIES].down = True
         await burst(plant, dice, dice.randint(20, 30), photo_bytes=STATE_BYTES // 50)
@@ -259,7 +262,10 @@ async def events_of_a_new_run_expire(plant: Plant, dice: Random) -> None:
 
 
 async def events_come_late(plant: Plant, dice: Random) -> None:
-    """A gateway is cut off for longer than the windows wait. Sometimes the worker restarts after it has dropped the readings."""
+    """A gateway is cut off for longer than the windows wait.
+
+    Sometimes the worker restarts after it has dropped the readings.
+    """
     with plant.trouble("cut"), plant.mesh.cut(dice.choice(plant.gateways)):
         await plant.mesh.advance(dice.uniform(3, 5) * IDLE_S)
     await plant.catch_up()

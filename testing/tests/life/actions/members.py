@@ -1,4 +1,7 @@
-"""Nodes that join, are retired, lose a right, or are copied. Sites that lose a right. Keys that are rotated."""
+"""Nodes that join, are retired, lose a right, or are copied.
+
+Sites that lose a right. Keys that are rotated.
+"""
 
 from __future__ import annotations
 

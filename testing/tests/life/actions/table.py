@@ -45,7 +45,8 @@ class Action:
     needs: tuple[str, ...] = ()
     needs_one_of: tuple[str, ...] = ()
     needs_voters: bool = False
-    #: a plant of its own, if it needs other settings or too much time for the whole one. Nothing else happens in such a life
+    #: a plant of its own, if it needs other settings or too much time for the whole one.
+    #: Nothing else happens in such a life
     layout: Layout | None = None
 
     @property

@@ -43,7 +43,10 @@ async def two_versions_side_by_side(plant: Plant, dice: Random) -> None:
 
 
 async def gateway_file_is_edited(plant: Plant, dice: Random) -> None:
-    """Its formula changes. Sometimes the first attempt has a mistake, and the line PC restarts before that is fixed."""
+    """Its formula changes.
+
+    Sometimes the first attempt has a mistake, and the line PC restarts before that is fixed.
+    """
     if dice.random() < 0.5:
         plant.mesh.allow_failures("is not applied: .* 'comptue'")
         with plant.trouble("mistake in the gateway file"):
@@ -107,7 +110,10 @@ async def new_field_worker_by_worker(plant: Plant, dice: Random) -> None:
 
 
 async def new_field_at_a_producer_first(plant: Plant, dice: Random) -> None:
-    """A gateway is upgraded before the readers, and rolled back. The office gets a version for its dead letters."""
+    """A gateway is upgraded before the readers, and rolled back.
+
+    The office gets a version for its dead letters.
+    """
     name = dice.choice(plant.gateways)
     with plant.trouble("newer producer"):
         await plant.deploy(name, schema="noted")

@@ -92,7 +92,10 @@ async def sleep_for_half_a_year_later(plant: Plant, dice: Random) -> None:
 
 
 async def three_years_pass(plant: Plant, dice: Random) -> None:
-    """Nobody gives a command that changes anything. Each month something is switched off, for a moment or for long."""
+    """Nobody gives a command that changes anything.
+
+    Each month something is switched off, for a moment or for long.
+    """
     for month in range(36):
         await plant.skip(f"{dice.randint(25, 36)}d")
         await dice.choice(_OUTAGES)(plant, dice)

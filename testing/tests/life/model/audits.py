@@ -1,4 +1,6 @@
-"""Property 6: `consumer ls`, `consumer show`, `status` and `audit flow` agree with each other, and with what was handled."""
+"""Property 6: `consumer ls`, `consumer show`, `status` and `audit flow` agree with each other,
+and with what was handled.
+"""
 
 from __future__ import annotations
 

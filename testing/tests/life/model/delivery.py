@@ -1,4 +1,6 @@
-"""Property 1: every confirmed reading is handled in time, or is a dead letter, or is counted as lost with the right reason."""
+"""Property 1: every confirmed reading is handled in time, or is a dead letter,
+or is counted as lost with the right reason.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +69,9 @@ def _is_redriven(history: History, letter: DeadLetter) -> bool:
 
 
 def unexplained(history: History, consumer: str) -> dict[int, float]:
-    """Return those of the owed readings that are not handled, not dead letters, and not rightly counted as lost."""
+    """Return those of the owed readings that are not handled, not dead letters,
+    and not rightly counted as lost.
+    """
     begun_at = _begun_at(history, consumer)
     done = {row.reading for row in history.handled if row.consumer == consumer and row.at >= begun_at}
     letters = [letter for letter in history.dead_letters if letter.consumer == consumer]
@@ -80,7 +84,9 @@ def unexplained(history: History, consumer: str) -> dict[int, float]:
 
 
 def not_stored(history: History) -> list[int]:
-    """Return the confirmed readings that a new reader would not get, although their gateway could refill the store."""
+    """Return the confirmed readings that a new reader would not get,
+    although their gateway could refill the store.
+    """
     if history.stored is None:
         return []
     return [

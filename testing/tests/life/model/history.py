@@ -1,7 +1,7 @@
 """`History`: what was seen in one life of the plant, as plain data. It is all that the model gets.
 
-Times are simulated seconds since the start. A *reading* is an event that a gateway publishes, and is known by its number. A
-*consumer* is a part of the plant that has to handle every reading.
+Times are simulated seconds since the start. A *reading* is an event that a gateway publishes, and is known by
+its number. A *consumer* is a part of the plant that has to handle every reading.
 """
 
 from __future__ import annotations
@@ -106,7 +106,10 @@ ConsumerAction = Literal["add", "redrive", "discard", "rewind"]
 
 @dataclass
 class Command:
-    """The operator has begun to do something to a consumer. If it is not confirmed, it may have happened or not."""
+    """The operator has begun to do something to a consumer.
+
+    If it is not confirmed, it may have happened or not.
+    """
 
     at: float
     consumer: str
@@ -149,7 +152,10 @@ class RightChanged(NamedTuple):
 
 
 class RouteWithdrawn(NamedTuple):
-    """A site has lost the readings. The numbers say how often their keys had been rotated before, and afterwards."""
+    """A site has lost the readings.
+
+    The numbers say how often their keys had been rotated before, and afterwards.
+    """
 
     at: float
     site: str
@@ -302,7 +308,9 @@ class History:
         ]
 
     def may_be_given_up(self, consumer: str, reading: int) -> bool:
-        """Return whether a reading has failed so often, or in such a way, that it may become a dead letter."""
+        """Return whether a reading has failed so often, or in such a way,
+        that it may become a dead letter.
+        """
         failures = [
             failure for failure in self.failed if (failure.consumer, failure.reading) == (consumer, reading)
         ]

@@ -34,7 +34,9 @@ def growing(measures: list[dict[str, int]]) -> dict[str, list[int]]:
 
 
 def behind(history: History) -> list[str]:
-    """Return the parts that have not worked since the last trouble, or have not caught up with what came before."""
+    """Return the parts that have not worked since the last trouble,
+    or have not caught up with what came before.
+    """
     firsts = _first_confirmed(history)
     # A sensor that has stopped adds nothing more, so all its readings count.
     running = {gateway for gateway, sensor in history.sensors.items() if sensor.end > history.now}
@@ -49,7 +51,9 @@ def behind(history: History) -> list[str]:
 
 
 def _first_confirmed(history: History) -> dict[str, int]:
-    """Return the first reading of each gateway that was published since the last trouble, and has reached the broker."""
+    """Return the first reading of each gateway that was published since the last trouble,
+    and has reached the broker.
+    """
     calm_since = history.calm_since
     firsts: dict[str, int] = {}
     for number, reading in history.readings.items():

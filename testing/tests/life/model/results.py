@@ -149,7 +149,10 @@ def _check_once(consumer: str, rows: list[Handled]) -> Iterator[Violation]:
 
 
 def _check_repeats(history: History, consumer: str, rows: list[Handled]) -> Iterator[Violation]:
-    """A handler gets a reading again only if a fault may have kept it from saving its offset. That of another consumer is none."""
+    """A handler gets a reading again only if a fault may have kept it from saving its offset.
+
+    That of another consumer is none.
+    """
     if history.commands_for(consumer, "rewind"):
         return
     troubles = [trouble for trouble in history.troubles if trouble.only in (None, consumer)]

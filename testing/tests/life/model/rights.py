@@ -36,7 +36,9 @@ def check_rights(history: History) -> Iterator[Violation]:
 
 
 def _held(history: History, node: str, right: Right, begin: float, end: float) -> bool:
-    """Return whether a node had a right at some time from `begin` to `end`, or so shortly before that not all knew."""
+    """Return whether a node had a right at some time from `begin` to `end`,
+    or so shortly before that not all knew.
+    """
     changes = [change for change in history.rights if (change.node, change.right) == (node, right)]
     before = [change.held for change in changes if change.at <= begin - REVOKE_S]
     since = [change.held for change in changes if begin - REVOKE_S < change.at <= end]
@@ -46,5 +48,8 @@ def _held(history: History, node: str, right: Right, begin: float, end: float) -
 def _check_tokens(kind: str, acts: Sequence[Led | Written]) -> Iterator[Violation]:
     for earlier, later in pairwise(acts):
         if later.token < earlier.token or (later.token == earlier.token and later.node != earlier.node):
-            detail = f"{later.node} with token {later.token} at {later.at:.1f} s, after {earlier.node} with {earlier.token}"
+            detail = (
+                f"{later.node} with token {later.token} at {later.at:.1f} s,"
+                f" after {earlier.node} with {earlier.token}"
+            )
             yield Violation(kind, "setpoint", detail)

@@ -1,4 +1,7 @@
-"""Property 4: a lasting fault shows in `status` within `SHOW_S`, and goes within `CLEAR_S`. Otherwise `status` is clean."""
+"""Property 4: a lasting fault shows in `status` within `SHOW_S`, and goes within `CLEAR_S`.
+
+Otherwise `status` is clean.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,9 @@ def _check_shown(history: History, trouble: Trouble) -> Iterator[Violation]:
 
 
 def _has_left(history: History, node: str, begin: float, end: float) -> bool:
-    """Return whether a node was stopped cleanly, and a fault between these times can have kept it from coming back."""
+    """Return whether a node was stopped cleanly, and a fault between these times can have kept it
+    from coming back.
+    """
     return any(
         node in other.leaves and other.begin < end and begin < other.end + SHOW_S
         for other in history.troubles

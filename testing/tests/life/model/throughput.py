@@ -1,4 +1,6 @@
-"""A part of property 1: a backlog uses most of a slow connection, and its node keeps its voter and its server meanwhile."""
+"""A part of property 1: a backlog uses most of a slow connection,
+and its node keeps its voter and its server meanwhile.
+"""
 
 from __future__ import annotations
 

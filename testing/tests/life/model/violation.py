@@ -6,7 +6,8 @@ from typing import Final, NamedTuple
 
 #: Seconds without trouble within which a confirmed reading is handled, and the setpoint is written again.
 CATCH_UP_S: Final = 45.0
-#: Seconds within which a gateway with power and a disk gets a reading onto that disk, with or without a network.
+#: Seconds within which a gateway with power and a disk gets a reading onto that disk,
+#: with or without a network.
 RECORD_S: Final = 45.0
 #: Seconds within which a sink gets a reading of its own node, with or without a network.
 OWN_EVENT_S: Final = 5.0

@@ -34,8 +34,9 @@ _GROUPS: Final = (
 def template(name: str, /, **parameters: Any) -> Blueprint:
     """Return an actor of the catalog, to be added to networks any number of times.
 
-    `docs/reference/templates.md` describes those that are built in. A name with a dot, such as `signal.filter`, is that of
-    the standard library (`docs/reference/library.md`) or of another installed package.
+    `docs/reference/templates.md` describes those that are built in. A name with a dot, such as
+    `signal.filter`, is that of the standard library (`docs/reference/library.md`) or of another
+    installed package.
 
     >>> net = Network(graph, "desk")
     >>> net.add("double", template("multiply", b=2.0))
@@ -46,8 +47,8 @@ def template(name: str, /, **parameters: Any) -> Blueprint:
 
 
     :param parameters: plain data, expressions and paths. `Network.add` checks their values
-    :raises WiringError: if there is no such template or parameter, a value is not plain data, or the template needs an
-        extra that is not installed
+    :raises WiringError: if there is no such template or parameter, a value is not plain data, or the template
+        needs an extra that is not installed
     """
     check_type("the name of a template", name)
     entry = _find(name)
@@ -63,7 +64,8 @@ def templates(family: str | None = None) -> tuple[TemplateInfo, ...]:
     {'yes': 'T', 'no': 'T'}
 
 
-    :param family: describe the installed templates of this family instead, such as `signal`. This imports their libraries
+    :param family: describe the installed templates of this family instead, such as `signal`.
+        This imports their libraries
     :raises WiringError: if there is no such family, or its extra is not installed
     """
     if family is None:
@@ -80,7 +82,9 @@ def template_names() -> list[str]:
 
 
 def effects_of(uses: Iterable[str]) -> list[str]:
-    """Return the fields of `Effects` that some templates need, sorted. Other names, and those that cannot be loaded, add none."""
+    """Return the fields of `Effects` that some templates need, sorted.
+    Other names, and those that cannot be loaded, add none.
+    """
     effects: set[str] = set()
     for name in uses:
         with contextlib.suppress(WiringError):

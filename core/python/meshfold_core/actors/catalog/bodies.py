@@ -28,7 +28,9 @@ _OWN: Final = ("content-length", "transfer-encoding", "connection", "host")
 
 
 def body_of(event: Event[Any]) -> tuple[bytes, str]:
-    """Return the value of an event as bytes, and their content type. What is neither bytes nor a text is JSON."""
+    """Return the value of an event as bytes, and their content type.
+    What is neither bytes nor a text is JSON.
+    """
     value = event.value
     schema = event.route.schema
     if isinstance(value, bytes):

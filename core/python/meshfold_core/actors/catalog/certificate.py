@@ -1,4 +1,6 @@
-"""The certificate of `http_listen`. It is read again when its files change, so that a renewal needs no restart."""
+"""The certificate of `http_listen`. It is read again when its files change,
+so that a renewal needs no restart.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,8 @@ __all__ = ("Certificate",)
 
 
 class Certificate:
-    """Raises `OSError` if the files cannot be used at first. Later that is a problem, and the last certificate stays.
+    """Raises `OSError` if the files cannot be used at first.
+    Later that is a problem, and the last certificate stays.
 
     :param files: returns the paths of the certificate and of its key
     """

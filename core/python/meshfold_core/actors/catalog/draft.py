@@ -1,4 +1,6 @@
-"""`Draft`: replaces a file or appends to it, completely or not at all. Paths come from `Effects.check_path`."""
+"""`Draft`: replaces a file or appends to it, completely or not at all.
+Paths come from `Effects.check_path`.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,9 @@ def _journal_of(name: str) -> str:
 
 @contextlib.contextmanager
 def _whole(folder: Folder, name: str) -> Generator[int]:
-    """Open and lock a file to append to it. Before and afterwards, take back an append that is not complete."""
+    """Open and lock a file to append to it. Before and afterwards,
+    take back an append that is not complete.
+    """
     with contextlib.ExitStack() as stack:
         target = stack.enter_context(folder.open(name, "a+b")).fileno()
         fcntl.flock(target, fcntl.LOCK_EX)
@@ -45,7 +49,9 @@ def _whole(folder: Folder, name: str) -> Generator[int]:
 
 
 def _roll_back(folder: Folder, name: str, target: int) -> None:
-    """Remove the journal. If the file ends with a part of it, remove that first. What others have written stays."""
+    """Remove the journal. If the file ends with a part of it, remove that first.
+    What others have written stays.
+    """
     with contextlib.suppress(FileNotFoundError), folder.open(_journal_of(name), "rb") as journal:
         size = journal.seek(max(os.fstat(journal.fileno()).st_size - _OFFSET_BYTES, 0))
         begin = int.from_bytes(journal.read(_OFFSET_BYTES))
@@ -59,7 +65,9 @@ def _roll_back(folder: Folder, name: str, target: int) -> None:
 
 
 class Draft:
-    """A temporary file beside its target. The target changes only in `replace` and `append`. All methods raise `OSError`."""
+    """A temporary file beside its target. The target changes only in `replace` and `append`.
+    All methods raise `OSError`.
+    """
 
     def __init__(self, target: Path, *, make_folders: bool) -> None:
         self.target = target
@@ -79,7 +87,9 @@ class Draft:
         return self.file.tell()
 
     def append(self) -> int:
-        """Add the draft to the target, on disk. Return the size of the target. After an error, it has its old size."""
+        """Add the draft to the target, on disk. Return the size of the target.
+        After an error, it has its old size.
+        """
         with _whole(self._folder, self.target.name) as target:
             size = self.file.tell()
             before = os.fstat(target).st_size

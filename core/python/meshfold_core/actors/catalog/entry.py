@@ -59,8 +59,10 @@ class Parameter(msgspec.Struct, frozen=True):
 class TemplateInfo(msgspec.Struct, frozen=True, kw_only=True):
     """What the catalog says about a template.
 
-    :param inputs: the type of each input, in words. Some parameters add or remove ports, as the description says
-    :param state_parameters: those that its state depends on. All others can be edited in a gateway, which keeps the state
+    :param inputs: the type of each input, in words.
+        Some parameters add or remove ports, as the description says
+    :param state_parameters: those that its state depends on.
+        All others can be edited in a gateway, which keeps the state
     :param effects: the fields of `Effects` that it needs
     :param native: whether it runs in the engine, without Python
     :param example: parameters with which it can be added

@@ -1,12 +1,15 @@
-"""Templates of installed packages. Each is an entry point of the group `meshfold.templates`, with a name such as `signal.filter`.
+"""Templates of installed packages. Each is an entry point of the group `meshfold.templates`,
+with a name such as `signal.filter`.
 
-It names a subclass of `Actor` with a `Config` that is a `msgspec.Struct`. The class may have these attributes:
+It names a subclass of `Actor` with a `Config` that is a `msgspec.Struct`.
+The class may have these attributes:
 
 - `example`: parameters with which it can be added;
 - `needs`: the fields of `Effects` that it needs;
 - `described_ports`: its inputs and its outputs in words, if they depend on the parameters.
 
-The part of the name before the dot is the family. A module is imported only when one of its templates is asked for.
+The part of the name before the dot is the family.
+A module is imported only when one of its templates is asked for.
 """
 
 from __future__ import annotations

@@ -34,10 +34,11 @@ _ENDED_MAX: Final = 256
 
 
 class ReadFile(Actor):
-    """Reads the file `path` for each trigger, or the file that an event on `path` names. `info` gets `{path, size, type}`.
+    """Reads the file `path` for each trigger, or the file that an event on `path` names.
+    `info` gets `{path, size, type}`.
 
-    The file must be within `Effects.files` after links are resolved. A file above `bytes_max` goes to `stream`, and is a
-    failure if that is not connected. If only `stream` is connected, all files go there.
+    The file must be within `Effects.files` after links are resolved. A file above `bytes_max` goes to
+    `stream`, and is a failure if that is not connected. If only `stream` is connected, all files go there.
     """
 
     optional_inputs = ("trigger", "path")
@@ -85,11 +86,13 @@ class ReadFile(Actor):
 
 
 class WriteFile(Actor):
-    """Writes each value or byte stream to the file `path`, within `Effects.files`. Then it emits `{path, size}`.
+    """Writes each value or byte stream to the file `path`, within `Effects.files`.
+    Then it emits `{path, size}`.
 
-    Bytes and texts are written as they are, and other values as a line of JSON. The file is replaced atomically and is on disk
-    before `info` is emitted. A stream that breaks, or is unfinished when the network stops, is a failure and changes nothing.
-    With `append`, the next start removes a value that a crash has cut off. A tick that runs again appends again.
+    Bytes and texts are written as they are, and other values as a line of JSON. The file is replaced
+    atomically and is on disk before `info` is emitted. A stream that breaks, or is unfinished when the
+    network stops, is a failure and changes nothing. With `append`, the next start removes a value that a
+    crash has cut off. A tick that runs again appends again.
     """
 
     in_ = In[Any](port_type("in", "value or bytes"))

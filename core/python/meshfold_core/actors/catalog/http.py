@@ -43,20 +43,23 @@ _PARTLY_MAX: Final = 1024
 
 
 class HttpRequest(Actor):
-    """Sends a request for each event on `body`, and emits the response `{status, headers, body, url}`, whatever its status.
+    """Sends a request for each event on `body`, and emits the response `{status, headers, body, url}`,
+    whatever its status.
 
-    `error` gets the reason if there was no complete response within `timeout`, also after `retries`. A response above `bytes_max`
-    is a failure. Redirects are not followed, and no proxy is used. The last object on `headers` is put over the parameter.
+    `error` gets the reason if there was no complete response within `timeout`, also after `retries`. A
+    response above `bytes_max` is a failure. Redirects are not followed, and no proxy is used. The last object
+    on `headers` is put over the parameter.
 
-    If `error` is neither connected nor exposed, the tick fails instead, so `on_failure` applies. The same holds for `out` and a
-    status from 300.
+    If `error` is neither connected nor exposed, the tick fails instead, so `on_failure` applies.
+    The same holds for `out` and a status from 300.
 
-    `{name}` in the path or the query of `url` stands for that field of the event, and `{value}` for an event that is no object.
-    Values are quoted, so they cannot change the path or add a parameter. With `parallel` there is no input `headers`, and
-    `workers=8` in `Network.add` sends eight requests at once.
+    `{name}` in the path or the query of `url` stands for that field of the event, and `{value}` for an event
+    that is no object. Values are quoted, so they cannot change the path or add a parameter. With `parallel`
+    there is no input `headers`, and `workers=8` in `Network.add` sends eight requests at once.
 
-    GET and HEAD send no body. Other methods send bytes and texts as they are and other values as JSON, with the id of the tick
-    as `idempotency-key`. A body that arrives is JSON if its content type says so, or a text, or else `{base64}`.
+    GET and HEAD send no body. Other methods send bytes and texts as they are and other values as JSON, with
+    the id of the tick as `idempotency-key`. A body that arrives is JSON if its content type says so, or a
+    text, or else `{base64}`.
     """
 
     optional_inputs = ("headers",)
@@ -146,7 +149,8 @@ class HttpRequest(Actor):
         )
         with contextlib.closing(connect(host, port, timeout=config.timeout)) as connection:
             connection.connect()
-            # The timeout of a socket is for each read, so a server that sends byte by byte would never reach it.
+            # The timeout of a socket is for each read,
+            # so a server that sends byte by byte would never reach it.
             watch = threading.Timer(end - time.monotonic(), cut, [connection.sock])
             watch.start()
             try:
@@ -175,17 +179,21 @@ def _exchanges(actor: Actor) -> Exchanges:
 
 
 class HttpListen(Actor):
-    """Listens for HTTP requests, and emits each as `{id, method, path, query, headers, body}`, with its id as the key.
+    """Listens for HTTP requests, and emits each as `{id, method, path, query, headers, body}`,
+    with its id as the key.
 
-    An `http_reply` of the same network and process answers it. Without credit the client gets the status 503, and without an
-    answer in `timeout` 504. Another path gets 404, another method 405, a larger body 413, and wrong JSON 400. Bodies are read as
-    in `http_request`. `address` gets `host:port` at each start, which tells the free port that 0 stands for.
+    An `http_reply` of the same network and process answers it. Without credit the client gets the status 503,
+    and without an answer in `timeout` 504. Another path gets 404, another method 405, a larger body 413, and
+    wrong JSON 400. Bodies are read as in `http_request`. `address` gets `host:port` at each start, which
+    tells the free port that 0 stands for.
 
-    With `raw`, a request also has `raw.body`, its bytes in base64, and `raw.query`, the text after the `?`. Use them to check the
-    signature of a webhook, or to read all values of a repeated parameter: `query` has only the last.
+    With `raw`, a request also has `raw.body`, its bytes in base64, and `raw.query`, the text after the `?`.
+    Use them to check the signature of a webhook, or to read all values of a repeated parameter: `query` has
+    only the last.
 
-    With `certificate` and `key`, two PEM files within `Effects.secrets`, it speaks HTTPS. They are read again when they change.
-    There is no login, and there are at most 256 connections. Put a reverse proxy before it on a public network.
+    With `certificate` and `key`, two PEM files within `Effects.secrets`, it speaks HTTPS. They are read again
+    when they change. There is no login, and there are at most 256 connections. Put a reverse proxy before it
+    on a public network.
     """
 
     request = Out[Any](port_type("request", "object"))
@@ -233,9 +241,10 @@ class HttpListen(Actor):
 class HttpReply(Actor):
     """Answers a request of `http_listen`, as soon as each connected input has an event for it.
 
-    `request` is matched by its `id`, and the other inputs by their key, which everything made from a request inherits. So
-    ticks that fail or overtake each other do not mix up the answers. `type` replaces the content type that
-    follows from the body. `sent` is false if the request no longer waits. A second answer is a failure.
+    `request` is matched by its `id`, and the other inputs by their key, which everything made from a
+    request inherits. So ticks that fail or overtake each other do not mix up the answers. `type` replaces
+    the content type that follows from the body. `sent` is false if the request no longer waits. A second
+    answer is a failure.
     """
 
     optional_inputs = ("body", "status", "headers")
@@ -255,7 +264,8 @@ class HttpReply(Actor):
             headers_to_send({"content-type": self.type or ""})
 
     def __init__(self) -> None:
-        #: the parts of the answer to each request. They are no state, because connections do not outlive the process
+        #: the parts of the answer to each request.
+        #: They are no state, because connections do not outlive the process
         self._partly: dict[str, dict[str, Any]] = {}
 
     def run(self, tick: Tick[None]) -> None:

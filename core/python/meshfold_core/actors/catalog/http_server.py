@@ -1,4 +1,6 @@
-"""The server of `http_listen`: one thread and one request for each connection, with limits on their number, size and time."""
+"""The server of `http_listen`: one thread and one request for each connection, with limits on their number,
+size and time.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,8 @@ Method: TypeAlias = Literal["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OP
 _CONNECTIONS_MAX: Final = 256
 #: How many answered requests are remembered, to tell a second answer from a late one.
 _ANSWERED_MAX: Final = 4096
-#: How often the server looks for connections that are overdue, and how long one may take to close, in seconds.
+#: How often the server looks for connections that are overdue,
+#: and how long one may take to close, in seconds.
 _LOOK_S: Final = 0.25
 _LINGER_S: Final = 2.0
 _BUSY: Final = b"HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
@@ -68,7 +71,9 @@ class Response:
 
 
 class Exchanges:
-    """The requests of a network that wait for their answer. Whoever removes a request decides about its answer."""
+    """The requests of a network that wait for their answer.
+    Whoever removes a request decides about its answer.
+    """
 
     def __init__(self) -> None:
         self.waiting: dict[str, queue.SimpleQueue[Response]] = {}

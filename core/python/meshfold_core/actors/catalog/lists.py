@@ -32,16 +32,20 @@ _STEPS_MAX: Final = 64
 
 @native("in list", "item object, done int")
 def each() -> Program:
-    """Emits `{value, index}` for each item in order, as fast as there is credit. Then it emits their number, also if it is 0."""
+    """Emits `{value, index}` for each item in order, as fast as there is credit.
+    Then it emits their number, also if it is 0.
+    """
     return Program("each", window=CAPACITY_EVENTS)
 
 
 @native("in any, count int", "out list", state=())
 def gather(timeout: Seconds = 60.0) -> Program:
-    """Joins what was made from the items of `each` into a list, in the order of arrival. Connect `each.done` to `count`.
+    """Joins what was made from the items of `each` into a list, in the order of arrival.
+    Connect `each.done` to `count`.
 
-    Events belong together if they have the same key and the same first cause, so lists that overlap in time stay apart. A list
-    that is not complete after `timeout`, as when the tick of one item has failed, is given up and reported as a failure.
+    Events belong together if they have the same key and the same first cause, so lists that overlap in time
+    stay apart. A list that is not complete after `timeout`, as when the tick of one item has failed, is given
+    up and reported as a failure.
     """
     return Program("gather", {"wait": positive_ns(timeout, "timeout")})
 
@@ -50,12 +54,12 @@ def gather(timeout: Seconds = 60.0) -> Program:
 def collect(count: Count = 10, seconds: Seconds | None = None) -> Program:
     """Gathers the events of each key in a list, and emits it with its length. An empty list is never emitted.
 
-    That happens at `count` events, at `flush`, `seconds` after its first event, and when the network drains. A `flush` with a
-    key leaves the lists of other keys. The oldest list goes early if all together would exceed 64 MiB or 65,536 keys. To join
-    what `each` has split, use `gather`.
+    That happens at `count` events, at `flush`, `seconds` after its first event, and when the network drains.
+    A `flush` with a key leaves the lists of other keys. The oldest list goes early if all together would
+    exceed 64 MiB or 65,536 keys. To join what `each` has split, use `gather`.
 
-    NumPy arrays of a fixed shape become one array with a further axis in front. Other values without a JSON form become
-    a `list[bytes]`.
+    NumPy arrays of a fixed shape become one array with a further axis in front.
+    Other values without a JSON form become a `list[bytes]`.
     """
     return Program(
         "collect", {"count": count, "wait": seconds and positive_ns(seconds, "seconds")}, gathers=True
@@ -64,7 +68,9 @@ def collect(count: Count = 10, seconds: Seconds | None = None) -> Program:
 
 @native("in list", "head value, tail list, count int")
 def split() -> Program:
-    """Emits the first item of a list, the others, and the length of the whole list. An empty list has no `head`."""
+    """Emits the first item of a list, the others, and the length of the whole list.
+    An empty list has no `head`.
+    """
     return formulas(Formula(0, value[0], when=value[0].exists()), call("tail", value), value.length())
 
 
@@ -94,7 +100,9 @@ def filter_items(when: Expression = "to_bool(value)") -> Program:
 def reduce_items(
     do: Literal["sum", "product", "min", "max", "mean", "count", "concat", "first", "last"] = "sum",
 ) -> Program:
-    """Reduces a list to one value. An empty list has the sum 0, the product 1, the count 0 and the text "". The others fail."""
+    """Reduces a list to one value. An empty list has the sum 0, the product 1, the count 0 and the text "".
+    The others fail.
+    """
     return formulas(call("length" if do == "count" else do, value))
 
 
@@ -128,7 +136,8 @@ class Step(msgspec.Struct, forbid_unknown_fields=True):
 
 @native("in list", "out value", steps=[{"filter": "stock > 0"}, {"sort": "price"}, {"map": "name"}])
 def query_items(steps: list[Step]) -> Program:
-    """Applies up to 64 steps to a list, in order. Each step is an object with one operation and its expression.
+    """Applies up to 64 steps to a list, in order.
+    Each step is an object with one operation and its expression.
 
     - `map` replaces each item, and `filter` keeps some.
     - `sort` is stable and puts missing values last. Add `descending` to begin with the greatest.
@@ -152,7 +161,8 @@ def sequence(
     rows: int = 1,
     columns: int = 1,
 ) -> Program:
-    """Emits a list of at most 1,000,000 items, and `{kind, count}`. An object on `params` does that once with other parameters.
+    """Emits a list of at most 1,000,000 items, and `{kind, count}`.
+    An object on `params` does that once with other parameters.
 
     - `range` is `start + i * step`, up to but not including `end`.
     - `linspace` is `count` floats at equal distances, from `start` to `end`.

@@ -32,8 +32,8 @@ from meshfold_native import check_stage
 __all__ = ("State", "members_of", "native")
 
 _Definition = Callable[..., Program]
-#: The parameters that the state of a template depends on. In a mapping, each may have a function that gets the saved value and
-#: the present one, and returns whether the state fits although they differ.
+#: The parameters that the state of a template depends on. In a mapping, each may have a function that gets
+#: the saved value and the present one, and returns whether the state fits although they differ.
 State: TypeAlias = Sequence[str] | Mapping[str, Callable[[Any, Any], bool] | None]
 #: The kinds of schemas that the engine can encode.
 _CODECS: Final = {kind: kind.title() for kind in ("bytes", "float", "int", "bool", "str", "json")}
@@ -42,9 +42,11 @@ _CODECS: Final = {kind: kind.title() for kind in ("bytes", "float", "int", "bool
 def native(
     inputs: str, outputs: str, /, *, state: State | None = None, **example: Any
 ) -> Callable[[_Definition], Entry]:
-    """Make a template of a function. It has the name, the parameters and the docstring of the function, without a final `_`.
+    """Make a template of a function. It has the name, the parameters and the docstring of the function,
+    without a final `_`.
 
-    :param inputs: names and types, such as `in list, flush pulse`. The behavior knows the ports by their position
+    :param inputs: names and types, such as `in list, flush pulse`.
+        The behavior knows the ports by their position
     :param state: required if its behavior has a state, also if that depends on no parameter
     """
 

@@ -115,7 +115,8 @@ def modulo(
 def power(base: Number | None = None, exponent: Number | None = None, digits: int | None = None) -> Program:
     """Raises `base` to `exponent`. Inputs and parameters are as in `add`.
 
-    A negative base with a fractional exponent is a failure. So is a negative exponent if `out` has the type int.
+    A negative base with a fractional exponent is a failure.
+    So is a negative exponent if `out` has the type int.
     """
     left, right, options = _operands(base=base, exponent=exponent)
     if exponent is not None and exponent < 0:
@@ -125,7 +126,9 @@ def power(base: Number | None = None, exponent: Number | None = None, digits: in
 
 @native("a num, b num", "min num, max num")
 def min_max(a: Number | None = None, b: Number | None = None, digits: int | None = None) -> Program:
-    """Emits the smaller and the greater of `a` and `b`. NaN is passed over. Inputs and parameters are as in `add`."""
+    """Emits the smaller and the greater of `a` and `b`. NaN is passed over.
+    Inputs and parameters are as in `add`.
+    """
     left, right, options = _operands(a=a, b=b)
     options["outputs"] = dict.fromkeys(("min", "max"), _type_with(a, b))
     return _results(least(left, right), greatest(left, right), digits=digits, **options)
@@ -133,7 +136,9 @@ def min_max(a: Number | None = None, b: Number | None = None, digits: int | None
 
 @native("in num", "out float")
 def sqrt(digits: int | None = None, error_port: bool = False) -> Program:
-    """Emits the square root. A number below 0 is a failure, or with `error_port` a text on a further output, `error`."""
+    """Emits the square root. A number below 0 is a failure,
+    or with `error_port` a text on a further output, `error`.
+    """
     return _results(value.sqrt(), digits=digits, error_port=error_port, outputs={"out": "float"})
 
 
@@ -165,9 +170,11 @@ def round_(digits: int = 0, to: Rounding = "even") -> Program:
 
 @native("trigger pulse", "out float", state=["seed"], min=0, max=10, seed=7)
 def random(min_: float = 0.0, max_: float = 1.0, seed: int | None = None) -> Program:
-    """Draws a number from `min` up to, but not including, `max`. All are equally likely. Do not use it for secrets.
+    """Draws a number from `min` up to, but not including, `max`. All are equally likely.
+    Do not use it for secrets.
 
-    Results have the taint DET_SEEDED_ENTROPY, or without a seed DET_NONREPLAYABLE. A restart continues the series.
+    Results have the taint DET_SEEDED_ENTROPY, or without a seed DET_NONREPLAYABLE.
+    A restart continues the series.
     """
     require(min_ < max_, f"there is no range from {min_} to {max_}", "use a min below max")
     return Program("random", {"min": min_, "max": max_, "seed": seed})
@@ -187,7 +194,9 @@ def sum_(digits: int | None = None) -> Program:
 
 @native("in list", "mean float, median float, deviation float, min num, max num, count int", digits=3)
 def statistics(digits: int | None = None) -> Program:
-    """Describes a list of numbers. `deviation` is the population standard deviation. An empty list has only a `count`."""
+    """Describes a list of numbers. `deviation` is the population standard deviation.
+    An empty list has only a `count`.
+    """
     figures = (value.mean(), value.median(), value.std(), value.min(), value.max(), value.length())
     return formulas(
         Formula(len(figures) - 1, data(0), when=~value.to_bool(), last=True),

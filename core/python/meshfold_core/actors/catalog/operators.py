@@ -167,11 +167,13 @@ def window(
     grace: str = "0s",
     idle: str | None = None,
 ) -> _Operator:
-    """Emits an aggregate of each key's values, for windows of a `width`, of the calendar (`every`), of sessions (`gap`), or of a `size`.
+    """Emits an aggregate of each key's values, for windows of a `width`, of the calendar (`every`), of
+    sessions (`gap`), or of a `size`.
 
-    `aggregate` is `count`, `sum`, `mean`, `min`, `max`, `std`, `median`, `first` or `last`, alone or as in `sum(value.cents)`. A table
-    of them gives a record. The other parameters are those of `Pipeline.window`. A window fires when a later value arrives, and its
-    result has the time of its end. Values that come too late go to `late`.
+    `aggregate` is `count`, `sum`, `mean`, `min`, `max`, `std`, `median`, `first` or `last`, alone or as in
+    `sum(value.cents)`. A table of them gives a record. The other parameters are those of `Pipeline.window`.
+    A window fires when a later value arrives, and its result has the time of its end. Values that come too
+    late go to `late`.
     """
     named = {"": aggregate} if isinstance(aggregate, str) else aggregate
     require(named, "a window needs an aggregate", "name one")
@@ -198,10 +200,11 @@ def window(
 def join(
     within: str | None = None, by_key: bool = True, disorder: str = "0s", idle: str | None = None
 ) -> _Operator:
-    """Emits `{left, right}` for values with the same key: for each pair whose times are at most `within` apart.
+    """Emits `{left, right}` for values with the same key:
+    for each pair whose times are at most `within` apart.
 
-    Without `within` it emits the latest value of both sides when one changes. `by_key = false` ignores keys, as for two
-    different tags or values without a key. `disorder` and `idle` are those of
+    Without `within` it emits the latest value of both sides when one changes. `by_key = false` ignores keys,
+    as for two different tags or values without a key. `disorder` and `idle` are those of
     `Pipeline.interval_join`.
     """
     pair = record({"left": value[0], "right": value[1]})
@@ -230,7 +233,9 @@ def debounce(seconds: Seconds) -> _Operator:
 
 @_operator("in T", "out T", state=(), every=10)
 def resample(every: Seconds) -> _Operator:
-    """Emits the newest value of each key when the clock is at a multiple of `every`. It repeats none, so a silent key stays silent."""
+    """Emits the newest value of each key when the clock is at a multiple of `every`.
+    It repeats none, so a silent key stays silent.
+    """
     return _Operator(lambda values, _: values.sample(every))
 
 
@@ -242,7 +247,8 @@ def watchdog(seconds: Seconds) -> _Operator:
 
 @_operator("in value", "out bool", state=(), low=80, high=90)
 def hysteresis(low: Number, high: Number, of: Expression | None = None) -> _Operator:
-    """Emits true when a key's number reaches `high`, and false when it falls to `low`: the first state, and each change.
+    """Emits true when a key's number reaches `high`, and false when it falls to `low`:
+    the first state, and each change.
 
     `of` is an expression for the number in a record.
     """
@@ -257,7 +263,9 @@ def distinct() -> _Operator:
 
 
 class _KeyedFilter(Fold):
-    """Takes a key and a value. `step(state, value)` returns the next state of the key, or None if the value does not pass."""
+    """Takes a key and a value. `step(state, value)` returns the next state of the key,
+    or None if the value does not pass.
+    """
 
     def fresh(self) -> Self:
         return type(self)(self._step, None)
@@ -283,7 +291,8 @@ def _field_of(given: Any, name: str | None) -> Any:
 
 @_operator("in T", "out T", state=["field"], by=0.5)
 def deadband(by: Number, field: str | None = None) -> _Operator:
-    """Passes the first number of a key, and each that differs by at least `by` from the last one that has passed.
+    """Passes the first number of a key, and each that differs by at least `by` from the last one
+    that has passed.
 
     `field` names the number in a record. NaN never passes.
     """

@@ -15,7 +15,9 @@ __all__ = ("check_schema", "gathered_schema", "is_binary", "number_schema", "por
 
 
 class _Type(NamedTuple):
-    """The kinds of schemas that a port can have, its default, and its values as `type_of` names them. Empty: all."""
+    """The kinds of schemas that a port can have, its default,
+    and its values as `type_of` names them. Empty: all.
+    """
 
     kinds: tuple[str, ...] = ()
     default: Any = Any
@@ -78,7 +80,9 @@ def check_schema(port: str, word: str, schema: Schema[Any]) -> None:
 
 
 def number_schema(inputs: Iterable[Schema[Any]]) -> Schema[Any]:
-    """Return the schema for arithmetic on numbers or lists of them. It is any JSON if only the values can tell."""
+    """Return the schema for arithmetic on numbers or lists of them.
+    It is any JSON if only the values can tell.
+    """
     kinds = [(_shape(schema).get("items") or {}).get("type", schema.kind) for schema in inputs]
     if all(kind in ("int", "integer") for kind in kinds):
         return schema_of(int)

@@ -35,8 +35,8 @@ class Program:
     :param inputs: the type of each input, if the parameters change those of the catalog
     :param wait: with `zip` and `latest`, the value of a tick is the list of the values of all inputs
     :param window: results wait for credit, and so many events of an input may wait with them
-    :param on_floats: an expression that does the same from one float port to another, and cannot fail. The engine can
-        evaluate it for many events at once
+    :param on_floats: an expression that does the same from one float port to another, and cannot fail.
+        The engine can evaluate it for many events at once
     :param gathers: its first output has the values of its inputs, whose types decide its own
     :param unwired: further settings for the case that no input is connected
     """
@@ -73,7 +73,8 @@ class Formula:
 
 
 def formulas(*each: Formula | Expr, **options: Any) -> Program:
-    """Return the program that applies formulas in order. A plain expression is for the output at its position.
+    """Return the program that applies formulas in order.
+    A plain expression is for the output at its position.
 
     :param options: further fields of `Program`
     """

@@ -56,8 +56,8 @@ def switch(cases: dict[str, Any], on: Expression = "value") -> Program:
 def gate(open_: bool = True, invert: bool = False, paired: bool = False) -> Program:
     """Sends events to `out` while the gate is open, and to `blocked` while it is not.
 
-    A control other than false and 0 opens it, or with `invert` closes it. That holds until the next control, and `open` before
-    the first. With `paired`, each event waits for a control of its own.
+    A control other than false and 0 opens it, or with `invert` closes it. That holds until the next control,
+    and `open` before the first. With `paired`, each event waits for a control of its own.
     """
     if paired:
         opened = Formula(0, value[0], when=value[1].to_bool() != invert, last=True)
@@ -73,8 +73,9 @@ def merge(
 ) -> Program:
     """Joins the values of several inputs: in an object by their names, or in a list in their order.
 
-    `inputs` is their names, or their number, up to 64. Then they are a to z, aa, ab and so on. With `wait` = any, each result has
-    one value. A value without a JSON form, such as an array, is there as its bytes. In Python, write `as_`.
+    `inputs` is their names, or their number, up to 64. Then they are a to z, aa, ab and so on. With `wait` =
+    any, each result has one value. A value without a JSON form, such as an array, is there as its bytes. In
+    Python, write `as_`.
     """
     count = inputs if isinstance(inputs, int) else len(set(inputs))
     letters = [first + second for first in ("", "a", "b") for second in string.ascii_lowercase]
@@ -96,7 +97,9 @@ def merge(
 
 @native("in pulse", "out object", event="alarm", data={"level": 1})
 def signal(event: str, data_: dict[str, Any] | None = None) -> Program:
-    """Emits the signal `{id, data}` with the id `event`. If the input is an object, its fields are put over `data`."""
+    """Emits the signal `{id, data}` with the id `event`.
+    If the input is an object, its fields are put over `data`.
+    """
     given = data(data_ or {})
     merged = if_else(call("type_of", value) == "object", call("merge", given, value), given)
     return formulas(record({"id": event, "data": merged}))
@@ -104,7 +107,9 @@ def signal(event: str, data_: dict[str, Any] | None = None) -> Program:
 
 @native("in object", "data value, trigger bool", event="alarm")
 def subscribe(event: str = "*") -> Program:
-    """Takes signals `{id, data}`. For those with the id `event`, it emits their data if they have any, and true. `*` is any id."""
+    """Takes signals `{id, data}`. For those with the id `event`, it emits their data if they have any, and
+    true. `*` is any id.
+    """
     wanted = (field("id") == event) | (event == "*")
     return formulas(
         Formula(0, field("data"), when=wanted & field("data").exists()), Formula(1, True, when=wanted)
@@ -118,9 +123,11 @@ def rules(
     set_: dict[str, Any] | None = None,
     outputs: dict[str, Any] | None = None,
 ) -> Program:
-    """Sends an object to `matched` if all rules hold, or with `combine` = or one of them. Other objects go to `unmatched`.
+    """Sends an object to `matched` if all rules hold, or with `combine` = or one of them.
+    Other objects go to `unmatched`.
 
-    A matched object gets the fields of `set`. Each name in `outputs` is a further output, which gets its value for each match.
+    A matched object gets the fields of `set`. Each name in `outputs` is a further output, which gets its
+    value for each match.
     """
     holds = call(combine, *map(expression, rules), combine == "and")
     return formulas(
@@ -143,7 +150,8 @@ def within(
 ) -> Program:
     """Tells whether a point is in a box, edges included. `enter` and `leave` emit true when that changes.
 
-    Each coordinate is a field or a number. A missing one keeps its last value. Nothing is emitted until all are known.
+    Each coordinate is a field or a number. A missing one keeps its last value.
+    Nothing is emitted until all are known.
     """
     require(
         len(point) == len(centre) == len(size) > 0,

@@ -47,7 +47,9 @@ def from_stream(bytes_max: Size = VALUE_BYTES_MAX) -> Program:
 
 @native("in stream", "a stream, b stream")
 def tee(buffer: Count = _FRAMES_WAITING) -> Program:
-    """Sends each frame to both outputs. The slower reader holds up the other, and after `buffer` frames the writer."""
+    """Sends each frame to both outputs. The slower reader holds up the other,
+    and after `buffer` frames the writer.
+    """
     return formulas(value, value, window=buffer)
 
 
@@ -59,7 +61,8 @@ def rebatch(bytes_: FrameSize = 65_536) -> Program:
 
 @native("in stream", "out stream", state=(), bytes_per_second=125_000)
 def pace(bytes_per_second: float | None = None, seconds: Seconds | None = None) -> Program:
-    """Limits all its streams together to `bytes_per_second`, or to one data frame in `seconds`. The writer waits.
+    """Limits all its streams together to `bytes_per_second`, or to one data frame in `seconds`.
+    The writer waits.
 
     The rate does not drift: frames that were sent late, up to 64, do not delay the next ones.
     """
@@ -71,5 +74,7 @@ def pace(bytes_per_second: float | None = None, seconds: Seconds | None = None) 
 
 @native("in stream", "out stream, stats object", state=())
 def measure() -> Program:
-    """Passes each frame on at once. At the end of a stream, it emits `{bytes, frames, seconds, type, error}`."""
+    """Passes each frame on at once. At the end of a stream, it emits
+    `{bytes, frames, seconds, type, error}`.
+    """
     return Program("measure")

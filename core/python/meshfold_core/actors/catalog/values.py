@@ -74,9 +74,11 @@ def _filled(template: str) -> Expr:
 
 @native("trigger pulse", "out value", state=(), value={"mode": "eco"})
 def constant(value_: Any, once: bool = True) -> Program:
-    """Emits a value for the first trigger, or without `once` for each. It can be bytes, a dataclass, or any value of JSON.
+    """Emits a value for the first trigger, or without `once` for each.
+    It can be bytes, a dataclass, or any value of JSON.
 
-    If nothing is connected to `trigger`, it emits at the start. A restart repeats that only with another value.
+    If nothing is connected to `trigger`, it emits at the start.
+    A restart repeats that only with another value.
     """
     outputs = {"out": _WORDS.get(type(value_), "value")}
     return formulas(
@@ -116,7 +118,9 @@ def convert(
 
 @native("in text or bytes", "out value", path="readings[0].temp")
 def parse_json(path: str | None = None) -> Program:
-    """Reads JSON, and emits it or what is at `path`. Wrong JSON, duplicate keys and a path that is not there are failures."""
+    """Reads JSON, and emits it or what is at `path`.
+    Wrong JSON, duplicate keys and a path that is not there are failures.
+    """
     return formulas(_at(call("from_json", value), _steps(path or "")))
 
 
@@ -124,7 +128,8 @@ def parse_json(path: str | None = None) -> Program:
 def match(pattern: str, all_: bool = False) -> Program:
     """Searches a text for the first match of a regular expression, or for `all`, up to 65,536.
 
-    Each match is `{text, start, end, groups}`, with places in characters. `groups` has those of the first match, by name or
-    number. A search takes linear time, so patterns have no backreferences and no lookaround.
+    Each match is `{text, start, end, groups}`, with places in characters. `groups` has those of the
+    first match, by name or number. A search takes linear time, so patterns have no backreferences and
+    no lookaround.
     """
     return Program("match", {"pattern": pattern, "all": all_})

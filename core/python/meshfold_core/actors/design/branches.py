@@ -1,7 +1,8 @@
 """Branches that part and meet again at an actor that takes its events in pairs.
 
-If each branch makes exactly one event of each that it gets, a missing event means that a tick has failed. The actor then pairs
-events by their first cause, so the failure does not shift later pairs. In other branches a missing event may be intended.
+If each branch makes exactly one event of each that it gets, a missing event means that a tick has failed. The
+actor then pairs events by their first cause, so the failure does not shift later pairs. In other branches a
+missing event may be intended.
 """
 
 from __future__ import annotations
@@ -46,7 +47,9 @@ class Branches:
         return name in self._fork and self._zips(name)
 
     def may_shift(self, name: str) -> bool:
-        """Return whether an actor takes pairs from branches of one source, and a failure there would shift them."""
+        """Return whether an actor takes pairs from branches of one source,
+        and a failure there would shift them.
+        """
         if not self._zips(name):
             return False
         upstream = [self._upstream(port) for port in self._inputs(name)]
@@ -61,7 +64,10 @@ class Branches:
         return [f"{name}.{own}" for own in self._members[name].inputs]
 
     def _leading_inputs(self, name: str) -> list[str]:
-        """Return the inputs whose events give results. The optional ones of a Python actor may only set something."""
+        """Return the inputs whose events give results.
+
+        The optional ones of a Python actor may only set something.
+        """
         actor = self._members[name].actor
         has_settings = not isinstance(actor, NativeActor) and actor.wait == "any" and actor.always_emits()
         settings = [f"{name}.{own}" for own in actor.optional_inputs] if has_settings else []

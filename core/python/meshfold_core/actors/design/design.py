@@ -212,7 +212,8 @@ class Design:
             member.actor.added_as = f"{self.name}/{name}"
 
     def _rename(self, new: Callable[[str], str], gone: set[str]) -> None:
-        """Change every text that begins with the name of an actor, and remove those for which `new` returns nothing.
+        """Change every text that begins with the name of an actor,
+        and remove those for which `new` returns nothing.
 
         :param gone: the exposed names that are removed
         """
@@ -245,7 +246,10 @@ class Design:
         self._rebuild()
 
     def _rebuild(self) -> None:
-        """Make the topology from the declarations. Generic ports whose routes are in use keep their schemas."""
+        """Make the topology from the declarations.
+
+        Generic ports whose routes are in use keep their schemas.
+        """
         old = self.topology
         new = Topology(self.name)
         for name, (_, made) in self._actors.items():

@@ -1,6 +1,7 @@
 """Finds the schemas of generic ports.
 
-Ports that must have one schema form a group: those that are connected, and those of one actor with the same `Var`.
+Ports that must have one schema form a group: those that are connected,
+and those of one actor with the same `Var`.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ class _Group:
 
 
 class Generics:
-    """The schemas of all ports of a network, as far as they are known. A call that raises changes no other actor."""
+    """The schemas of all ports of a network, as far as they are known.
+
+    A call that raises changes no other actor.
+    """
 
     def __init__(self) -> None:
         self._ports: dict[str, _Group | Schema[Any]] = {}

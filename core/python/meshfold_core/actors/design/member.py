@@ -71,7 +71,9 @@ class Member:
 
     @property
     def in_turn(self) -> bool:
-        """Whether its results follow its inputs at once, so that a cycle of such actors would never return."""
+        """Whether its results follow its inputs at once,
+        so that a cycle of such actors would never return.
+        """
         return not self.actor.cuts_cycles if isinstance(self.actor, NativeActor) else self.run == "inline"
 
     @property
@@ -113,7 +115,8 @@ def make_member(
     if max(len(inputs), len(outputs)) > PORTS_MAX or any("." in own or own == DEAD_LETTERS for own in ports):
         raise WiringError(
             f"the ports of {name} are not valid",
-            fix=f"use at most {PORTS_MAX} inputs and outputs each, with names other than {DEAD_LETTERS} and without '.'",
+            fix=f"use at most {PORTS_MAX} inputs and outputs each, with names other than {DEAD_LETTERS} and"
+            " without '.'",
             item=name,
         )
     if isinstance(policies[-1], DeadLetter):

@@ -24,7 +24,8 @@ def warnings(topology: Topology) -> Iterator[str]:
     for name, member in members.items():
         if branches.may_shift(name):
             yield (
-                f"{name} pairs its events by position, so a tick that fails in one of its branches shifts later pairs; "
+                f"{name} pairs its events by position, so a tick that fails in one of its branches shifts"
+                " later pairs; "
                 "pair them with by_key, or use on_failure=Stop() there"
             )
         if len(members) > 1 and wired.isdisjoint(f"{name}.{own}" for own in member.ports):

@@ -113,8 +113,10 @@ class Topology:
             while cycle[-1] != last:
                 cycle.append(before[cycle[-1]])
             raise WiringError(
-                f"the connection {new.source} -> {new.sink} would close the cycle {' -> '.join(reversed(cycle))}, {why}",
-                fix='let one of its connections drop events, with flow=FlowPolicy(overflow="drop_newest"), or make it durable',
+                f"the connection {new.source} -> {new.sink} would close the cycle"
+                f" {' -> '.join(reversed(cycle))}, {why}",
+                fix='let one of its connections drop events, with flow=FlowPolicy(overflow="drop_newest"),'
+                " or make it durable",
                 item=new.sink,
             )
 

@@ -16,7 +16,8 @@ class Layout:
     """Where everything is.
 
     :param column: the column of each box
-    :param top: the upper edge of each box, and by `(number of a line, column)` the height at which a line crosses a column
+    :param top: the upper edge of each box, and by `(number of a line, column)` the height at which a line
+        crosses a column
     """
 
     column: dict[str, int]
@@ -25,7 +26,9 @@ class Layout:
 
 
 def arrange(heights: Mapping[str, int], lines: Sequence[tuple[str, int, str, int]]) -> Layout:
-    """Put each box to the right of the boxes that lead to it, and near their height. Lines pass between the boxes.
+    """Put each box to the right of the boxes that lead to it, and near their height.
+
+    Lines pass between the boxes.
 
     :param lines: the box and the distance from its top, for the beginning and the end of each line
     """

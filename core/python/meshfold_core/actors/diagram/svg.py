@@ -61,7 +61,8 @@ class _Drawing:
         width = width + 2 * MARGIN
         height = self._bottom + 2 * MARGIN
         return (
-            f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0 {width} {height}" '
+            f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" viewBox="0 0'
+            f' {width} {height}" '
             f'font-family="ui-monospace,Menlo,Consolas,monospace" font-size="11.5" role="img">'
             f'<title>{_escape(picture.name)}</title>\n<rect width="100%" height="100%" rx="8" fill="#fff"/>\n'
             f'<g transform="translate({MARGIN},{MARGIN})" fill="{INK}">\n'
@@ -83,10 +84,14 @@ class _Drawing:
             y = to
         if column[sink] <= column[source]:
             self._bottom += PADDING
-            path += f" h{PADDING} V{self._bottom} H{self._left[column[sink]] - PADDING} V{top[sink] + enters} h{PADDING}"
+            path += (
+                f" h{PADDING} V{self._bottom} H{self._left[column[sink]] - PADDING}"
+                f" V{top[sink] + enters} h{PADDING}"
+            )
         look = ' stroke-dasharray="5 4"' if "lossy" in line.marks else ""
         return (
-            f'<path d="{path}" fill="none" stroke="{FAINT}" stroke-width="{3 if "durable" in line.marks else 1.4}"{look}>'
+            f'<path d="{path}" fill="none" stroke="{FAINT}"'
+            f' stroke-width="{3 if "durable" in line.marks else 1.4}"{look}>'
             f"<title>{_escape(self._picture.describe(line))}</title></path>"
         )
 

@@ -1,4 +1,7 @@
-"""Declares in a network what a file describes, with the calls that a program would make. So the same rules are checked."""
+"""Declares in a network what a file describes, with the calls that a program would make.
+
+So the same rules are checked.
+"""
 
 from __future__ import annotations
 

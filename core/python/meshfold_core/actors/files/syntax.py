@@ -38,7 +38,10 @@ def syntax_of(path: str | Path) -> Syntax:
 
 
 def read_file(path: str | Path) -> bytes:
-    """Return the content of a file. Of a file that is too large, only enough is read for `parse` to refuse it."""
+    """Return the content of a file.
+
+    Of a file that is too large, only enough is read for `parse` to refuse it.
+    """
     try:
         with Path(path).open("rb") as file:
             return file.read(FILE_BYTES_MAX + 1)
@@ -51,7 +54,8 @@ def read_file(path: str | Path) -> bytes:
 def write_file(path: str | Path, data: bytes, *, follow_link: bool = False) -> None:
     """Replace a file atomically. It keeps its permissions, and is on disk on return.
 
-    :param follow_link: if `path` is a symbolic link, replace the file that it leads to. Only for a name that the user gave.
+    :param follow_link: if `path` is a symbolic link, replace the file that it leads to.
+        Only for a name that the user gave.
     """
     target = Path(os.path.realpath(path) if follow_link else path)
     fresh = target.parent / f".meshfold-{os.urandom(8).hex()}"

@@ -1,6 +1,7 @@
 """Writes a network as TOML: a table for each actor, and a line for each connection.
 
-General TOML writers move nested tables behind other values. That would change settings whose order matters, such as cases.
+General TOML writers move nested tables behind other values.
+That would change settings whose order matters, such as cases.
 """
 
 from __future__ import annotations

@@ -55,7 +55,10 @@ class Component:
         return _pairs(self.ports).get(name, name)
 
     def adapters(self, settings: Settings) -> dict[str, Adapter]:
-        """Return the outputs that need a further actor, by their old names. Raises the same error as `parameters`."""
+        """Return the outputs that need a further actor, by their old names.
+
+        Raises the same error as `parameters`.
+        """
         by_component: dict[str, Adapter] = {}
         for old, new in _pairs(f"error:{DEAD_LETTERS}.error {self.fields}").items():
             output, _, name = new.partition(".")

@@ -76,7 +76,9 @@ class Export(msgspec.Struct, rename="camel"):
 
 
 def untagged(message: Any, where: str) -> Any:
-    """Return the value of a message such as `{"type": "Integer", "data": 1}`. `Flow` is True. Other JSON stays as it is.
+    """Return the value of a message such as `{"type": "Integer", "data": 1}`.
+
+    `Flow` is True. Other JSON stays as it is.
 
     :raises WiringError: if the data do not fit the tag, or the message has a meaning only inside reflow
     """

@@ -1,4 +1,7 @@
-"""Translates the component `generator`. For an index or a grid, `sequence` counts, and an expression makes each item."""
+"""Translates the component `generator`.
+
+For an index or a grid, `sequence` counts, and an expression makes each item.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,9 @@ def _point(settings: Settings) -> str:
 
 
 def _filled(pattern: Any, share: str) -> str:
-    """Return the expression for a value in which `$i` is the index, and `$t` the share of the way from 0 to 1."""
+    """Return the expression for a value in which `$i` is the index,
+    and `$t` the share of the way from 0 to 1.
+    """
     match pattern:
         case "$i" | "$t":
             return "value" if pattern == "$i" else share

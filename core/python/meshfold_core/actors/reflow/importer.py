@@ -40,7 +40,9 @@ _LISTED_MAX: Final = 50
 
 
 class Importer:
-    """Imports one export. Each step is tried on a design, so that everything that does not work is found in one pass.
+    """Imports one export.
+
+    Each step is tried on a design, so that everything that does not work is found in one pass.
 
     :param actors: the user's actors, by the ids of the components that they replace
     :raises WiringError: if the text is not an export
@@ -94,7 +96,8 @@ class Importer:
         types = self._types()
         if self._refused and not partial:
             raise WiringError(
-                f"{len(self._refused)} parts of {_WHERE} cannot be imported: {'; '.join(self._refused[:_LISTED_MAX])}",
+                f"{len(self._refused)} parts of {_WHERE} cannot be imported:"
+                f" {'; '.join(self._refused[:_LISTED_MAX])}",
                 fix="pass actors for these components, or import the rest with partial=True or --partial",
                 item=design.name,
                 refused=tuple(self._refused),
@@ -247,7 +250,10 @@ class Importer:
     # Types
 
     def _types(self) -> dict[str, dict[str, dict[str, Any]]]:
-        """Return the types of generic ports by actor. Ports of reflow take any value, so JSON is used if inference fails."""
+        """Return the types of generic ports by actor.
+
+        Ports of reflow take any value, so JSON is used if inference fails.
+        """
         topology = self._design.topology
         generics = topology.generics
         members = [(name, topology.members[name]) for name in topology.in_order()]

@@ -1,4 +1,6 @@
-"""The components of reflow 0.2 that are not built in here: those that the standard library imports, covers, or lacks."""
+"""The components of reflow 0.2 that are not built in here:
+those that the standard library imports, covers, or lacks.
+"""
 
 from __future__ import annotations
 
@@ -130,13 +132,17 @@ COVERED: Final = {
 }
 
 _SHADER_NODES: Final = (
-    "brick_texture bump_map checker_texture clamp color_mix color_ramp combine_xyz compiler const_color const_float fresnel "
-    "gradient_texture image_texture map_range mapping material_output math musgrave_texture noise_texture normal normal_map "
+    "brick_texture bump_map checker_texture clamp color_mix color_ramp combine_xyz compiler const_color"
+    " const_float fresnel "
+    "gradient_texture image_texture map_range mapping material_output math musgrave_texture noise_texture"
+    " normal normal_map "
     "position principled_bsdf separate_xyz texcoord time vertex_color voronoi_texture wave_texture"
 )
 _FIELDS: Final = (
-    "bend box capsule cone cylinder difference displace ellipsoid inf_repeat intersection material mirror path plane puddle "
-    "repeat rotate round round_box round_box_shell scale scene shade_slot shell smooth_difference smooth_intersection "
+    "bend box capsule cone cylinder difference displace ellipsoid inf_repeat intersection material mirror"
+    " path plane puddle "
+    "repeat rotate round round_box round_box_shell scale scene shade_slot shell smooth_difference"
+    " smooth_intersection "
     "smooth_union sphere stamp_compose tapered_capsule torus translate tube_path twist union"
 )
 
@@ -146,23 +152,28 @@ MISSING: Final = {
         "audio_normalize compressor de_esser limiter noise_gate noise_reduction pitch_shift time_stretch"
     ),
     "2D authoring: layers, fonts and layout": (
-        "background blend_mode canvas_2d chroma_key font_load glyph_atlas layout_sync text_sdf sprite_animation"
+        "background blend_mode canvas_2d chroma_key font_load glyph_atlas layout_sync text_sdf"
+        " sprite_animation"
     ),
     "3D authoring: distance fields": " ".join(f"sdf_{name}" for name in _FIELDS.split()),
     "3D authoring: shader nodes": " ".join(f"shader_{name}" for name in _SHADER_NODES.split()),
     "3D authoring: skeletons and characters": (
-        "animation_blend_tree animation_clip animation_event animation_layer animation_mixer animation_sampler behavior_system "
+        "animation_blend_tree animation_clip animation_event animation_layer animation_mixer"
+        " animation_sampler behavior_system "
         "character_controller ik_solver morph_target root_motion skeleton skin_bind skinning"
     ),
     "3D authoring: files of meshes": (
-        "fbx_import gltf_export gltf_import mesh_import obj_export obj_import scene_import stl_export stl_import"
+        "fbx_import gltf_export gltf_import mesh_import obj_export obj_import scene_import"
+        " stl_export stl_import"
     ),
     "3D authoring: procedural content": (
-        "heightmap_to_image heightmap_to_mesh image_to_heightmap lsystem mesh_combine noise_generator particle_emitter terrain "
+        "heightmap_to_image heightmap_to_mesh image_to_heightmap lsystem mesh_combine noise_generator"
+        " particle_emitter terrain "
         "triplanar_texture tube_mesh uv_texture vertex_color voronoi"
     ),
     "3D authoring: scenes, cameras and their effects": (
-        "bloom component instance mat4_look_at mat4_perspective prefab scene_billboard scene_camera scene_light_collector "
+        "bloom component instance mat4_look_at mat4_perspective prefab scene_billboard scene_camera"
+        " scene_light_collector "
         "scene_material scene_physics scene_skybox scene_weather shadow_map ssao tone_map"
     ),
 }

@@ -62,7 +62,10 @@ def machine(settings: Settings) -> dict[str, Any]:
 
 def _guard(rule: Rule) -> str:
     """A field is taken from the payload of the event, and else from the context."""
-    return f"({rule.text('event.payload')}) if exists({field_of(rule.field, 'event.payload')}) else ({rule.text('context')})"
+    return (
+        f"({rule.text('event.payload')}) if exists({field_of(rule.field, 'event.payload')}) else"
+        f" ({rule.text('context')})"
+    )
 
 
 def _state(name: str, state: _State) -> dict[str, Any]:

@@ -1,4 +1,7 @@
-"""Translates settings of components that need more than new names. Each function returns the parameters of a template."""
+"""Translates settings of components that need more than new names.
+
+Each function returns the parameters of a template.
+"""
 
 from __future__ import annotations
 

@@ -32,7 +32,10 @@ _LOOK_S: Final = 0.05
 
 
 class Backlog:
-    """Each input gets its values in order. One without room does not delay the others, whose values it may need first."""
+    """Each input gets its values in order.
+
+    One without room does not delay the others, whose values it may need first.
+    """
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -165,11 +168,17 @@ class Backlog:
             self._changes[number] = entry
 
     def nudge(self) -> None:
-        """Have the values delivered. A store does that itself, so that none is on its way during a snapshot."""
+        """Have the values delivered.
+
+        A store does that itself, so that none is on its way during a snapshot.
+        """
         (self._host.changed or self.deliver)()
 
     def deliver(self) -> bool:
-        """Publish all values that have room. Return whether there were any, or another thread is doing this."""
+        """Publish all values that have room.
+
+        Return whether there were any, or another thread is doing this.
+        """
         with self._lock:
             self._again = True
             if self._delivering or not self._open:
@@ -191,7 +200,10 @@ class Backlog:
         return moved
 
     def _heads(self) -> list[tuple[int, Slot]] | None:
-        """Return the oldest number of each input. If nothing has changed since the last call, end the delivery."""
+        """Return the oldest number of each input.
+
+        If nothing has changed since the last call, end the delivery.
+        """
         with self._lock:
             self._delivering = self._again and self._open
             self._again = False

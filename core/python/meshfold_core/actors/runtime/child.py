@@ -1,9 +1,10 @@
-"""The program of a worker process. It has no graph: it gets ticks over a pipe, and returns their results. Large ones are in
-shared memory.
+"""The program of a worker process. It has no graph: it gets ticks over a pipe, and returns their results.
+Large ones are in shared memory.
 
-The parent sends a list of packed ticks, or None to stop. The child answers each tick with `("ended", ...)`, and skips the
-rest of the list after a failure. During a tick it may ask the parent to `send`, or for `credit`, `now` or `stopping`.
-Before a tick ends, it sends the `problems` that the actor has reported or cleared.
+The parent sends a list of packed ticks, or None to stop. The child answers each tick with
+`("ended", ...)`, and skips the rest of the list after a failure. During a tick it may ask the parent to
+`send`, or for `credit`, `now` or `stopping`. Before a tick ends, it sends the `problems` that the actor
+has reported or cleared.
 """
 
 from __future__ import annotations
@@ -33,12 +34,16 @@ if TYPE_CHECKING:
 
 __all__ = ("serve",)
 
-#: Changes of problems that may wait for the parent, by the severity of the next one. No other change crowds out an error.
+#: Changes of problems that may wait for the parent, by the severity of the next one.
+#: No other change crowds out an error.
 _CHANGES_MAX = {"warning": PROBLEMS_MAX, None: 2 * PROBLEMS_MAX, "error": 3 * PROBLEMS_MAX}
 
 
 class _ChildProblems(Problems):
-    """Notes each change for the parent. Any thread may make one, but only that of the ticks may use the pipe."""
+    """Notes each change for the parent.
+
+    Any thread may make one, but only that of the ticks may use the pipe.
+    """
 
     def __init__(self, owner: str) -> None:
         super().__init__(owner)
@@ -160,6 +165,7 @@ def _watch_parent() -> None:
     if sys.platform == "linux":
         import fcntl
 
-        # The thread cannot run while native code holds the interpreter lock. SIGIO comes when the pipe closes, and needs no lock.
+        # The thread cannot run while native code holds the interpreter lock.
+        # SIGIO comes when the pipe closes, and needs no lock.
         fcntl.fcntl(parent.sentinel, fcntl.F_SETOWN, os.getpid())
         fcntl.fcntl(parent.sentinel, fcntl.F_SETFL, fcntl.fcntl(parent.sentinel, fcntl.F_GETFL) | os.O_ASYNC)

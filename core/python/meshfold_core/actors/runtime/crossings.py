@@ -17,7 +17,8 @@ __all__ = ("crossings",)
 
 
 def crossings(topology: Topology, here: Container[str], streams: StreamPorts) -> Iterator[Crossing]:
-    """Yield one for each connection with exactly one end here, and for the way back from such a reader of byte streams.
+    """Yield one for each connection with exactly one end here,
+    and for the way back from such a reader of byte streams.
 
     :raises WiringError: if only one end of a connection is placed
     """

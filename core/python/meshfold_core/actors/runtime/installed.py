@@ -76,7 +76,10 @@ class Saved:
 
 
 class InstalledActor(Background):
-    """An actor as an operator. Install it, and then start and open its worker, if it has one. Or use `start_early`."""
+    """An actor as an operator.
+
+    Install it, and then start and open its worker, if it has one. Or use `start_early`.
+    """
 
     __slots__ = (
         "_began",
@@ -110,7 +113,9 @@ class InstalledActor(Background):
         member.actor.wiring = wiring
 
     def start_early(self, memory: Memory | None) -> None:
-        """Start the worker before the actor is installed. What it sends waits. Call `install` or `cancel` next.
+        """Start the worker before the actor is installed.
+
+        What it sends waits. Call `install` or `cancel` next.
 
         :param memory: the state that it continues with
         :raises Exception: what the method `start` of the actor raised
@@ -139,7 +144,8 @@ class InstalledActor(Background):
         """Install the operator. Call it between two turns.
 
         :param saved: what it continues with
-        :raises WiringError: if it would close a cycle, or cannot take the events that wait; nothing was installed
+        :raises WiringError: if it would close a cycle, or cannot take the events that wait;
+            nothing was installed
         """
         host = self._host
         name = self.name
@@ -234,7 +240,10 @@ class InstalledActor(Background):
         return number
 
     def _folds(self) -> Sequence[Fold]:
-        """The stateful functions in its stages. The state of an actor with a step is its memory, which is handed over apart."""
+        """The stateful functions in its stages.
+
+        The state of an actor with a step is its memory, which is handed over apart.
+        """
         return folds_of(self._host.graph, self.number) if self.step is None else ()
 
     def _load(self, saved: Saved) -> None:
@@ -316,7 +325,9 @@ class InstalledActor(Background):
         return wiring.connected == self.wiring.connected or not isinstance(member.actor, NativeActor)
 
     def hands_over_to(self, member: Member, wiring: Wiring) -> bool:
-        """Return whether a replacement has a start that can fail, and can collect the events of this actor meanwhile."""
+        """Return whether a replacement has a start that can fail,
+        and can collect the events of this actor meanwhile.
+        """
         reads = all(
             own in member.inputs and wiring.routes[own] == self.wiring.routes[own]
             for own in self.member.inputs

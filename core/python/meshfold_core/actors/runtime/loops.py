@@ -1,4 +1,7 @@
-"""Runs an actor in an asyncio loop. The loop has a thread of its own, so an actor that blocks it delays nobody else."""
+"""Runs an actor in an asyncio loop.
+
+The loop has a thread of its own, so an actor that blocks it delays nobody else.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Runs an actor in processes. State, inputs and lineage stay here, so a process can be killed at any moment."""
+"""Runs an actor in processes.
+
+State, inputs and lineage stay here, so a process can be killed at any moment.
+"""
 
 from __future__ import annotations
 
@@ -172,7 +175,10 @@ class _Child:
 
 
 class ProcessWorker(ThreadWorker):
-    """Runs ticks in `workers` processes. Each has its own instance of the actor, and a thread here that talks to it."""
+    """Runs ticks in `workers` processes.
+
+    Each has its own instance of the actor, and a thread here that talks to it.
+    """
 
     def __init__(self, step: LocalStep, member: Member) -> None:
         super().__init__(step, member)

@@ -1,12 +1,16 @@
-"""Brings a graph to the state that a topology describes. Starting, editing and stopping are all the same change.
+"""Brings a graph to the state that a topology describes.
+
+Starting, editing and stopping are all the same change.
 
 1. Additional actors start, and are not installed yet. The workers of actors that leave end their ticks.
-2. Replacements start, but run no tick yet. Those that have the inputs of their predecessors take over their events first.
+2. Replacements start, but run no tick yet. Those that have the inputs of their predecessors take over
+   their events first.
 3. Between two turns, the other operators and all connections are exchanged. No event is on its way then.
 4. Workers and timers run, and waiting events are delivered.
 
-A network that does not run yet starts its actors after step 3. If an actor cannot start, the change is made again in reverse.
-In the graph of a consumer it stops after step 3, until the consumer has restored the states.
+A network that does not run yet starts its actors after step 3. If an actor cannot start, the change
+is made again in reverse. In the graph of a consumer it stops after step 3, until the consumer has
+restored the states.
 """
 
 from __future__ import annotations
@@ -187,7 +191,10 @@ class Runtime:
         self._open(topology, new)
 
     def _load(self, members: dict[str, Member]) -> set[str]:
-        """Read the actors that an earlier process has stored. Return those that may have sent their results already."""
+        """Read the actors that an earlier process has stored.
+
+        Return those that may have sent their results already.
+        """
         loaded: set[str] = set()
         for name, member in members.items():
             new = member.key not in self.begun and name not in self.actors
@@ -336,7 +343,9 @@ class Runtime:
                 actor.start_early(memories.get(member.key))
 
     def _hand_over(self, leaving: list[InstalledActor], coming: dict[str, tuple[Member, Wiring]]) -> None:
-        """Take the replacements of actors from `coming`, install them with the old connections, and start them."""
+        """Take the replacements of actors from `coming`, install them with the old connections,
+        and start them.
+        """
         if leaving and self.running:
             taken = {actor.name: coming.pop(actor.name) for actor in leaving}
             between_turns(
@@ -463,9 +472,12 @@ class Runtime:
     # Draining
 
     def drain(self, timeout: float, *, closing: bool) -> bool:
-        """Wait until no actor has work, and tell each to emit what it has collected. Return whether that succeeded.
+        """Wait until no actor has work, and tell each to emit what it has collected.
 
-        :param closing: sources emit nothing more, and values that are published from now on wait for the next start
+        Return whether that succeeded.
+
+        :param closing: sources emit nothing more,
+            and values that are published from now on wait for the next start
         """
         end = time.monotonic() + timeout
         if closing:
@@ -510,7 +522,10 @@ class Runtime:
 
 @functools.lru_cache(maxsize=64)
 def _flow(given: FlowPolicy | None, *, queued: bool) -> FlowPolicy:
-    """Return the policy of a connection. Backpressure and the queue do not depend on the defaults of the graph."""
+    """Return the policy of a connection.
+
+    Backpressure and the queue do not depend on the defaults of the graph.
+    """
     given = given or FlowPolicy()
     return dataclasses.replace(
         given, backpressure=given.backpressure or "propagate", async_boundary="queued" if queued else "inline"

@@ -1,7 +1,8 @@
 """Keeps a worker process from importing modules of the working directory.
 
-`multiprocessing` starts it with `python -c`, which looks there first, even for the standard library. The only way to pass the option
-`-P` is a variable. It is set only while the process starts, because programs that an actor or an app runs may rely on the default.
+`multiprocessing` starts it with `python -c`, which looks there first, even for the standard library. The only
+way to pass the option `-P` is a variable. It is set only while the process starts, because programs that an
+actor or an app runs may rely on the default.
 """
 
 from __future__ import annotations

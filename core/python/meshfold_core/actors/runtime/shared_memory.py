@@ -1,6 +1,8 @@
-"""`SharedMemory`: carries large ticks to a worker process, or their results back, so that they need not pass through its pipe.
+"""`SharedMemory`: carries large ticks to a worker process, or their results back,
+so that they need not pass through its pipe.
 
-One process writes, and sends the place through the pipe. The other one copies what is there. Then the writer may use the place again.
+One process writes, and sends the place through the pipe. The other one copies what is there.
+Then the writer may use the place again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Durable connections: their events wait in the store of the network, so only a full disk holds the sender up."""
+"""Durable connections: their events wait in the store of the network,
+so only a full disk holds the sender up.
+"""
 
 from __future__ import annotations
 

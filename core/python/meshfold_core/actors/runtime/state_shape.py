@@ -1,7 +1,7 @@
 """`StateShape`: which saved states an actor can continue with.
 
-Its stages say too much: they have formulas and thresholds, which may change. So an actor declares the settings that its state
-depends on (`Actor.state_settings`), and only those are compared.
+Its stages say too much: they have formulas and thresholds, which may change. So an actor declares the
+settings that its state depends on (`Actor.state_settings`), and only those are compared.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ class StateShape:
             member.spec.use if is_native else "",
             # The inbox of another actor checks by itself whether the events in it fit the ports.
             repr((stages, actor.wait, *member.inputs)) if is_native else stages,
-            # Those of a native template may all explain why its form has changed. Those of others may be private.
+            # Those of a native template may all explain why its form has changed.
+            # Those of others may be private.
             {
                 name: json.dumps(given, ensure_ascii=False)
                 for name, given in settings.items()
@@ -79,7 +80,8 @@ class StateShape:
         if unfit:
             raise WiringError(f"the saved state of {name} does not fit: {changes}", fix=fix, item=name)
         raise WiringError(
-            f"{name} cannot continue with the events that wait in it: {changes or 'its connections have changed'}",
+            f"{name} cannot continue with the events that wait in it:"
+            f" {changes or 'its connections have changed'}",
             fix=fix,
             item=name,
         )

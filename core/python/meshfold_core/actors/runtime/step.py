@@ -233,7 +233,10 @@ class LocalStep(Step):
         self.changed()
 
     def conclude(self, tick: Tick[Any], error: Exception | None) -> bool:
-        """End a tick that ran in the turn of its events, and return whether its results count. Called by the engine."""
+        """End a tick that ran in the turn of its events, and return whether its results count.
+
+        Called by the engine.
+        """
         ending = tick.end(error)
         if ending is not None and (reason := ending.failure or ending.late):
             self.report_failure(tick, reason)

@@ -1,7 +1,8 @@
 """Keeps a network on disk: snapshots of all its actors as of one moment, each written in one transaction.
 
-A tick runs only when its inputs are in a snapshot, and its results are sent only when they are in one, together with its
-state. Ticks continue while a snapshot is written, so one write serves many. Only actors that have changed are written.
+A tick runs only when its inputs are in a snapshot, and its results are sent only when they are in one,
+together with its state. Ticks continue while a snapshot is written, so one write serves many. Only actors
+that have changed are written.
 """
 
 from __future__ import annotations
@@ -218,7 +219,10 @@ class Store:
         self._rows.update(spool.collect())
 
     def write(self) -> dict[LocalStep, int]:
-        """Write what was collected, and return how far each actor is on disk. Raises the errors of `Keyspace.put`."""
+        """Write what was collected, and return how far each actor is on disk.
+
+        Raises the errors of `Keyspace.put`.
+        """
         self._failed = True
         if self._rows:
             self._keys.apply_all([(key, value, None) for key, value in self._rows.items()])

@@ -1,7 +1,7 @@
 """The ports of a network that carry byte streams. They stay installed while their actors are replaced.
 
-An input `x` has two more routes. `x.opened` has an event for each stream, which starts a tick. `x.left` has the ids of the streams
-that the actor no longer reads. Writers observe it, also on other nodes.
+An input `x` has two more routes. `x.opened` has an event for each stream, which starts a tick.
+`x.left` has the ids of the streams that the actor no longer reads. Writers observe it, also on other nodes.
 """
 
 from __future__ import annotations
@@ -57,7 +57,10 @@ class StreamPorts:
         return route(self._network, name, f"{own}.left", schema=Schema.str())
 
     def change(self, topology: Topology, here: Mapping[str, Member]) -> None:
-        """Install and remove inputs, so that they are those of the actors that run here. Call it between two turns."""
+        """Install and remove inputs, so that they are those of the actors that run here.
+
+        Call it between two turns.
+        """
         inputs = [
             f"{name}.{own}"
             for name, member in here.items()
@@ -143,7 +146,8 @@ def _without_data(data: bytes) -> bytes:
 
 
 def readers_of(topology: Topology) -> Iterator[tuple[str, set[str]]]:
-    """Yield the outputs of the type `ByteStream` with the inputs of this type that they reach, also through templates.
+    """Yield the outputs of the type `ByteStream` with the inputs of this type that they reach,
+    also through templates.
 
     An output is left out if it also reaches something else, which never leaves.
     """

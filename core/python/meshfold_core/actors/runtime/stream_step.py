@@ -1,4 +1,7 @@
-"""The step and the ticks of an actor with ports of the type `ByteStream`. Other actors do not pay for them."""
+"""The step and the ticks of an actor with ports of the type `ByteStream`.
+
+Other actors do not pay for them.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +94,10 @@ class StreamStep(LocalStep):
         return writers[-1]
 
     def finish(self, tick: Tick[Any], reason: str) -> Exception | None:
-        """Close the readers of a tick, and abort its open writers. Return an error if there was such a writer."""
+        """Close the readers of a tick, and abort its open writers.
+
+        Return an error if there was such a writer.
+        """
         for port in tick.ports:
             if (reader := self.reader(tick, port)) is not None:
                 reader.close()
@@ -115,7 +121,10 @@ class StreamStep(LocalStep):
         return super().report_failure(tick, reason)
 
     def _send_last(self, tick: Tick[Any], output: int, timeout: float, frame: Frame) -> None:
-        """Send the error frame of a stream. If there is no credit, a thread waits for it, so that the tick can end."""
+        """Send the error frame of a stream.
+
+        If there is no credit, a thread waits for it, so that the tick can end.
+        """
         result = (output, frame.encode(), frame.stream.hex())
 
         def later() -> None:

@@ -109,7 +109,9 @@ class Supervisor:
         report: NetworkEvent,
         letter: tuple[int, bytes, None] | None,
     ) -> None:
-        """Settle and report in one step: a reader of the report may redrive at once, and a drain must not miss it."""
+        """Settle and report in one step: a reader of the report may redrive at once,
+        and a drain must not miss it.
+        """
 
         def both() -> None:
             if verdict == "stop":

@@ -1,4 +1,7 @@
-"""Supervision of native templates. The engine announces each tick that fails, and keeps it until the policy has decided."""
+"""Supervision of native templates.
+
+The engine announces each tick that fails, and keeps it until the policy has decided.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,8 @@ if TYPE_CHECKING:
 
 __all__ = ("TemplateSupervisor",)
 
-#: The verdict for the engine, and the kind of the report. A template has nothing to start again, so a restart only repeats.
+#: The verdict for the engine, and the kind of the report.
+#: A template has nothing to start again, so a restart only repeats.
 _ACTIONS: Final = {
     Skip: ("skip", None),
     Retry: ("retry", "retried"),
@@ -54,7 +58,10 @@ class TemplateSupervisor:
         self.stopped = False
 
     def supervised(self, native: Native) -> Native:
-        """Return the stages to install. They are the same with every policy, so that each can load the state of another."""
+        """Return the stages to install.
+
+        They are the same with every policy, so that each can load the state of another.
+        """
         stages = [*native.stages]
         policies = self._escalation.policies
         if policies != [Skip()]:
@@ -68,7 +75,9 @@ class TemplateSupervisor:
         return Native(stages, native.source, DEAD_LETTERS if isinstance(policies[-1], DeadLetter) else None)
 
     def resume(self) -> None:
-        """Repeat the tick that has stopped the template, or that it has taken over, and run those behind it."""
+        """Repeat the tick that has stopped the template, or that it has taken over,
+        and run those behind it.
+        """
         self.stopped = False
         if waiting_in(self._graph, self.number):
             settle_template(self._graph, self.number, "resume")
@@ -76,7 +85,10 @@ class TemplateSupervisor:
     def _failed(
         self, why: str | None, attempt: int, dead: int, last: int, *events: Event[Any]
     ) -> NetworkEvent | None:
-        """Settle and report a tick. Return its dead letter, if it has one. `why` is None if the tick has succeeded."""
+        """Settle and report a tick.
+
+        Return its dead letter, if it has one. `why` is None if the tick has succeeded.
+        """
         inputs = tuple(event.id for event in events)
         tick = inputs[last] if inputs else ""
         report = NetworkEvent(kind="tick", actor=self._name, tick=tick, attempt=attempt, inputs=inputs)

@@ -1,4 +1,7 @@
-"""Runs an actor in threads. A thread cannot be interrupted, so one that exceeds its deadline is left behind."""
+"""Runs an actor in threads.
+
+A thread cannot be interrupted, so one that exceeds its deadline is left behind.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,10 @@ class Seat:
 
 
 class ThreadWorker(Worker):
-    """Runs ticks in `workers` threads. With one worker, `start`, all ticks and `stop` have the same thread."""
+    """Runs ticks in `workers` threads.
+
+    With one worker, `start`, all ticks and `stop` have the same thread.
+    """
 
     def __init__(self, step: LocalStep, member: Member) -> None:
         super().__init__(step, member)

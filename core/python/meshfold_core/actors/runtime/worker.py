@@ -19,7 +19,10 @@ __all__ = ("Worker", "WorkerThread")
 
 
 class WorkerThread(threading.Thread):
-    """A thread that runs an actor. It must not wait for the network of that actor, whose reports are `owner`."""
+    """A thread that runs an actor.
+
+    It must not wait for the network of that actor, whose reports are `owner`.
+    """
 
     owner: object = None
 
@@ -27,8 +30,9 @@ class WorkerThread(threading.Thread):
 class Worker:
     """Runs ticks in the thread that runs the turn. Subclasses run them elsewhere.
 
-    The calls come in this order: `start`, `open`, `wake` any number of times, `halt`, `join`. A **life** of the actor
-    lasts from its method `start` to its method `stop`. After a restart, the next tick begins a new one.
+    The calls come in this order: `start`, `open`, `wake` any number of times, `halt`, `join`. A
+    **life** of the actor lasts from its method `start` to its method `stop`. After a restart, the next
+    tick begins a new one.
     """
 
     def __init__(self, step: LocalStep, member: Member) -> None:
@@ -78,7 +82,9 @@ class Worker:
         self._rouse()
 
     def join(self, end: float) -> None:
-        """Wait for the ticks that run, and end the life of the actor. Ticks that are given up stay in its inbox.
+        """Wait for the ticks that run, and end the life of the actor.
+
+        Ticks that are given up stay in its inbox.
 
         :param end: when to give them up, by `time.monotonic`
         """
@@ -93,7 +99,10 @@ class Worker:
         return Leases(self._step, self._commits, self._member.spec.deadline is not None)
 
     def _run_ticks(self, leases: Leases) -> BaseException | None:
-        """Run and commit ticks until none is left or one needs the supervisor. Return what the actor raised."""
+        """Run and commit ticks until none is left or one needs the supervisor.
+
+        Return what the actor raised.
+        """
         run = self._step.actor.run if self._alive and not self._step.reports.ticks else self._call
         try:
             for tick in leases:

@@ -18,11 +18,13 @@ TIMEOUT_S: Final = 30.0
 
 
 class ByteStream:
-    """Bytes that arrive in chunks. Declare ports with `In(ByteStream)` and `Out(ByteStream)`, and write with `Tick.open`.
+    """Bytes that arrive in chunks.
 
-    An actor has one tick for each stream, which begins with its first frame. Iterate with `for` or `async for`. Chunks come in
-    order. The loop ends only if the stream is complete. It raises `StreamFailed` if the writer failed, a frame was lost, or
-    nothing arrived for `timeout` seconds.
+    Declare ports with `In(ByteStream)` and `Out(ByteStream)`, and write with `Tick.open`.
+
+    An actor has one tick for each stream, which begins with its first frame. Iterate with `for` or
+    `async for`. Chunks come in order. The loop ends only if the stream is complete. It raises `StreamFailed`
+    if the writer failed, a frame was lost, or nothing arrived for `timeout` seconds.
 
     A stream can be read once, and only during its tick.
     """
@@ -62,7 +64,10 @@ class ByteStream:
             more.clear()
 
     def close(self) -> None:
-        """Read no more. The writer gets `StreamClosed` when all its readers have left. The end of the tick does this, too."""
+        """Read no more.
+
+        The writer gets `StreamClosed` when all its readers have left. The end of the tick does this, too.
+        """
         self._receiver.release(self._buffer)
 
     def _silent(self) -> StreamFailed:

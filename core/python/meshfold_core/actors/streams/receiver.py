@@ -15,7 +15,8 @@ __all__ = ("Buffer", "Receiver")
 
 #: Writers are held up when this many bytes wait at an input.
 WINDOW_BYTES: Final = 1024 * 1024
-#: A tick may wait for frames that come behind those of streams that have no tick yet. Then this many bytes can wait.
+#: A tick may wait for frames that come behind those of streams that have no tick yet.
+#: Then this many bytes can wait.
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 #: What a chunk costs beside its data, so that small chunks are bounded, too.
 CHUNK_BYTES: Final = 64
@@ -100,7 +101,9 @@ class Receiver:
             return buffer
 
     def poll(self, buffer: Buffer, wake: Callable[[], object]) -> bytes | None:
-        """Return the next chunk, or no bytes at the end. If None is returned, `wake` is called when there is more.
+        """Return the next chunk, or no bytes at the end.
+
+        If None is returned, `wake` is called when there is more.
 
         :raises StreamFailed: after the last chunk of an incomplete stream
         """

@@ -22,7 +22,8 @@ class _Sending(Protocol):
 class StreamWriter:
     """Writes a byte stream. Made by `Tick.open`. Use it with `with`, or in a coroutine with `async with`.
 
-    The end of the block ends the stream. If the block raises, or the tick ends first, the readers get `StreamFailed`.
+    The end of the block ends the stream. If the block raises, or the tick ends first,
+    the readers get `StreamFailed`.
     """
 
     def __init__(
@@ -56,7 +57,10 @@ class StreamWriter:
         self._send(self._data(data))
 
     async def awrite(self, data: bytes | bytearray | memoryview) -> None:
-        """Send bytes like `write`, without blocking the event loop. If it is cancelled, the stream is aborted."""
+        """Send bytes like `write`, without blocking the event loop.
+
+        If it is cancelled, the stream is aborted.
+        """
         await self._asend(self._data(data))
 
     def close(self) -> None:
@@ -71,7 +75,10 @@ class StreamWriter:
         await self._asend(self._end())
 
     def abort(self, reason: str) -> None:
-        """End the stream with an error, without waiting. Readers never see a stream that is aborted before its first write."""
+        """End the stream with an error, without waiting.
+
+        Readers never see a stream that is aborted before its first write.
+        """
         ended = self.ended
         self.ended = True
         if not ended and self._index:
@@ -91,7 +98,10 @@ class StreamWriter:
             self.ended = True
 
     def _frames(self, kind: int, body: bytes) -> Iterator[bytes]:
-        """Yield a frame, after the beginning if it is the first. A frame counts when the caller has sent it and continues."""
+        """Yield a frame, after the beginning if it is the first.
+
+        A frame counts when the caller has sent it and continues.
+        """
         if not self._index and self._content_type is not None:
             yield Frame(BEGIN, self._stream, 0, self._content_type.encode()).encode()
             self._index += 1

@@ -1,4 +1,5 @@
-"""`Checkpoints`: where a task saves its offset, state, dead letters and outputs: on the disk (`disk.py`) or at the broker.
+"""`Checkpoints`: where a task saves its offset, state, dead letters and outputs:
+on the disk (`disk.py`) or at the broker.
 
 Invariants
 - A checkpoint is stored completely or not at all.
@@ -25,7 +26,8 @@ class Checkpoints(ABC):
     is_local: bool
     #: the name from which the producer id of the outputs is derived
     origin_name: bytes
-    #: whether the numbers of earlier outputs may have been used twice, so that the outputs need a new incarnation
+    #: whether the numbers of earlier outputs may have been used twice,
+    #: so that the outputs need a new incarnation
     needs_new_incarnation = False
     #: the checkpoints that the broker has lost for good since the last run
     lost = 0
@@ -43,7 +45,10 @@ class Checkpoints(ABC):
 
     @property
     def last_sent(self) -> int:
-        """The number of the last checkpoint whose write has begun. It may have been stored, even if `commit` has not returned."""
+        """The number of the last checkpoint whose write has begun.
+
+        It may have been stored, even if `commit` has not returned.
+        """
         return self.state.number
 
     @property
@@ -58,13 +63,16 @@ class Checkpoints(ABC):
 
     @abstractmethod
     def input_bytes_max(self, committed_bytes: int) -> float:
-        """Return how many bytes of inputs the next checkpoint may have, after those that this run has committed."""
+        """Return how many bytes of inputs the next checkpoint may have,
+        after those that this run has committed.
+        """
 
     @abstractmethod
     def wants_snapshot(self, parts: SavedParts | None = None) -> bool:
         """Return whether the next checkpoint should have no increments.
 
-        :param parts: those that were captured with increments. If they are too many, the caller captures them again
+        :param parts: those that were captured with increments.
+            If they are too many, the caller captures them again
         """
 
     @abstractmethod
@@ -82,7 +90,10 @@ class Checkpoints(ABC):
 
     @abstractmethod
     async def send(self, outputs: list[OutputBatch], origin: Origin) -> None:
-        """Release the outputs of a stored checkpoint. Readers drop those that they already have. Raises as `commit`."""
+        """Release the outputs of a stored checkpoint.
+
+        Readers drop those that they already have. Raises as `commit`.
+        """
 
     async def maintain(self, request_checkpoint: Callable[[], object]) -> None:
         """Do the background work of one run. Return if the task has to be restored."""

@@ -1,7 +1,8 @@
 """`DiskCheckpoints`: the checkpoints of a task without failover, in the SQLite file of its node.
 
-They are encrypted rows: a snapshot, and the changes after it. One transaction has a checkpoint and the outbox rows of its outputs.
-The committer shares that transaction with the other consumers, sources and routes of the node.
+They are encrypted rows: a snapshot, and the changes after it. One transaction has a checkpoint and the
+outbox rows of its outputs. The committer shares that transaction with the other consumers, sources and
+routes of the node.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ _RECORD: Final = msgspec.msgpack.Decoder(JournalRecord)
 class FailoverMarker(msgspec.Struct, array_like=True, frozen=True):
     """What a node knows of a consumer's checkpoints at the broker, without asking."""
 
-    #: whether it has declared the consumer with failover, so that the broker may have a newer checkpoint than its disk
+    #: whether it has declared the consumer with failover,
+    #: so that the broker may have a newer checkpoint than its disk
     has_failover: bool = False
     #: of the lease under which the checkpoint has last moved to a disk; 0 if it never has
     token: int = 0
@@ -94,7 +96,8 @@ class DiskCheckpoints(Checkpoints):
                 if data is None or not state.apply(record := _RECORD.decode(data)):
                     raise StoreDamaged(
                         f"the checkpoint of {self._task.work} is corrupt, or from another node",
-                        fix="restore the node's folder, or give the consumer a new name to begin without a state",
+                        fix="restore the node's folder, or give the consumer a new name to begin"
+                        " without a state",
                         path="durable.db",
                         offset=row.number,
                     )

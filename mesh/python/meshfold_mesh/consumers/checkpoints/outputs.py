@@ -1,4 +1,7 @@
-"""`Outputs`: the outboxes of a consumer on one node. They let the node work offline, and refill a broker that has lost data."""
+"""`Outputs`: the outboxes of a consumer on one node.
+
+They let the node work offline, and refill a broker that has lost data.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +35,16 @@ CLOSE_S: Final = 3.0
 
 
 class Outputs:
-    """A writer for each output with a history, for all tasks of the consumer. The writers also run while this node stands by.
+    """A writer for each output with a history, for all tasks of the consumer.
 
-    Live outputs and latest values are **forwarded** instead: published in the node's graph, which shares them.
+    The writers also run while this node stands by.
+
+    Live outputs and latest values are **forwarded** instead:
+    published in the node's graph, which shares them.
 
     :param graph: that of the node
-    :param send_early: whether a row may be sent while it is being written, because its checkpoint is already stored
+    :param send_early: whether a row may be sent while it is being written,
+        because its checkpoint is already stored
     """
 
     def __init__(
@@ -85,7 +92,9 @@ class Outputs:
                 writer.start()
 
     async def stage(self, outputs: Sequence[OutputBatch], origin: Origin) -> list[Row]:
-        """Wait until the outboxes have room, and add all batches at once. The caller writes the rows, and then calls `written`.
+        """Wait until the outboxes have room, and add all batches at once.
+
+        The caller writes the rows, and then calls `written`.
 
         :raises TooLarge: if a batch cannot be stored; none was added
         """
@@ -112,7 +121,10 @@ class Outputs:
         return output.address in self._forwarded
 
     async def forward(self, outputs: Sequence[OutputBatch], origin: Origin) -> None:
-        """Publish the batches that have no writer. Return when the latest values among them are on the disk."""
+        """Publish the batches that have no writer.
+
+        Return when the latest values among them are on the disk.
+        """
         latest: set[str] = set()
         for output in outputs:
             route = self._forwarded.get(output.address)

@@ -27,9 +27,10 @@ FRAME_BYTES: Final = 1024
 #: A state in named parts. An increment is appended to the part of the last commit.
 SavedParts: TypeAlias = Mapping[str, bytes | Increment]
 
-#: The numbers of a term begin at its token times this. So they are above those of earlier terms, even of lost ones.
-#: A term may have more commits: tokens are indexes of the control log, which gets an entry for each mark, and marks are
-#: far fewer commits apart. After restores a token has up to 49 bits, and the product must fit into 63.
+#: The numbers of a term begin at its token times this. So they are above those of earlier terms, even of
+#: lost ones. A term may have more commits: tokens are indexes of the control log, which gets an entry for
+#: each mark, and marks are far fewer commits apart. After restores a token has up to 49 bits, and the
+#: product must fit into 63.
 TERM_COMMITS: Final = 1 << 12
 
 
@@ -77,7 +78,9 @@ class OutputBatch(msgspec.Struct, array_like=True, frozen=True):
 
 
 class JournalRecord(msgspec.Struct, array_like=True, frozen=True):
-    """A claim, or a commit: a `snapshot` with all parts of the state, or a `change` of the commit before it."""
+    """A claim, or a commit: a `snapshot` with all parts of the state,
+    or a `change` of the commit before it.
+    """
 
     kind: Literal["claim", "snapshot", "change"]
     token: int
@@ -141,7 +144,9 @@ class JournalState:
         return {name: data + self.appended.get(name, b"") for name, data in self.parts.items()}
 
     def sizes(self, parts: SavedParts) -> tuple[int, int]:
-        """Return the bytes of whole parts, and the appended bytes, that the state would have with these parts."""
+        """Return the bytes of whole parts, and the appended bytes,
+        that the state would have with these parts.
+        """
         whole = appended = 0
         for name, part in parts.items():
             if isinstance(part, Increment):
@@ -152,7 +157,10 @@ class JournalState:
         return whole, appended
 
     def added_bytes(self, parts: SavedParts) -> int:
-        """Return the bytes by which these parts are longer than those of the state. Shorter ones do not count."""
+        """Return the bytes by which these parts are longer than those of the state.
+
+        Shorter ones do not count.
+        """
         return sum(
             len(part.data)
             if isinstance(part, Increment)

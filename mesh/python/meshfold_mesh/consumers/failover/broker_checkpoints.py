@@ -1,4 +1,6 @@
-"""`BrokerCheckpoints`: the checkpoints of a task with failover, in its journal at the broker, for one run under one lease."""
+"""`BrokerCheckpoints`: the checkpoints of a task with failover, in its journal at the broker,
+for one run under one lease.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,8 @@ __all__ = ("BrokerCheckpoints",)
 
 #: Bytes of inputs after which reading waits for a checkpoint.
 READ_BYTES: Final = 256 * 1024
-#: A checkpoint takes several round trips. If these are longer than so many seconds, it has more inputs, up to the factor.
+#: A checkpoint takes several round trips. If these are longer than so many seconds, it has more inputs,
+#: up to the factor.
 ROUND_TRIP_S: Final = 0.02
 READ_FACTOR_MAX: Final = 16
 #: Seconds between two checks of the store and the keys.
@@ -106,13 +109,19 @@ class BrokerCheckpoints(Checkpoints):
         self._trimmer.committed()
 
     async def replace(self, parts: Mapping[str, bytes]) -> None:
-        """Store a checkpoint that no run has made, and remove all earlier ones from the journal. Raises as `commit`."""
+        """Store a checkpoint that no run has made, and remove all earlier ones from the journal.
+
+        Raises as `commit`.
+        """
         self.journal.request_snapshot()
         await self.journal.commit(parts, [])
         await self._trimmer.trim()
 
     async def send(self, outputs: list[OutputBatch], origin: Origin) -> None:
-        """Return when the broker has the outputs. So only those of the last checkpoint can be missing after a takeover."""
+        """Return when the broker has the outputs.
+
+        So only those of the last checkpoint can be missing after a takeover.
+        """
         header = EntryHeader(self.lease.token.number, origin)
         for output in outputs:
             self.lease.check()
@@ -126,7 +135,9 @@ class BrokerCheckpoints(Checkpoints):
         await first_of(self._trimmer.run(), self._watch_store(request_checkpoint))
 
     async def _watch_store(self, request_checkpoint: Callable[[], object]) -> None:
-        """Write a snapshot with the keys of this run, and when they are rotated, so that no successor needs old ones."""
+        """Write a snapshot with the keys of this run, and when they are rotated,
+        so that no successor needs old ones.
+        """
         route = self._task.name.journal
         keys = None
         while True:

@@ -34,14 +34,16 @@ _log = get_logger("meshfold.mesh")
 REPAIR_S: Final = 15.0
 #: A lease lasts at least so many times as long as large messages may delay the answer to a renewal.
 LEASE_DELAYS: Final = 4
-#: After a lease was lost while commits filled a slow connection, the next one is so many times as long as configured.
+#: After a lease was lost while commits filled a slow connection,
+#: the next one is so many times as long as configured.
 SLOW_LEASES: Final = 4
 
 
 class _EndedTerm(NamedTuple):
     """How the last term of this process has ended."""
 
-    #: the numbers that its last commit may have: the last one that was read back, and the last one that was sent
+    #: the numbers that its last commit may have: the last one that was read back,
+    #: and the last one that was sent
     commits: tuple[int, ...] = ()
     has_lost_lease: bool = False
 
@@ -81,7 +83,9 @@ class Candidacy(TaskSupervisor):
         self._resigning: asyncio.Task[object] | None = None
 
     async def prepare(self) -> bool:
-        """Declare the journal, and load the last commit of an earlier run of this node. Return whether there is one.
+        """Declare the journal, and load the last commit of an earlier run of this node.
+
+        Return whether there is one.
 
         :raises MeshfoldError: as `DurableLog.declare` and `LocalCopy.load`
         """
@@ -121,7 +125,10 @@ class Candidacy(TaskSupervisor):
             await self._standby.close()
 
     def resign(self, job: asyncio.Task[object]) -> None:
-        """Cancel the job that calls `run`. A handler first ends its calls and saves its offset, so that none is repeated."""
+        """Cancel the job that calls `run`.
+
+        A handler first ends its calls and saves its offset, so that none is repeated.
+        """
 
         async def flush_and_cancel() -> None:
             try:
@@ -138,7 +145,10 @@ class Candidacy(TaskSupervisor):
         await self._lead(await self._standby.wait_for(self._campaign()))
 
     async def _campaign(self) -> Lease:
-        """Ask for a longer lease than configured if entries delay its renewals for too long. No term could read a large one otherwise."""
+        """Ask for a longer lease than configured if entries delay its renewals for too long.
+
+        No term could read a large one otherwise.
+        """
         transport = self._log.downlink.transport
         if transport.delay_s:
             # The entry that has cost the last term its lease may still be arriving.
@@ -148,7 +158,8 @@ class Candidacy(TaskSupervisor):
         lease_s = min(max(math.floor(LEASE_DELAYS * transport.delay_s), least_s), LEASE_S_MAX)
         if lease_s > self._candidate.lease_s:
             _log.warning(
-                "%s asks for a lease of %g s, because its connection to the broker is too slow for one of %g s",
+                "%s asks for a lease of %g s, because its connection to the broker is too slow for"
+                " one of %g s",
                 self.definition.name.election,
                 lease_s,
                 self._candidate.lease_s,
@@ -167,7 +178,8 @@ class Candidacy(TaskSupervisor):
             self._last_term = self._last_term._replace(has_lost_lease=lease.lost)
             if lease.lost:
                 _log.warning(
-                    "%s has lost its lease, and continues from its last commit on the node that gets the next one",
+                    "%s has lost its lease, and continues from its last commit on the node that gets"
+                    " the next one",
                     self.definition.name.election,
                 )
             await lease.resign()
@@ -211,7 +223,9 @@ class Candidacy(TaskSupervisor):
         self._last_term = _EndedTerm((checkpoints.state.number, checkpoints.last_sent))
 
     async def _restore(self, journal: TaskJournal) -> int:
-        """Claim the journal, and leave the newest state in it. Return the number of commits that are lost for good.
+        """Claim the journal, and leave the newest state in it.
+
+        Return the number of commits that are lost for good.
 
         :raises StoreDamaged: if the broker has lost commits that another node may still have
         """
@@ -225,7 +239,8 @@ class Candidacy(TaskSupervisor):
             state.appended = {}
             journal.request_snapshot()
             state.outputs = memory.outputs
-        # This node may have sent a change behind the gap, and never read it back. That has not counted, so nothing of it is lost.
+        # This node may have sent a change behind the gap, and never read it back.
+        # That has not counted, so nothing of it is lost.
         is_unfinished = self._last_term.commits == (memory.number, state.unreachable)
         highest = max(reported, 0 if is_unfinished else state.unreachable, journal.mark)
         if lost := commits_between(state.number, highest):

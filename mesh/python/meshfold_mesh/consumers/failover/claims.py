@@ -1,4 +1,6 @@
-"""`TaskClaims`: takes the leases and journals of all tasks of a consumer, so that one node can rewrite their checkpoints."""
+"""`TaskClaims`: takes the leases and journals of all tasks of a consumer,
+so that one node can rewrite their checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +82,9 @@ class TaskClaims:
 
     @contextlib.asynccontextmanager
     async def all_tasks(self, *, with_main: bool = False) -> AsyncGenerator[dict[str, ClaimedTask]]:
-        """Hold the declared tasks, and all others that have a journal. It waits while one of them runs. Raises as `TaskJournal.claim`.
+        """Hold the declared tasks, and all others that have a journal.
+
+        It waits while one of them runs. Raises as `TaskJournal.claim`.
 
         :param with_main: also the task of a version without partitions
         :raises NotLeader: if another version has declared further tasks meanwhile

@@ -1,7 +1,10 @@
-"""`CommitLimit`: how many input events one commit may have, so that the lease outlasts it. No network, no clock.
+"""`CommitLimit`: how many input events one commit may have, so that the lease outlasts it.
 
-A commit is sent and read back on the connection that also renews the lease, so no renewal is answered meanwhile. Its size
-does not follow from that of its inputs: an event may become many times its size in outputs or state.
+No network, no clock.
+
+A commit is sent and read back on the connection that also renews the lease, so no renewal is answered
+meanwhile. Its size does not follow from that of its inputs: an event may become many times its size in
+outputs or state.
 """
 
 from __future__ import annotations
@@ -15,12 +18,13 @@ __all__ = ("CommitLimit",)
 TRANSFER_S: Final = 0.5
 #: The bytes that the events of a commit may always add.
 BYTES_MIN: Final = 4 * 1024
-#: While the limit is below so many bytes, a write of `BYTES_MIN` that takes so many seconds longer than the fastest shows a slow
-#: connection. That counts for so many writes.
+#: While the limit is below so many bytes, a write of `BYTES_MIN` that takes so many seconds longer than the
+#: fastest shows a slow connection. That counts for so many writes.
 SLOW_BYTES: Final = 48 * 1024
 SLOW_S: Final = 0.15
 SLOW_WRITES: Final = 16
-#: What an event is assumed to add before that is measured, and the factor by which one commit lowers the estimate at most.
+#: What an event is assumed to add before that is measured,
+#: and the factor by which one commit lowers the estimate at most.
 FIRST_EVENT_BYTES: Final = 128.0
 DECAY_MAX: Final = 4
 
@@ -50,7 +54,9 @@ class CommitLimit:
         return max(1, int(max(room_bytes, BYTES_MIN) / self._event_bytes))
 
     def note_events(self, events: int, added_bytes: int) -> None:
-        """Note the outputs and the new state that the events of a commit have caused, before it is written."""
+        """Note the outputs and the new state that the events of a commit have caused,
+        before it is written.
+        """
         self._added_bytes = added_bytes
         if events:
             self._event_bytes = max(added_bytes / events, self._event_bytes / DECAY_MAX, 1.0)

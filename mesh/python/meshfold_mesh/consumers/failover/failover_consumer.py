@@ -159,7 +159,8 @@ class FailoverConsumer(TaskConsumer):
         if nodes := self._roster.disagreeing_nodes(key_checks):
             self._context.scope.report(
                 "keys",
-                f"`by` of {self.name} gives other keys on {', '.join(nodes)} than here, so events may be skipped or repeated: "
+                f"`by` of {self.name} gives other keys on {', '.join(nodes)} than here,"
+                " so events may be skipped or repeated: "
                 "let it depend only on the value, not on `hash` or the node, and then rewind the consumer",
             )
 

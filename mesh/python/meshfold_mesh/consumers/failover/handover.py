@@ -1,11 +1,13 @@
-"""`Handover`: rewrites the checkpoints of all tasks of a consumer for the assignment that this version declares.
+"""`Handover`: rewrites the checkpoints of all tasks of a consumer for the assignment that this
+version declares.
 
 Its node holds the leases of all old and new tasks, so none of them runs. It writes twice to each checkpoint:
 
 1. It adds the next content as a **pending** part. A task with such a part does not run.
 2. It replaces the content. The first of these writes decides.
 
-After a crash, the next handover first finishes all pending parts if one of them was applied, and otherwise removes them.
+After a crash, the next handover first finishes all pending parts if one of them was applied,
+and otherwise removes them.
 """
 
 from __future__ import annotations
@@ -69,12 +71,16 @@ class AssignmentChange(NamedTuple):
             routes = ", ".join(route.text for route in task.inputs if route.address in self.moved)
             change = f"`by` gives other keys for {routes} than those by which its state is spread"
         elif self.saved_partitions:
-            change = f"its state is spread over {self.saved_partitions} partitions, not {self.partitions or 'none'}"
+            change = (
+                f"its state is spread over {self.saved_partitions} partitions,"
+                f" not {self.partitions or 'none'}"
+            )
         else:
             change = "its state has no partitions"
         raise WiringError(
             f"{task.name.work} cannot continue: {change}",
-            fix="go back to the earlier version, or declare the pipeline with reset_state=True, so that all partitions begin empty",
+            fix="go back to the earlier version, or declare the pipeline with reset_state=True,"
+            " so that all partitions begin empty",
             item="by" if self.saved_partitions == self.partitions else "partitions",
         )
 
@@ -165,11 +171,13 @@ class Handover:
             )
         except TooLarge as error:
             raise WiringError(
-                f"{self._options.name} cannot continue: its dead letters do not fit the new partitions: {error.what}",
+                f"{self._options.name} cannot continue: its dead letters do not fit the new partitions:"
+                f" {error.what}",
                 fix="go back to the earlier version, and redrive or discard them",
                 item="partitions",
             ) from None
-        # A task without partitions does not keep its assignment, so the removed ones have to show the decision.
+        # A task without partitions does not keep its assignment,
+        # so the removed ones have to show the decision.
         await self._apply({name: pending for name, pending in plan.items() if name not in self._declared})
         await announce(self._declared, self._epoch)
         await self._apply({name: plan[name] for name in self._declared})
@@ -282,7 +290,8 @@ class Handover:
         if self._first.has_state:
             raise WiringError(
                 f"{name} cannot continue without processing events twice: {why}",
-                fix="deploy the earlier `by` with partitions=1 and reset_state=True, wait until its lag is 0, and deploy this version again",
+                fix="deploy the earlier `by` with partitions=1 and reset_state=True,"
+                " wait until its lag is 0, and deploy this version again",
                 item="by",
             )
         _log.warning("%s continues where its slowest partition was, and repeats events: %s", name, why)

@@ -1,4 +1,7 @@
-"""The journal of a task in one term: claim it, then commit. The order of the stored records decides who is fenced."""
+"""The journal of a task in one term: claim it, then commit.
+
+The order of the stored records decides who is fenced.
+"""
 
 from __future__ import annotations
 
@@ -40,14 +43,16 @@ CHANGES_MAX: Final = 128
 CHANGES_BYTES: Final = 1024 * 1024
 #: Standbys follow the journal of a larger state, and its terms do not begin with a snapshot.
 LARGE_STATE_BYTES: Final = 1024 * 1024
-#: The state is to blame for a commit that is too large if it takes these parts of `state_bytes`, now and in the last commit.
-#: Otherwise the step is: by its outputs, or by what it has added.
+#: The state is to blame for a commit that is too large if it takes these parts of `state_bytes`, now and in
+#: the last commit. Otherwise the step is: by its outputs, or by what it has added.
 STATE_PART: Final = 0.9
 EARLIER_STATE_PART: Final = 0.5
 
 
 def journal_bytes(spec: TaskDefinition) -> int:
-    """The space of a journal: a snapshot, changes of up to twice its size, the next snapshot, and their frames."""
+    """The space of a journal: a snapshot, changes of up to twice its size, the next snapshot,
+    and their frames.
+    """
     return 4 * spec.state_bytes + CHANGES_BYTES
 
 
@@ -119,7 +124,8 @@ class TaskJournal:
         :raises Fenced: if a later term has begun
         :raises StoreDamaged: if the broker does not keep the records
         """
-        # Read first: a node that cannot must not fill the journal with claims, which would push the state out.
+        # Read first: a node that cannot must not fill the journal with claims,
+        # which would push the state out.
         async for batch in self._follower.backlog():
             self._apply(batch)
         self._check_fence()
@@ -135,12 +141,17 @@ class TaskJournal:
         self._needs_snapshot = True
 
     def takes_increments(self, parts: SavedParts) -> bool:
-        """Whether the increments among these parts leave room for outputs. They may take half of what the whole parts leave."""
+        """Whether the increments among these parts leave room for outputs.
+
+        They may take half of what the whole parts leave.
+        """
         whole, appended = self.state.sizes(parts)
         return not appended or appended <= (self._spec.state_bytes - whole) // 2
 
     async def commit(self, parts: SavedParts, outputs: list[OutputBatch]) -> None:
-        """Store a state with its outputs, in one write. When this returns, every later term finds them. Raises as `claim`.
+        """Store a state with its outputs, in one write.
+
+        When this returns, every later term finds them. Raises as `claim`.
 
         :raises TooLarge: if they exceed `state_bytes`
         """
@@ -191,7 +202,10 @@ class TaskJournal:
         return StoreDamaged(f"the broker does not return what it stored of {path}", path=path, offset=0)
 
     async def _write(self, record: JournalRecord) -> int:
-        """Append a record and read up to it. Return its place in the store, or 0 if it is not known to count."""
+        """Append a record and read up to it.
+
+        Return its place in the store, or 0 if it is not known to count.
+        """
         self._lease.check()
         data = msgspec.msgpack.encode(record)
         self._written += 1

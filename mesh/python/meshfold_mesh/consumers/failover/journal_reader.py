@@ -1,4 +1,7 @@
-"""`JournalReader`: reads the journal of a task. A standby keeps one open, so that it has a large state before it needs it."""
+"""`JournalReader`: reads the journal of a task.
+
+A standby keeps one open, so that it has a large state before it needs it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""`LocalCopy`: the last commits of a task on the disk of the node that made them, in case the broker loses them."""
+"""`LocalCopy`: the last commits of a task on the disk of the node that made them,
+in case the broker loses them.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,10 @@ _log = get_logger("meshfold.mesh")
 
 
 class LocalCopy:
-    """A snapshot and the changes after it, as rows with the numbers of their commits. They are sealed as the journal is."""
+    """A snapshot and the changes after it, as rows with the numbers of their commits.
+
+    They are sealed as the journal is.
+    """
 
     def __init__(
         self, me: ThisNode, scope: Scope, log: DurableLog, store: LocalStore, journal: Route[Any]
@@ -48,14 +53,18 @@ class LocalCopy:
         self._store = store
         self._journal = journal
         self._key = f"copy of {journal.address}"
-        #: the commits that wait for the disk, each with its encoding, and the number of the last one that was added
+        #: the commits that wait for the disk, each with its encoding,
+        #: and the number of the last one that was added
         self._waiting: deque[tuple[JournalRecord, bytes]] = deque()
         self._last = 0
         self._writing: asyncio.Task[object] | None = None
         self._retry_at = 0.0
 
     async def load(self) -> JournalState:
-        """Return the last commit, or an empty state if it is outdated or unreadable. Raises as `LocalStore` and `VoterClient.ask`."""
+        """Return the last commit, or an empty state if it is outdated or unreadable.
+
+        Raises as `LocalStore` and `VoterClient.ask`.
+        """
         state = JournalState()
         last = (await self._store.totals(self._key)).last
         known = await self._log.state(self._journal) if last else None
@@ -85,7 +94,9 @@ class LocalCopy:
         )
 
     async def add(self, record: JournalRecord, data: bytes, state: JournalState) -> None:
-        """Write a commit that counts, and has led to this state. An error of the disk is shown as a problem of the node.
+        """Write a commit that counts, and has led to this state.
+
+        An error of the disk is shown as a problem of the node.
 
         :param data: the encoded record
         """

@@ -1,6 +1,7 @@
 """Moves a checkpoint between a disk and the broker, when a new version adds or removes `failover`.
 
-The other end is always the journal of the task `main`, so a `Handover` does the rest for partitions. The node holds all leases meanwhile.
+The other end is always the journal of the task `main`, so a `Handover` does the rest for partitions.
+The node holds all leases meanwhile.
 
 | to the broker | to the disk |
 |---|---|
@@ -10,7 +11,8 @@ The other end is always the journal of the task `main`, so a `Handover` does the
 | 4. remove it from the disk | 4. write the checkpoint to the disk, and clear the marker |
 
 Invariants
-- No task runs from a disk with a marker, or from a journal with a fence. So it does not run in both places, whichever step was the last.
+- No task runs from a disk with a marker, or from a journal with a fence.
+  So it does not run in both places, whichever step was the last.
 - A checkpoint is removed only after a newer or equal one is stored in the other place.
 """
 
@@ -62,7 +64,10 @@ _FENCE: Final = "moved to a disk"
 
 
 class _Fence(msgspec.Struct, array_like=True):
-    """A part of the journal whose checkpoint has moved to a disk. The other parts stay until each candidate has copied them."""
+    """A part of the journal whose checkpoint has moved to a disk.
+
+    The other parts stay until each candidate has copied them.
+    """
 
     #: of the lease under which it has moved
     token: int
@@ -150,7 +155,10 @@ class _Migration(ABC):
         return bool(self._roster.active_nodes)
 
     async def _unless_others_run(self, move: Awaitable[bool]) -> bool:
-        """Give up if a candidate appears. Otherwise this node might hold some leases while it waits for the rest."""
+        """Give up if a candidate appears.
+
+        Otherwise this node might hold some leases while it waits for the rest.
+        """
 
         async def watch() -> bool:
             while True:
@@ -181,7 +189,8 @@ class MigrationToBroker(_Migration):
     async def run(self) -> None:
         """Return when no disk has a checkpoint that the consumer has to continue from.
 
-        :raises WiringError: if this node has one that does not fit the program. It stays valid for the earlier version
+        :raises WiringError: if this node has one that does not fit the program.
+            It stays valid for the earlier version
         :raises TooLarge: if that exceeds `state_bytes`
         """
         await self._repeat("to learn where its checkpoint is")
@@ -189,7 +198,10 @@ class MigrationToBroker(_Migration):
         self._has_seen_fence = False
 
     async def require_unfenced(self, checkpoints: Checkpoints) -> None:
-        """:raises NotLeader: if the checkpoint of a claimed task has moved to a disk. Then `is_needed` is true"""
+        """:raises NotLeader: if the checkpoint of a claimed task has moved to a disk.
+
+        Then `is_needed` is true
+        """
         # A broker that loses data may lose a fence.
         if _FENCE in checkpoints.state.parts or (
             checkpoints.lost and self._is_on_disks(await self._listed())
@@ -202,9 +214,12 @@ class MigrationToBroker(_Migration):
         return not any(task.failover for task in listed) and bool(self._holders(listed))
 
     def _holders(self, listed: Sequence[ListedTask]) -> list[str]:
-        """Return the other nodes with a checkpoint on their disks. If this node has one too, only those that are ahead of it.
+        """Return the other nodes with a checkpoint on their disks.
 
-        Every reader of a route can register any name. So only the nodes count that may run the consumer with failover.
+        If this node has one too, only those that are ahead of it.
+
+        Every reader of a route can register any name.
+        So only the nodes count that may run the consumer with failover.
         """
         others = [
             task
@@ -290,7 +305,8 @@ class MigrationToBroker(_Migration):
         await self._tell_voters("nowhere", {}, 0)
         if self._disk.state.parts:
             _log.warning(
-                "%s continues from its checkpoint at the broker; the one on this node's disk is removed, with its dead letters",
+                "%s continues from its checkpoint at the broker; the one on this node's disk is removed,"
+                " with its dead letters",
                 self._name,
             )
             await self._disk.replace({}, self._disk.marker)
@@ -309,12 +325,18 @@ def _lead(theirs: Sequence[InputCount], ours: Sequence[InputCount]) -> int:
 
 
 class MigrationToDisk(_Migration):
-    """What a consumer without failover does before each run. If it never had failover, that needs neither broker nor voter."""
+    """What a consumer without failover does before each run.
+
+    If it never had failover, that needs neither broker nor voter.
+    """
 
     async def run(self) -> None:
-        """Return when this node's disk has the checkpoint to continue from. Call it after `DiskCheckpoints.open`.
+        """Return when this node's disk has the checkpoint to continue from.
 
-        :raises WiringError: if the one at the broker does not fit the program. It stays valid for the earlier version
+        Call it after `DiskCheckpoints.open`.
+
+        :raises WiringError: if the one at the broker does not fit the program.
+            It stays valid for the earlier version
         """
         disk = self._disk
         if not (disk.marker.has_failover or disk.state.number) and await self._runs_with_failover():
@@ -344,7 +366,8 @@ class MigrationToDisk(_Migration):
             return True
         if not self._may_run:
             self._report(
-                "for its checkpoint, which is at the broker because it has had failover, and this node may not read it",
+                "for its checkpoint, which is at the broker because it has had failover,"
+                " and this node may not read it",
                 f'keep runs = ["{self._name}"] in its role until it has started once without failover',
             )
             return False
@@ -355,8 +378,10 @@ class MigrationToDisk(_Migration):
             return await self._unless_others_run(self._move())
         AssignmentChange(self._roster.other_partitions or 0, 0).require_permission(self._main)
         self._report(
-            f"for its checkpoint, while it still has failover on {', '.join(self._roster.active_nodes[:NAMED_MAX])}",
-            "remove the consumer there, and keep it only on this node: without failover, each node that declares it processes every event. "
+            "for its checkpoint, while it still has failover on"
+            f" {', '.join(self._roster.active_nodes[:NAMED_MAX])}",
+            "remove the consumer there, and keep it only on this node: without failover,"
+            " each node that declares it processes every event. "
             "If this is another consumer, give it another name",
         )
         self._waits()
@@ -383,7 +408,9 @@ class MigrationToDisk(_Migration):
             return True
 
     async def _free(self, tasks: Mapping[str, ClaimedTask], fence: _Fence) -> None:
-        """Leave one snapshot in the journals, or only the fence if each node that has declared them has its copy."""
+        """Leave one snapshot in the journals, or only the fence if each node that has declared
+        them has its copy.
+        """
         main = tasks["main"].checkpoints
         writers = [task.checkpoints.journal.writers for task in tasks.values()]
         is_copied = all(names is not None and names <= set(fence.nodes) for names in writers)

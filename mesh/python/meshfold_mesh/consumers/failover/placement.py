@@ -11,7 +11,10 @@ __all__ = ("place",)
 
 
 def place(tasks: Collection[str], nodes: Collection[str]) -> dict[str, str]:
-    """Return the node of each task. Loads differ by at most one, and most tasks stay when a node comes or goes."""
+    """Return the node of each task.
+
+    Loads differ by at most one, and most tasks stay when a node comes or goes.
+    """
     if not nodes:
         return {}
     share, spare = divmod(len(tasks), len(nodes))

@@ -1,10 +1,12 @@
-"""`Reassignment`: lets a node run tasks only under the assignment of keys that it declares, and changes that when all nodes agree.
+"""`Reassignment`: lets a node run tasks only under the assignment of keys that it declares, and changes that
+when all nodes agree.
 
-A node that finds another assignment, or none, **waits**: it runs no task of the consumer. When all candidates wait, the one with the
-lowest name takes the leases of all tasks, and does a `Handover`. The others try again when they see a task with a new epoch.
+A node that finds another assignment, or none, **waits**: it runs no task of the consumer. When all candidates
+wait, the one with the lowest name takes the leases of all tasks, and does a `Handover`. The others try again
+when they see a task with a new epoch.
 
-Invariant: versions with different assignments never run at the same time. The leases ensure that; the roster only keeps them from
-taking turns.
+Invariant: versions with different assignments never run at the same time. The leases ensure that;
+the roster only keeps them from taking turns.
 """
 
 from __future__ import annotations
@@ -126,7 +128,10 @@ class Reassignment:
         if self.waits and others and self._context.scope.loop.time() > self._since + WAITING_S:
             problems.report(
                 f"assignment of {name}",
-                f"this node runs no task of {name}, because {others} declare other partitions or another `by`",
+                (
+                    f"this node runs no task of {name}, because {others} declare other partitions or"
+                    " another `by`"
+                ),
                 fix="deploy the same version on all nodes",
                 severity="warning",
             )

@@ -20,7 +20,8 @@ __all__ = ("Roster", "TaskReport")
 #: Timeout of a report, in seconds. It doubles while the voters are too slow for it.
 ASK_S: Final = WORK_ROSTER.timeout_s
 ASK_S_MAX: Final = 8.0
-#: Equal answers in a row before tasks are handed over. A new leader of the voters does not know all candidates at first.
+#: Equal answers in a row before tasks are handed over.
+#: A new leader of the voters does not know all candidates at first.
 STABLE_ROUNDS: Final = 3
 
 
@@ -52,7 +53,10 @@ def _active(reports: Mapping[str, Mapping[str, TaskReport]]) -> set[str]:
 
 
 class Roster:
-    """The last reports of the candidates. Only those that declare the same tasks as this node share them with it."""
+    """The last reports of the candidates.
+
+    Only those that declare the same tasks as this node share them with it.
+    """
 
     def __init__(self, voters: VoterClient, node: str, tasks: Sequence[TaskName]) -> None:
         self._voters = voters
@@ -64,7 +68,8 @@ class Roster:
         self._ask_s = ASK_S
         #: those of the candidates with other tasks
         self._strangers: dict[str, dict[str, TaskReport]] = {}
-        #: the highest commit of each task that a candidate has reported, even one that is gone; and the highest token of all
+        #: the highest commit of each task that a candidate has reported, even one that is gone;
+        #: and the highest token of all
         self.highest = Counter[str]()
         self._highest_token = 0
         #: of each task, from the last node that has run it
@@ -111,7 +116,9 @@ class Roster:
 
     @property
     def other_partitions(self) -> int | None:
-        """The number of partitions of a version with other tasks, if that has run one after ours. 0 if it has none."""
+        """The number of partitions of a version with other tasks, if that has run one after ours.
+        0 if it has none.
+        """
         for report in self._strangers.values():
             if "queue" not in report and any(task.token > self._highest_token for task in report.values()):
                 return sum(map(str.isdigit, report))
@@ -148,7 +155,10 @@ class Roster:
         return self._rounds >= STABLE_ROUNDS
 
     def is_ours(self, name: TaskName) -> bool:
-        """Whether this node should campaign for a task. All do for an only task, so that it never moves without need."""
+        """Whether this node should campaign for a task.
+
+        All do for an only task, so that it never moves without need.
+        """
         if len(self._tasks) == 1 or self._placed.get(name.election) == self._node:
             return True
         reports = {node: self._reports[node][name.task] for node in _active(self._reports)}

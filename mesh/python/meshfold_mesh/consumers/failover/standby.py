@@ -1,6 +1,8 @@
-"""`Standby`: follows the journal of a large state while another node runs its task, so that a takeover need not read it.
+"""`Standby`: follows the journal of a large state while another node runs its task,
+so that a takeover need not read it.
 
-That only saves time. After any error it forgets what it has read, and the term reads the journal from its beginning.
+That only saves time. After any error it forgets what it has read,
+and the term reads the journal from its beginning.
 """
 
 from __future__ import annotations

@@ -33,7 +33,10 @@ class Trimmer:
         self._committed.set()
 
     async def run(self) -> None:
-        """Trim until cancelled. If the voters or the broker do not answer, try again after the next commit."""
+        """Trim until cancelled.
+
+        If the voters or the broker do not answer, try again after the next commit.
+        """
         while True:
             await self._committed.wait()
             self._committed.clear()

@@ -1,7 +1,8 @@
 """`CrashGuard`: finds the event that ends the process of its handler at every start.
 
-A handler that has crashed twice in a row becomes **careful**: it handles one event at a time, and a checkpoint says which one that is.
-An event gets a **strike** if the process ends meanwhile. With three strikes it becomes a dead letter.
+A handler that has crashed twice in a row becomes **careful**: it handles one event at a time, and a
+checkpoint says which one that is. An event gets a **strike** if the process ends meanwhile. With three
+strikes it becomes a dead letter.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""`HandlerInputs`: reads the events of a handler, and knows which of them are finished. It accounts for each one.
+"""`HandlerInputs`: reads the events of a handler, and knows which of them are finished.
 
-An event is **open** from when it is read until the handler has returned for it, or it is a dead letter. The **offset** is everything that
-was read, without the open events.
+It accounts for each one.
+
+An event is **open** from when it is read until the handler has returned for it, or it is a dead letter.
+The **offset** is everything that was read, without the open events.
 """
 
 from __future__ import annotations
@@ -92,7 +94,9 @@ class HandlerInputs:
         self.move_to(start, exact=state.head.exact)
 
     def move_to(self, position: Position | None, *, exact: bool) -> None:
-        """Begin at an offset, or with None as a new consumer. Call it while there is no follower. The open events are forgotten.
+        """Begin at an offset, or with None as a new consumer.
+
+        Call it while there is no follower. The open events are forgotten.
 
         :param exact: False if events behind it may have been delivered
         """
@@ -236,9 +240,15 @@ class HandlerInputs:
         )
 
     async def _wait_while_newer(self, batch: Batch, error: SchemaMismatch) -> None:
-        """Wait while the producers have a higher version than this program. Then the next one will read their events."""
+        """Wait while the producers have a higher version than this program.
+
+        Then the next one will read their events.
+        """
         scope = self._context.scope
-        what = f"the consumer {self._options.name} waits for a program with a newer version of its schema: {error}"
+        what = (
+            f"the consumer {self._options.name} waits for a program with a newer version of its"
+            f" schema: {error}"
+        )
         try:
             while True:
                 with contextlib.suppress(MeshfoldError):

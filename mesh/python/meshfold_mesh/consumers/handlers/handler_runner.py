@@ -1,6 +1,9 @@
-"""`HandlerDefinition` and `HandlerRunner`: a handler, and one run of it. It gives the events to `HandlerCalls`, and makes dead letters of those that are given up.
+"""`HandlerDefinition` and `HandlerRunner`: a handler, and one run of it.
 
-The events do not enter a graph. Calls finish out of order, so there is nothing to roll back: the offset just leaves out the open events.
+It gives the events to `HandlerCalls`, and makes dead letters of those that are given up.
+
+The events do not enter a graph. Calls finish out of order, so there is nothing to roll back:
+the offset just leaves out the open events.
 """
 
 from __future__ import annotations
@@ -266,7 +269,10 @@ class HandlerRunner(TaskRunner):
                     self._state.changed.set()
 
     async def _next(self) -> ReadBatch | None:
-        """A refusal does not end the run, because the calls and their retries would begin again. At its start it does, so that `ready` raises it."""
+        """A refusal does not end the run, because the calls and their retries would begin again.
+
+        At its start it does, so that `ready` raises it.
+        """
         try:
             read = await self._inputs.next()
         except MeshfoldError as error:
@@ -427,7 +433,10 @@ class HandlerRunner(TaskRunner):
                 self._calls.add(event, letter)
 
     def _owns(self, letter: Letter, event: Event[Any]) -> bool:
-        """Return whether the event of a shared letter belongs to this partition. Otherwise renew or remove the letter."""
+        """Return whether the event of a shared letter belongs to this partition.
+
+        Otherwise renew or remove the letter.
+        """
         partition = self._state.partition
         assert partition is not None
         owner = partition.partitioner.partition_of(event)

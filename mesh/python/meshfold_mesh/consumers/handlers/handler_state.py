@@ -1,8 +1,10 @@
 """`HandlerState`: all that a handler saves, and the loop that takes its checkpoints.
 
 Invariants
-- No saved offset has an unfinished event. An event that it has was handled, or its dead letter is in the same checkpoint.
-- What the function has published on durable routes for those events is stored first: on the disk, or with failover at the broker.
+- No saved offset has an unfinished event. An event that it has was handled,
+  or its dead letter is in the same checkpoint.
+- What the function has published on durable routes for those events is stored first:
+  on the disk, or with failover at the broker.
 """
 
 from __future__ import annotations
@@ -127,7 +129,8 @@ class HandlerState:
         self.changed = asyncio.Event()
         self._is_urgent = asyncio.Event()
         self._waiting: list[asyncio.Future[None]] = []
-        #: whether the function was called since the last capture, and whether the checkpoint in transit has new dead letters
+        #: whether the function was called since the last capture,
+        #: and whether the checkpoint in transit has new dead letters
         self.may_have_published = False
         self._is_saving_letters = False
         self._has_ended = False
@@ -231,7 +234,10 @@ class HandlerState:
     async def _wait_for_outputs(self, addresses: set[str]) -> None:
         scope = self._context.scope
         subject = f"outputs of {self._name.text}"
-        text = f"the offset of {self._name.work} is not saved, because what it may have published is not stored yet"
+        text = (
+            f"the offset of {self._name.work} is not saved, because what it may have published is"
+            " not stored yet"
+        )
         timer = scope.call_later(OUTPUTS_S, lambda: scope.report(subject, text))
         try:
             await self._context.durable.wait_for_outputs(addresses, at_broker=not self._checkpoints.is_local)

@@ -1,4 +1,7 @@
-"""`HandlerPartitionInputs`: the input of one partition of a handler. It gets its events from a `PartitionReader`."""
+"""`HandlerPartitionInputs`: the input of one partition of a handler.
+
+It gets its events from a `PartitionReader`.
+"""
 
 from __future__ import annotations
 

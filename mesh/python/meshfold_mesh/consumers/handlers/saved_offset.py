@@ -1,4 +1,7 @@
-"""`SavedOffset`: a position as a part of a checkpoint. It is large if a route has many producers, so only its changes are appended."""
+"""`SavedOffset`: a position as a part of a checkpoint.
+
+It is large if a route has many producers, so only its changes are appended.
+"""
 
 from __future__ import annotations
 

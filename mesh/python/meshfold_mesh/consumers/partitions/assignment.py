@@ -1,7 +1,10 @@
-"""`Assignment`: how the keys are spread over the partitions, as a part of each partition's checkpoint. No network, no clock.
+"""`Assignment`: how the keys are spread over the partitions, as a part of each partition's checkpoint.
 
-When it changes, the old partitions have stopped at different offsets. The new ones begin at the offset that all have in common, and
-skip each event that its old partition has already processed. An `EarlierAssignment` tells them which.
+No network, no clock.
+
+When it changes, the old partitions have stopped at different offsets. The new ones begin at the offset that
+all have in common, and skip each event that its old partition has already processed. An `EarlierAssignment`
+tells them which.
 """
 
 from __future__ import annotations
@@ -131,7 +134,9 @@ class EarlierAssignment(msgspec.Struct, array_like=True):
         return any(batch.source in offset.sources or _has_all(offset, batch) for offset in self.offsets)
 
     def processed(self, batch: Batch, shares: Iterable[list[Event[Any]]]) -> set[int]:
-        """Return the numbers of the processed events, among those that each earlier partition had of a batch."""
+        """Return the numbers of the processed events,
+        among those that each earlier partition had of a batch.
+        """
         source = batch.source
         numbers: set[int] = set()
         for offset, share in zip(self.offsets, shares, strict=True):

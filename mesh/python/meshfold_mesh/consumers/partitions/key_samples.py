@@ -1,6 +1,7 @@
 """`KeySamples`: notices when `by` finds other keys in another version of the program, or on another node.
 
-Functions cannot be compared, and an expression may be written in another way. So the keys of some recent events are compared.
+Functions cannot be compared, and an expression may be written in another way.
+So the keys of some recent events are compared.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ from meshfold_native import pack_events, unpack_events
 
 __all__ = ("KeySamples",)
 
-#: The events that are kept of each input, and the most bytes of them all. One event is kept even if it is larger.
+#: The events that are kept of each input, and the most bytes of them all.
+#: One event is kept even if it is larger.
 SAMPLES: Final = 16
 SAMPLES_BYTES: Final = 4 * 1024
 EVENT_BYTES_MAX: Final = 128 * 1024
@@ -29,7 +31,8 @@ EVENT_BYTES_MAX: Final = 128 * 1024
 REPLACE_MS: Final = 600_000
 #: Keys are compared by the partition that they would have among so many.
 KEY_NUMBERS: Final = 1021
-#: The nodes compare the keys of the events whose number is a multiple of this or a smaller power of two: the last few.
+#: The nodes compare the keys of the events whose number is a multiple of this or a smaller power of
+#: two: the last few.
 CHECK_EVENTS: Final = 1024
 CHECKS_MAX: Final = 8
 _PART: Final = "keys of "

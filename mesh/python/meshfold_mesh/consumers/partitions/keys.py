@@ -1,6 +1,7 @@
 """`Partitioner`: finds the key of an event, and the partition of that key. No network, no state.
 
-An event without a key belongs to partition 0 if `by` is None. If `by` gives no key, its partition is not known.
+An event without a key belongs to partition 0 if `by` is None.
+If `by` gives no key, its partition is not known.
 """
 
 from __future__ import annotations
@@ -82,7 +83,8 @@ class KeyedEvents(NamedTuple):
 class Partitioner:
     """The partitions of a consumer, as this version of the program declares them.
 
-    :param keys: of the inputs that are partitioned. Every partition gets all events of the others, the **side inputs**
+    :param keys: of the inputs that are partitioned.
+        Every partition gets all events of the others, the **side inputs**
     :param timed_inputs: those whose event time all partitions need
     :raises WiringError: for a key of a route that is no input, or an async function
     """
@@ -121,12 +123,18 @@ class Partitioner:
         return None if isinstance(key, Expr) else key
 
     def with_keys(self, events: list[Event[Any]], keys: list[str | None]) -> KeyedEvents:
-        """Return events with the keys that a function has given earlier. They are ignored if the input has no function."""
+        """Return events with the keys that a function has given earlier.
+
+        They are ignored if the input has no function.
+        """
         rule = self.rule(events[0].route)
         return KeyedEvents(events, rule, keys if is_function(rule) else None)
 
     async def keyed(self, events: list[Event[Any]]) -> KeyedEvents:
-        """Return events of a partitioned input with their keys. A slow function continues in a thread, so that the node keeps its leases."""
+        """Return events of a partitioned input with their keys.
+
+        A slow function continues in a thread, so that the node keeps its leases.
+        """
         route = events[0].route
         if (function := self._function(route)) is None:
             return KeyedEvents(events, self.rule(route))
@@ -143,7 +151,10 @@ class Partitioner:
         return KeyedEvents(events, self.rule(route), keys, errors)
 
     def partition_of(self, event: Event[Any]) -> int | str | None:
-        """Return the partition of an event, or why that is not known. None if it is of no partitioned input."""
+        """Return the partition of an event, or why that is not known.
+
+        None if it is of no partitioned input.
+        """
         if self.routes.get(event.route.address) is None or self.rule(event.route) == SIDE_INPUT:
             return None
         errors: dict[int, str] = {}

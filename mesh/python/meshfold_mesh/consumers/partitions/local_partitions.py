@@ -1,4 +1,6 @@
-"""`LocalPartitions`: what the partitions of a consumer on one node have in common: readers, key samples and acknowledgements."""
+"""`LocalPartitions`: what the partitions of a consumer on one node have in common:
+readers, key samples and acknowledgements.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """`PartitionReader`: gives one partition its events, and passes those of other keys.
 
-A batch without its events costs a partition no step and no checkpoint. It saves its offset only now and then, early enough to stay
-within the retention of its inputs.
+A batch without its events costs a partition no step and no checkpoint.
+It saves its offset only now and then, early enough to stay within the retention of its inputs.
 
 Invariant: it tells an event time only after the partition has got its share of the events up to that time.
 """
@@ -36,7 +36,8 @@ __all__ = ("PartitionReader", "ProducerTime", "Share")
 
 #: Seconds after which `poll` returns at the latest. So long an event time may wait.
 POLL_S: Final = 1.0
-#: Seconds after which an offset that has moved is saved. It is shorter than the default timeout of a producer.
+#: Seconds after which an offset that has moved is saved.
+#: It is shorter than the default timeout of a producer.
 IDLE_CHECKPOINT_S: Final = 20.0
 #: It is saved sooner if this part of an input's retention has passed: by time, size or events.
 RETENTION_PART: Final = 0.25
@@ -136,7 +137,8 @@ class PartitionReader:
         self._own = 0
         self._woken = asyncio.Event()
         self._unsaved = _UnsavedOffset(group.partitioner.inputs)
-        #: what to add to the counts of the present reader: `missed`, `unreadable`, and the expired events of each input
+        #: what to add to the counts of the present reader:
+        #: `missed`, `unreadable`, and the expired events of each input
         self._carried = Counter[str | Route[Any]]()
         self._has_caught_up = False
         self._read_until_s: float | None = None
@@ -204,7 +206,9 @@ class PartitionReader:
         return split
 
     async def poll(self) -> Share | None:
-        """Return its part of the next batch. None if there is none for a while, or if `times` has to be called first.
+        """Return its part of the next batch.
+
+        None if there is none for a while, or if `times` has to be called first.
 
         Cancelling it loses nothing. Raises as `Follower.poll` and `BatchDecoder.decode`.
         """
@@ -249,7 +253,10 @@ class PartitionReader:
         return numbers
 
     def times(self) -> tuple[list[ProducerTime], int]:
-        """Return the event times that are next, and the argument of `times_done`. The slowest is first, so that none overtakes it."""
+        """Return the event times that are next, and the argument of `times_done`.
+
+        The slowest is first, so that none overtakes it.
+        """
         newest: dict[tuple[Route[Any], bytes], ProducerTime] = {}
         others = list(takewhile(lambda split: not self._is_own(split), self._queue))
         for split in others:

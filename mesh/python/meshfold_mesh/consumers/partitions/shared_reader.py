@@ -1,12 +1,14 @@
-"""`SharedReader`: downloads, decrypts and splits the inputs once for the partitions on a node that are near each other.
+"""`SharedReader`: downloads, decrypts and splits the inputs once for the partitions on a node that are
+near each other.
 
-It puts each batch into the queues of its partitions. If a queue is full while another partition waits for events, the slow partitions
-get a reader of their own. Two readers become one when the first reaches the recent batches of the second.
+It puts each batch into the queues of its partitions. If a queue is full while another partition waits for
+events, the slow partitions get a reader of their own. Two readers become one when the first reaches the
+recent batches of the second.
 
 Invariants
 - The offset of a partition is the position of its reader, without the batches in its queue.
-- A partition changes its reader only if that leaves the event numbers in its offset as they are. So partitions that have missed
-  different events do not share a reader.
+- A partition changes its reader only if that leaves the event numbers in its offset as they are.
+  So partitions that have missed different events do not share a reader.
 """
 
 from __future__ import annotations
@@ -30,7 +32,8 @@ from meshfold_mesh.store.seeking import Seeking
 
 __all__ = ("QUEUE_BYTES", "ReaderPool", "SharedReader")
 
-#: The limit for the queue of a partition. The queues on one reader have the same batches, so it is also theirs together.
+#: The limit for the queue of a partition. The queues on one reader have the same batches,
+#: so it is also theirs together.
 QUEUE_BYTES: Final = 32 * 1024 * 1024
 #: Seconds that full queues may hold up the other partitions, in total since all queues were half empty.
 HOLD_S: Final = 0.5
@@ -61,7 +64,9 @@ class ReaderMember(Protocol):
         """Put a batch into its queue."""
 
     def move_to(self, reader: SharedReader, batches: Sequence[SplitBatch]) -> None:
-        """Continue with another reader, which has read these batches beyond the position of the present one."""
+        """Continue with another reader, which has read these batches beyond the position of the
+        present one.
+        """
 
     def wake(self) -> None:
         """Let it look at its reader again."""
@@ -147,7 +152,10 @@ class SharedReader:
         return without_batches(self.follower.position, [*batches, self.unsplit] if self.unsplit else batches)
 
     def remove(self, member: ReaderMember) -> None:
-        """Remove a member. Without any, the reader ends. One that has stopped stays, because others may still join it."""
+        """Remove a member.
+
+        Without any, the reader ends. One that has stopped stays, because others may still join it.
+        """
         self.members.remove(member)
         self.demand.set()
         if not self.members and not self.has_stopped:
@@ -244,7 +252,9 @@ class SharedReader:
         return None if batch is None else (batch, anchor)
 
     def _check_missed(self) -> None:
-        """A reader that is behind this one has to count the missed events itself, so it cannot join before them."""
+        """A reader that is behind this one has to count the missed events itself,
+        so it cannot join before them.
+        """
         if self.follower.position.missed != self._missed:
             self._missed = self.follower.position.missed
             self._recent = _RecentBatches()
@@ -254,7 +264,10 @@ class SharedReader:
     # Joining
 
     def _join_another(self) -> bool:
-        """Move all members to another reader, if one has just read what they need next. Return whether that has happened."""
+        """Move all members to another reader, if one has just read what they need next.
+
+        Return whether that has happened.
+        """
         readers = self._pool.readers
         if len(readers) == 1 or self.seeking or self.unsplit or self._now() < self._join_at:
             return False
@@ -295,7 +308,10 @@ class SharedReader:
         return first.time_ns <= theirs.anchor.time_ns <= ours.anchor.time_ns
 
     def _batches_after(self, position: Position) -> list[SplitBatch] | None:
-        """Return the recent batches that a position lacks. None if it differs from this reader's in more than those."""
+        """Return the recent batches that a position lacks.
+
+        None if it differs from this reader's in more than those.
+        """
         batches: list[SplitBatch] = []
         for split in self._recent.batches:
             batch = split.batch

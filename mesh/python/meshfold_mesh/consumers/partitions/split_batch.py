@@ -1,7 +1,10 @@
-"""`SplitBatch`: a stored batch with the events of each partition. It is computed once for all partitions on a reader.
+"""`SplitBatch`: a stored batch with the events of each partition.
 
-If the partition of an event is not known, because `by` fails or its schema cannot be read, every partition gets it as a **shared dead
-letter**. So it is not lost if the versions of two partitions disagree, and a redrive after a fix reaches the partition of its key.
+It is computed once for all partitions on a reader.
+
+If the partition of an event is not known, because `by` fails or its schema cannot be read, every partition
+gets it as a **shared dead letter**. So it is not lost if the versions of two partitions disagree, and a
+redrive after a fix reaches the partition of its key.
 """
 
 from __future__ import annotations
@@ -64,7 +67,9 @@ class SplitBatch:
         )
 
     def time_from(self, seq: int) -> SplitBatch:
-        """Return what is left for a partition that has its events, which end before a number: the event time."""
+        """Return what is left for a partition that has its events, which end before a number:
+        the event time.
+        """
         batch = structs.replace(self.batch, seen=seq - self.batch.first_seq, missed=0)
         return SplitBatch(batch, self.anchor, DecodedBatch([]), {}, time=self.time)
 
@@ -79,7 +84,10 @@ def without_events(pieces: Sequence[Piece], numbers: range | set[int]) -> list[P
 
 
 def without_batches(position: Position, batches: Sequence[tuple[Batch, Anchor]]) -> Position:
-    """Return the position before some of the last batches that a reader has read. Each comes with the entry before it."""
+    """Return the position before some of the last batches that a reader has read.
+
+    Each comes with the entry before it.
+    """
     unread = [(batch, anchor) for batch, anchor in batches if batch.seen < batch.count]
     if not unread:
         return position
@@ -98,7 +106,9 @@ def without_batches(position: Position, batches: Sequence[tuple[Batch, Anchor]])
 def pieces_by_partition(
     pieces: Sequence[Piece | KeyedEvents], partitions: int
 ) -> tuple[dict[int, list[Piece]], list[Piece]]:
-    """Return the pieces of each partition that has events, and the shared dead letters. Those are among the pieces, too.
+    """Return the pieces of each partition that has events, and the shared dead letters.
+
+    Those are among the pieces, too.
 
     :param pieces: in order: the events that cannot be converted, and the others with their keys
     """

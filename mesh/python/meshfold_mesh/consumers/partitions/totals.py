@@ -1,7 +1,8 @@
 """What every partition sees must be counted once: missed and skipped events, and shared dead letters.
 
-Each partition keeps its own full count. It shows only what exceeds the counts of all partitions with a lower number, as they have last
-reported them. So the sum over the partitions is the highest count, except for a moment after a change.
+Each partition keeps its own full count. It shows only what exceeds the counts of all partitions with a lower
+number, as they have last reported them. So the sum over the partitions is the highest count, except for a
+moment after a change.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""`CheckpointPace`: how long a pipeline may postpone a checkpoint that no output waits for, and what it tells its producers.
+"""`CheckpointPace`: how long a pipeline may postpone a checkpoint that no output waits for,
+and what it tells its producers.
 
-Its inputs can be read again, so such a checkpoint only shortens the recovery after a crash. The more it writes, the rarer it is.
-It is taken sooner if a producer waits for `until="stored"`.
+Its inputs can be read again, so such a checkpoint only shortens the recovery after a crash.
+The more it writes, the rarer it is. It is taken sooner if a producer waits for `until="stored"`.
 """
 
 from __future__ import annotations

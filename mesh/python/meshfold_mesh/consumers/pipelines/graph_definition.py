@@ -44,7 +44,9 @@ class _EndedRun(NamedTuple):
 
 
 async def _restore(create: Callable[[], TaskGraph]) -> TaskGraph:
-    """Installing operators and restoring their state may take longer than a lease lasts, so a thread does it."""
+    """Installing operators and restoring their state may take longer than a lease lasts,
+    so a thread does it.
+    """
     restored = Future[TaskGraph]()
     try:
         await asyncio.to_thread(lambda: restored.set_result(create()))
@@ -189,7 +191,10 @@ class GraphDefinition(TaskDefinition):
         return head
 
     def _judge_trial(self, head: TaskHead, checkpoints: Checkpoints) -> str:
-        """Return why the last trial has failed, if it was ours. It does not count if only the lease or the broker was lost."""
+        """Return why the last trial has failed, if it was ours.
+
+        It does not count if only the lease or the broker was lost.
+        """
         last = self._last_run
         if head.trial is None or checkpoints.state.number not in last.checkpoints:
             return ""

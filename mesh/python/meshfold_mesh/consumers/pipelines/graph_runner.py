@@ -1,4 +1,7 @@
-"""`GraphRunner`: one run of a task in a graph. It reads the inputs, takes checkpoints, and releases their outputs."""
+"""`GraphRunner`: one run of a task in a graph.
+
+It reads the inputs, takes checkpoints, and releases their outputs.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +37,11 @@ __all__ = ("GraphRunner",)
 
 #: Seconds between two checkpoints while a timer waits, because the next run should know for how long.
 TIMER_COMMIT_S: Final = 5.0
-#: Seconds that a closing task may still spend on the events of its own node, or on reaching the offset of the other partitions.
+#: Seconds that a closing task may still spend on the events of its own node,
+#: or on reaching the offset of the other partitions.
 DRAIN_S: Final = 1.0
-#: Seconds that `Consumer.ready` waits for the last event to be found. Without a broker, that may not be possible.
+#: Seconds that `Consumer.ready` waits for the last event to be found.
+#: Without a broker, that may not be possible.
 SEEK_S: Final = 3.0
 
 
@@ -134,7 +139,10 @@ class GraphRunner(TaskRunner):
                     waiter.set_exception(self._over())
 
     async def wait_until_started(self) -> None:
-        """With `since="last"`, return when that event is found. Otherwise a later one could take its place."""
+        """With `since="last"`, return when that event is found.
+
+        Otherwise a later one could take its place.
+        """
         if self.spec.start is not None and self.spec.start.since == "last":
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SEEK_S):
@@ -177,7 +185,8 @@ class GraphRunner(TaskRunner):
             name = self.spec.name.work
             raise WiringError(
                 f"{name} is reading events again after a rewind, so a redrive could count them twice",
-                fix="wait until it has caught up. If its dead-letter store is full, discard the letters that the rewind covers",
+                fix="wait until it has caught up. If its dead-letter store is full,"
+                " discard the letters that the rewind covers",
                 item=name,
             )
         redriven = self.task.redrive([letter for letter in letters if self._can_take(letter)])
@@ -221,7 +230,10 @@ class GraphRunner(TaskRunner):
             self._steps.stop()
 
     def _rewound(self, before: Position, since_ns: int) -> None:
-        """The results that were skipped since then are computed again. The letter of an event goes when that is read."""
+        """The results that were skipped since then are computed again.
+
+        The letter of an event goes when that is read.
+        """
         self.inputs.rewound()
         self.commands.rewound_from_ns = max(self.commands.rewound_from_ns, before.anchor.time_ns)
         dead = self.dead
@@ -386,7 +398,8 @@ class GraphRunner(TaskRunner):
 
     async def _checkpoint(self) -> None:
         """Take one checkpoint. Reading continues while it is stored."""
-        # 1. Capture offset, state, dead letters and outputs. Nothing is awaited, so all are of the same moment.
+        # 1. Capture offset, state, dead letters and outputs.
+        #    Nothing is awaited, so all are of the same moment.
         position = self.inputs.encoded_position() if self._moved_to is None else self._moved_to
         parts, outputs = self._capture(position)
         counters = dict(self.state.counters)

@@ -63,7 +63,8 @@ class MeshJoinPlan:
     def install(self, combine: Callable[..., Any] | Expr | None, sink: Route[Any]) -> Consumer:
         """Take part in running the join. Its results are published on `sink`. Raises as `Node.pipeline`.
 
-        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None: the tuple of both
+        :param combine: a function of both values, or an expression over `value[0]` and `value[1]`. None:
+            the tuple of both
         """
         wiring = OperatorWiring.of(self.name, lambda graph: self._local(graph).install(combine, sink), [sink])
         wiring = replace(wiring, reset_state=self._reset_state, measure=_measure)
@@ -71,7 +72,9 @@ class MeshJoinPlan:
         return self._work
 
     def explain(self) -> JoinExplanation:
-        """Return the choice, its reason, and the distribution of the keys over the running partitions of all nodes."""
+        """Return the choice, its reason, and the distribution of the keys over the running
+        partitions of all nodes.
+        """
         plain = JoinExplanation(
             self.name, self.kind, self.reason, (self.left.route.text, self.right.route.text)
         )
@@ -93,7 +96,9 @@ class MeshJoinPlan:
 
 
 def _measure(graph: Graph) -> dict[str, int]:
-    """Return, for each side, how many events a partition got, and how many of them have its most frequent key."""
+    """Return, for each side, how many events a partition got,
+    and how many of them have its most frequent key.
+    """
     gauges: dict[str, int] = {}
     for operator in graph.operators():
         side = "right" if operator.name == "join right" else "left"

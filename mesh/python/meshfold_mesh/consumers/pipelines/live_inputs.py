@@ -1,6 +1,7 @@
 """`LiveInputs`: the inputs of a task that have no offset: live routes, latest values, and its read time.
 
-They cannot be read again, so a crash loses their effect since the last checkpoint. Each run gets all latest values again.
+They cannot be read again, so a crash loses their effect since the last checkpoint.
+Each run gets all latest values again.
 """
 
 from __future__ import annotations
@@ -117,7 +118,10 @@ class LiveInputs:
             self._add(Piece([], action=publish, needs_checkpoint=False))
 
     def _add_latest(self, event: Event[Any]) -> None:
-        """If the task is far behind, a value replaces the one of its key that waits. So their number is bounded by the keys."""
+        """If the task is far behind, a value replaces the one of its key that waits.
+
+        So their number is bounded by the keys.
+        """
         waiting = self._latest.get((event.route, event.key))
         if waiting is not None and len(self.pieces) >= AHEAD_MAX and waiting is not self.pieces[0]:
             waiting.events[0] = event

@@ -50,7 +50,8 @@ _log = get_logger("meshfold.mesh")
 
 #: Installs operators in a graph.
 Build = Callable[[Graph], object]
-#: The latest event of a route is saved only up to this size, and not if it is shreddable. Operators save the values that they need themselves.
+#: The latest event of a route is saved only up to this size, and not if it is shreddable.
+#: Operators save the values that they need themselves.
 LATEST_BYTES_MAX: Final = 256 * 1024
 _LATEST: Final = "latest "
 #: The most steps with results of actors before the task returns to its inputs.
@@ -268,7 +269,10 @@ class OperatorsTask(Task):
         self._actors.halt()
 
     def has_room(self) -> bool:
-        """Whether the actors have room, or wait for further events themselves. A full store needs its redrives."""
+        """Whether the actors have room, or wait for further events themselves.
+
+        A full store needs its redrives.
+        """
         graph = self._graph
         if self._context.dead.is_full:
             return True
@@ -280,7 +284,8 @@ class OperatorsTask(Task):
     def _makes_room(self) -> bool:
         """Whether a full input can get room without further events.
 
-        An operator whose results have no room does not count. They may wait for an actor that needs the next event of another input.
+        An operator whose results have no room does not count.
+        They may wait for an actor that needs the next event of another input.
         """
         graph = self._graph
         if any(window.is_full for window in self.windows):
@@ -370,7 +375,8 @@ class OperatorsTask(Task):
     def save(self, *, whole: bool) -> SavedParts:
         """Return the state.
 
-        :raises WiringError: if an operator's state cannot be saved, or events were published that would reach nobody
+        :raises WiringError: if an operator's state cannot be saved,
+            or events were published that would reach nobody
         """
         graph = self._graph
         parts = self._operators.save(whole=whole, meanwhile=lambda: self._actors.collect(self._context.dead))

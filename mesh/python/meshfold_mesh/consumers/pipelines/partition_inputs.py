@@ -1,4 +1,6 @@
-"""`PartitionInputs`: the inputs of one partition of a pipeline: its own events, the side inputs, and the event time of all others."""
+"""`PartitionInputs`: the inputs of one partition of a pipeline:
+its own events, the side inputs, and the event time of all others.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,10 @@ class PartitionInputs(TaskInputs):
         return self._partition.is_seeking
 
     async def drain(self) -> None:
-        """Wait for the offset at which all partitions of this node end. A successor then needs only one reader for them."""
+        """Wait for the offset at which all partitions of this node end.
+
+        A successor then needs only one reader for them.
+        """
         self._partition.stop_reading()
         await poll_until(lambda: self._in_hand is None and self._partition.is_at_end)
 

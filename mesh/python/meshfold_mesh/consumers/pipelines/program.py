@@ -100,7 +100,10 @@ class SavedOperators:
             return
         is_actor = cause is not None and named_operators(self._graph)[name].label == "actor"
         what = f"{work} cannot continue: {why}"
-        fix = "go back to the earlier version, or declare the pipeline with reset_state=True, so that this operator begins empty"
+        fix = (
+            "go back to the earlier version, or declare the pipeline with reset_state=True,"
+            " so that this operator begins empty"
+        )
         if is_actor:
             fix = "undo the change, or give the actor a new name, with which it begins empty"
         if isinstance(cause, SchemaMismatch):

@@ -1,6 +1,7 @@
 """The **read time** of a pipeline: the time before which it has read all that was stored on its inputs.
 
-`silent_for` sets its timers by it, so that a node which is stopped, offline or behind does not report the silence of others.
+`silent_for` sets its timers by it, so that a node which is stopped,
+offline or behind does not report the silence of others.
 
 Invariant: while a reader hears nothing from the broker or has a backlog, the read time stands still.
 """

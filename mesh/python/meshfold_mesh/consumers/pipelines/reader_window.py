@@ -1,10 +1,11 @@
 """`ReaderWindow`: backpressure from an actor on another node to the output that it reads from the store.
 
-The producer asks the reader how far it has come. So neither keeps a state that a restart or a lost message could spoil.
+The producer asks the reader how far it has come. So neither keeps a state that a restart or a lost
+message could spoil.
 
-A task reads all its inputs in one order. So if it waits for one reader, it holds up all its producers, and nodes can wait for each
-other in a cycle. Each answer names the nodes that the reader waits for. A producer that finds itself among them opens its window, and
-the broker keeps those events.
+A task reads all its inputs in one order. So if it waits for one reader, it holds up all its producers, and
+nodes can wait for each other in a cycle. Each answer names the nodes that the reader waits for. A producer
+that finds itself among them opens its window, and the broker keeps those events.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ BUSY_S: Final = 0.005
 CHECK_S: Final = 0.05
 #: Seconds between two queries while the window has room, or the reader has not moved for so long.
 QUIET_S: Final = 1.0
-#: A full window lets one event through after so many seconds if the reader finds nothing to read. The others may have expired.
+#: A full window lets one event through after so many seconds if the reader finds nothing to read.
+#: The others may have expired.
 PROBE_S: Final = 10.0
 
 

@@ -1,8 +1,11 @@
-"""`StepAttempts`: the failure policy of a pipeline. It runs each step after a savepoint, and decides what becomes of one that fails.
+"""`StepAttempts`: the failure policy of a pipeline.
+
+It runs each step after a savepoint, and decides what becomes of one that fails.
 
 Invariants
 - A step that is tried again, and an event that becomes a dead letter, have left no trace in state or outputs.
-- An attempt counts only if its event was the first of its step. What came before it in a failed step is done again, without a pause.
+- An attempt counts only if its event was the first of its step.
+  What came before it in a failed step is done again, without a pause.
 - A window or a timer has no event to blame. Its last attempt is kept, so only its result is missing.
 - The count of attempts is not saved: a new run begins at 1.
 """
@@ -37,7 +40,8 @@ _ERROR_CHARS_MAX: Final = 400
 RESULT_PREFIX: Final = "result-"
 _RETRYING: Final = "retrying"
 
-#: What a step works on: input events, initial events, the results of actors, the time, or an action such as the progress of a source.
+#: What a step works on: input events, initial events, the results of actors, the time, or an action such as
+#: the progress of a source.
 StepKind = Literal["input", "initial", "results", "timers", "action"]
 
 
@@ -202,7 +206,8 @@ class StepAttempts:
         failing.results.update({(failure.number, failure.result) for failure in failures})
         for failure in failures:
             times = self._policy(failure).times
-            # A result that fails only later gets its attempts, too. But among many results, some new one may fail each time.
+            # A result that fails only later gets its attempts, too.
+            # But among many results, some new one may fail each time.
             has_attempts = (
                 failing.results[failure.number, failure.result] <= times and failing.attempts <= 2 * times
             )

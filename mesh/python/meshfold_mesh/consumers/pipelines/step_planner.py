@@ -1,13 +1,19 @@
-"""`StepPlanner`: how many events a task takes at once, and which event is to blame if its process dies. No network, no clock.
+"""`StepPlanner`: how many events a task takes at once, and which event is to blame if its process dies.
+
+No network, no clock.
 
 Nouns
-- A **step** gives some events to the user's functions. Nothing else of the node runs meanwhile, unless the step is in a thread.
-- A **trial** is a step that is announced in a commit. If the next term finds the announcement, the step has not ended well.
+- A **step** gives some events to the user's functions.
+  Nothing else of the node runs meanwhile, unless the step is in a thread.
+- A **trial** is a step that is announced in a commit.
+  If the next term finds the announcement, the step has not ended well.
 
 Invariants
-- A step is as large as fits into a moment and into the room for outputs, judged by the step before. The producer's batch does not matter.
+- A step is as large as fits into a moment and into the room for outputs, judged by the step before.
+  The producer's batch does not matter.
 - A term that finds a backlog begins with small trials, so each term gets further than the last.
-- After a failed trial, its events are tried one by one. An event that fails `TRIES_MAX` trials alone is given up.
+- After a failed trial, its events are tried one by one.
+  An event that fails `TRIES_MAX` trials alone is given up.
 """
 
 from __future__ import annotations

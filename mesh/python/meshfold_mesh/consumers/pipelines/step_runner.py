@@ -171,7 +171,10 @@ class StepRunner:
             try:
                 await asyncio.wait([taking], timeout=HANGS_S)
                 if not taking.done():
-                    text = f"a function of {name} has not returned from the event {events[0].id} for {HANGS_S:g} s"
+                    text = (
+                        f"a function of {name} has not returned from the event {events[0].id} for"
+                        f" {HANGS_S:g} s"
+                    )
                     self._scope.report(f"{name} hangs", text)
                 self._done(*await taking)
             finally:

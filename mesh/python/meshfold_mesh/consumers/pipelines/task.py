@@ -38,7 +38,8 @@ Clearing = Literal["state", "all"]
 class Task(ABC):
     """A state machine that reads events, and publishes its outputs in a graph.
 
-    Its methods run in the node's event loop, one at a time. Only `take` and `work` may run in a thread, if it `calls_functions`.
+    Its methods run in the node's event loop, one at a time.
+    Only `take` and `work` may run in a thread, if it `calls_functions`.
     """
 
     #: whether `take` calls functions of the user, which may be slow or end the process
@@ -53,7 +54,10 @@ class Task(ABC):
 
     @abstractmethod
     def take(self, route: Route[Any], events: list[Event[Any]]) -> int:
-        """Process the next events of an input. Return how many of the first ones are done; it gets the others again."""
+        """Process the next events of an input.
+
+        Return how many of the first ones are done; it gets the others again.
+        """
 
     def act(self, action: Callable[[], None]) -> bool:
         """Call the action of a piece. Return whether it is done."""

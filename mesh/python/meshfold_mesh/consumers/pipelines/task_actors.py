@@ -1,12 +1,14 @@
 """`TaskActors`: the networks of actors in the graph of a task.
 
-An actor without a queue runs within the step of its events, like a function. One with a queue runs apart, perhaps in threads or
-processes: its queued ticks, its state and its unsent results are part of each checkpoint, as of one moment.
+An actor without a queue runs within the step of its events, like a function. One with a queue runs apart,
+perhaps in threads or processes: its queued ticks, its state and its unsent results are part of each
+checkpoint, as of one moment.
 
 Invariants
 - No actor starts before its state is restored.
 - A tick that has not completed at a checkpoint has changed nothing, and runs again after a restart.
-- A tick that is given up becomes a dead letter in the same checkpoint in which it leaves its queue. It is redriven to its actor alone.
+- A tick that is given up becomes a dead letter in the same checkpoint in which it leaves its queue.
+  It is redriven to its actor alone.
 """
 
 from __future__ import annotations
@@ -49,7 +51,8 @@ class TaskActors:
         self._graph = graph
         self._hooks = hooks
         self._actors = {actor.number: actor for actor in installed_actors(graph)}
-        #: a dead letter has one event. So the events of a tick with several are packed into one, on a route of its actor
+        #: a dead letter has one event. So the events of a tick with several are packed into one,
+        #: on a route of its actor
         self._joined = {
             _joined_route(actor): actor
             for actor in self._actors.values()
@@ -144,7 +147,10 @@ class TaskActors:
                     ) from error
 
     def halt(self) -> None:
-        """Let no actor begin another tick. It waits for `start`. Closing the graph then ends their threads and processes."""
+        """Let no actor begin another tick.
+
+        It waits for `start`. Closing the graph then ends their threads and processes.
+        """
         self._is_closed = True
         with self._lock:
             self._hooks.starts.clear()
@@ -207,7 +213,10 @@ class TaskActors:
         dead.add(event, event.route.schema.description, reason, attempts=failed.attempts)
 
     def redelivery(self, event: Event[Any]) -> Callable[[], None] | None:
-        """Return what forms the tick again that a redriven event stands for. None if it is an ordinary event."""
+        """Return what forms the tick again that a redriven event stands for.
+
+        None if it is an ordinary event.
+        """
         if not self._joined or (actor := self._joined.get(event.route)) is None:
             return None
         ports = [actor.wiring.routes[own] for own in actor.member.inputs]

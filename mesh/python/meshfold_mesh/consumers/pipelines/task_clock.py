@@ -1,4 +1,7 @@
-"""`TaskClock`: the clock of a task's graph. Its steady time stands still while no node runs the task, and while that waits to retry."""
+"""`TaskClock`: the clock of a task's graph.
+
+Its steady time stands still while no node runs the task, and while that waits to retry.
+"""
 
 from __future__ import annotations
 

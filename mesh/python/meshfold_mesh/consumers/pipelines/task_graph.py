@@ -1,4 +1,6 @@
-"""The graph of a task, with what must continue after a takeover: its clock, its event numbers and its counters."""
+"""The graph of a task, with what must continue after a takeover:
+its clock, its event numbers and its counters.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +96,9 @@ class TaskHead(msgspec.Struct, array_like=True):
         return {_HEAD: msgspec.msgpack.encode(self)}
 
     def position_in(self, inputs: Sequence[Route[Any]], since_ns: int | None) -> Position:
-        """Return where to read on. With a new input that is the first stored event; those that were read are left out.
+        """Return where to read on.
+
+        With a new input that is the first stored event; those that were read are left out.
 
         :param since_ns: where a new task begins, as in `Position`
         """
@@ -137,7 +141,8 @@ class TaskGraph:
             (*spec.inputs, *spec.routes), saved, checkpoints.limit_bytes, lambda: clock.now()[0] // 1_000_000
         )
         self.commands = AppliedCommands.of(saved)
-        #: bytes for the outputs of one step. A commit is due when they are used, so it has at most twice as many
+        #: bytes for the outputs of one step. A commit is due when they are used,
+        #: so it has at most twice as many
         self.room_bytes = 0
         self.leave_room(sum(map(len, saved.values())))
         #: the mean size of an event in the last commit that had some, by route
@@ -216,7 +221,10 @@ class TaskGraph:
         return self._clock.paused_s
 
     def advance(self) -> float | None:
-        """Move the clock to the present. Return the seconds until the next timer, or until the end of a pause."""
+        """Move the clock to the present.
+
+        Return the seconds until the next timer, or until the end of a pause.
+        """
         now_ns = self._clock.step()
         due = [at for at in (self.task.run_timers(), self.task.advance()) if at is not None]
         return self.paused_s or ((min(due) - now_ns) / 1e9 if due else None)
@@ -252,14 +260,17 @@ class TaskGraph:
         }, outputs
 
     def _is_numbered(self, route: Route[Any]) -> bool:
-        """The matches of an input with placeholders come last in the graph, and no saved value refers to them."""
+        """The matches of an input with placeholders come last in the graph,
+        and no saved value refers to them.
+        """
         is_match = any(given.addr.key_of(route.addr) is not None for given in self.spec.inputs)
         return route.addr.tokens[2:4] != _STAND_INS and not is_match
 
     def _drain(self, route: Route[Any], tap: Tap) -> list[OutputBatch]:
         if tap.counters().dropped:
             raise TooLarge(
-                f"{self.spec.name.work} published more than {OUTPUT_EVENTS_MAX} events, or 128 MiB, on {route.text} at once",
+                f"{self.spec.name.work} published more than {OUTPUT_EVENTS_MAX} events, or 128 MiB,"
+                f" on {route.text} at once",
                 fix="emit fewer events for each input",
                 item=route.text,
                 because="step",

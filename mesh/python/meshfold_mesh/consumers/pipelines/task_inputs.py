@@ -1,9 +1,10 @@
 """`TaskInputs`: what a task has to do next. It turns stored batches into pieces, and accounts for each event.
 
-Invariant: the saved position has exactly the events that are done. So a commit can happen after any event, and a successor need not get the
-same batches.
+Invariant: the saved position has exactly the events that are done.
+So a commit can happen after any event, and a successor need not get the same batches.
 
-Live and durable inputs take turns: the live pieces that wait when a batch is read come before it, and later ones after it.
+Live and durable inputs take turns: the live pieces that wait when a batch is read come before it,
+and later ones after it.
 """
 
 from __future__ import annotations
@@ -169,7 +170,10 @@ class TaskInputs(ABC):
         return
 
     async def _poll_until_live(self) -> None:
-        """Poll until there is a live piece, and begin their turn. A poll that need not wait is not interrupted."""
+        """Poll until there is a live piece, and begin their turn.
+
+        A poll that need not wait is not interrupted.
+        """
         loop = asyncio.get_running_loop()
 
         def interrupt() -> None:
@@ -253,7 +257,10 @@ class TaskInputs(ABC):
         accounts.rate.note(self._clock.mono_ns(), usable, None)
 
     def _account_failure(self, event: Event[Any]) -> None:
-        """The event is an input, or its copy in the queue of an actor. If a later result fails, its input stays delivered."""
+        """The event is an input, or its copy in the queue of an actor.
+
+        If a later result fails, its input stays delivered.
+        """
         given = self._routes.get(event.route.address)
         for event_id in event.parents if given is None else [event.id]:
             producer, incarnation, tag, _ = parse_event_id(event_id)

@@ -37,7 +37,8 @@ class WholeInputs(TaskInputs):
         self._log = context.log
         self._decoder = BatchDecoder(context.log, graph.spec.inputs, context.records.refusals.reject)
         self._saved_mark = self._mark()
-        #: with live inputs: set while the background task is to poll, and when it has or a live piece has come
+        #: with live inputs: set while the background task is to poll,
+        #: and when it has or a live piece has come
         self._wants_poll = asyncio.Event()
         self._has_news = asyncio.Event()
         self._error: MeshfoldError | None = None
@@ -75,7 +76,10 @@ class WholeInputs(TaskInputs):
         return read.before(in_hand.anchor, in_hand.batch.source, *in_hand.unfinished)
 
     def start(self, scope: Scope) -> None:
-        """With live inputs, poll in the background. A poll may need the broker or a voter, so frequent interruptions would starve it."""
+        """With live inputs, poll in the background.
+
+        A poll may need the broker or a voter, so frequent interruptions would starve it.
+        """
         if self._graph.spec.live_inputs:
             self.live.on_arrival = self._has_news.set
             scope.spawn("reading the durable inputs", self._poll_on_request())

@@ -1,4 +1,6 @@
-"""The answers that a queue remembers, so that a repeated query is not executed again, not even by another node."""
+"""The answers that a queue remembers, so that a repeated query is not executed again,
+not even by another node.
+"""
 
 from __future__ import annotations
 

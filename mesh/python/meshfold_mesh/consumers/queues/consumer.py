@@ -42,9 +42,9 @@ CLOSE_S: Final = 5.0
 class QueueConsumer(Generic[T]):
     """A member of a consumer group. Made by `WorkQueue.consumer`. Several threads and tasks may share it.
 
-    `for` and `async for` wait for jobs until the consumer is closed. Close it with `with` or `async with`. While no node runs the
-    queue, the consumer waits. It also waits, as a problem in `meshfold status`, while that node has schemas that do not fit
-    this one's.
+    `for` and `async for` wait for jobs until the consumer is closed. Close it with `with` or `async with`.
+    While no node runs the queue, the consumer waits. It also waits, as a problem in `meshfold status`, while
+    that node has schemas that do not fit this one's.
     """
 
     def __init__(
@@ -91,7 +91,8 @@ class QueueConsumer(Generic[T]):
     def receive(self, timeout: Duration | None = None) -> Job[T] | None:
         """Lease the next job, and wait for one if necessary. None after `timeout` seconds without a job.
 
-        :raises WiringError: if the consumer is closed, the queue does not admit it, or in the node's event loop
+        :raises WiringError: if the consumer is closed, the queue does not admit it,
+            or in the node's event loop
         :raises GrantDenied: if this node may no longer consume the jobs
         :raises SchemaMismatch: if this node has declared results, and the host has not
         """
@@ -110,7 +111,10 @@ class QueueConsumer(Generic[T]):
             return await self._arrived.until(self._take)
 
     def close(self) -> Reply[None]:
-        """Send the outcomes so far, return the other jobs, and leave the group. Waits at most 5 s for the queue. Idempotent."""
+        """Send the outcomes so far, return the other jobs, and leave the group.
+
+        Waits at most 5 s for the queue. Idempotent.
+        """
         return Reply(self._scope.close(), self._loop)
 
     def _take(self) -> Job[T] | None:

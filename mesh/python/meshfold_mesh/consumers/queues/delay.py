@@ -13,9 +13,11 @@ __all__ = ("checked_seconds", "not_before")
 
 
 def not_before(when: Duration | datetime) -> str:
-    """Return a guard that makes every queue hold a job back: `graph.publish(jobs, mail, guards=[not_before(60)])`.
+    """Return a guard that makes every queue hold a job back:
+    `graph.publish(jobs, mail, guards=[not_before(60)])`.
 
-    Later jobs pass the job while it waits, also those of its key. Other readers of the route get the event at once.
+    Later jobs pass the job while it waits, also those of its key.
+    Other readers of the route get the event at once.
 
     :param when: a duration from now, or a time. The node that runs the queue compares it with its own clock
     :raises WiringError: if the delay is negative, or longer than 366 days. A time in the past is no error

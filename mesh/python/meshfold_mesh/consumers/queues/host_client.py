@@ -65,7 +65,8 @@ class HostClient(TaskClient):
                 progress_s = loop.time()
             elif not answer.finished and loop.time() - progress_s > timeout_s:
                 raise TransportTimeout(
-                    f"{self._name.work} has removed {answer.after - first.before} jobs, but cannot read the rest of its route",
+                    f"{self._name.work} has removed {answer.after - first.before} jobs,"
+                    " but cannot read the rest of its route",
                     fix="see `meshfold status`, and purge it again",
                     subject=self._name.work,
                     timeout_s=timeout_s,

@@ -22,7 +22,10 @@ _NO_RESULT: Final = ...
 
 
 class Lease:
-    """What a consumer knows of one delivery. It outlives the `Job` that the program holds. Only its first outcome is sent."""
+    """What a consumer knows of one delivery.
+
+    It outlives the `Job` that the program holds. Only its first outcome is sent.
+    """
 
     __slots__ = ("_lock", "_settlements", "attempt", "event", "incarnation", "lost", "settlement", "ticket")
 
@@ -69,9 +72,9 @@ class Lease:
 class Job(Generic[T]):
     """A job that is leased to one consumer, like a `Delivery` of a mailbox.
 
-    Use it as a context manager: the end of the block acknowledges the job, an exception returns it for another attempt, and
-    `Rejected` makes it a dead letter. Only
-    the first outcome of a job counts. The lease lasts as long as the program holds this object, and its node is alive.
+    Use it as a context manager: the end of the block acknowledges the job, an exception returns it for
+    another attempt, and `Rejected` makes it a dead letter. Only the first outcome of a job counts. The lease
+    lasts as long as the program holds this object, and its node is alive.
     """
 
     def __init__(self, lease: Lease, results: Route[Any] | None) -> None:
@@ -85,7 +88,8 @@ class Job(Generic[T]):
 
     @property
     def lost(self) -> bool:
-        """Whether no outcome can count any more: the job was cancelled, has timed out, or this node was taken for dead.
+        """Whether no outcome can count any more: the job was cancelled, has timed out,
+        or this node was taken for dead.
 
         Long jobs can look at it, and stop early. It changes within two seconds, if the queue can be reached.
         """
@@ -93,7 +97,10 @@ class Job(Generic[T]):
 
     @property
     def id(self) -> str:
-        """The id of the job's event. It is the same in every attempt, so use it to make external effects idempotent."""
+        """The id of the job's event.
+
+        It is the same in every attempt, so use it to make external effects idempotent.
+        """
         return self.event.id
 
     @property
@@ -104,7 +111,8 @@ class Job(Generic[T]):
     def ack(self, result: object = _NO_RESULT) -> Settlement:
         """Acknowledge the job. Its group does not receive it again. Returns at once.
 
-        :param result: a value for the queue's route `results`. It is published if and only if this acknowledgement counts
+        :param result: a value for the queue's route `results`.
+            It is published if and only if this acknowledgement counts
         :raises EncodeError: if the result does not fit the schema; the job is still leased
         :raises TooLarge: if it has more than 256 KiB
         :raises WiringError: if the queue has no route for results
@@ -115,7 +123,9 @@ class Job(Generic[T]):
         )
 
     def nack(self, *, retryable: bool = True, reason: str = "", delay: Duration | None = None) -> Settlement:
-        """Return the job for another attempt, after the backoff. Later jobs of its key wait with it. Returns at once.
+        """Return the job for another attempt, after the backoff.
+
+        Later jobs of its key wait with it. Returns at once.
 
         :param retryable: False makes it a dead letter at once
         :param reason: the reason that the dead letter shows; the first 500 characters count
@@ -127,7 +137,9 @@ class Job(Generic[T]):
         return self._lease.fail("retry" if retryable else "poison", reason, delay_s)
 
     def postpone(self, delay: Duration) -> Settlement:
-        """Return the job for later, without using up an attempt. Later jobs of its key wait with it. Returns at once.
+        """Return the job for later, without using up an attempt.
+
+        Later jobs of its key wait with it. Returns at once.
 
         :param delay: seconds
         :raises WiringError: if the delay is negative, or longer than 366 days

@@ -1,8 +1,9 @@
 """The leases of one consumer, from the host's answer until their outcomes are committed.
 
-A job *waits* until `take` hands it to the user's code. From then on it is *running*. Each query tells the host all tickets of
-both kinds, so the host sends exactly the jobs that are missing here, and answers which leases it has ended. The host never ends
-the lease of a consumer that it hears. So `give_back_overdue` returns the jobs on which nobody works.
+A job *waits* until `take` hands it to the user's code. From then on it is *running*. Each query tells the
+host all tickets of both kinds, so the host sends exactly the jobs that are missing here, and answers which
+leases it has ended. The host never ends the lease of a consumer that it hears. So `give_back_overdue` returns
+the jobs on which nobody works.
 """
 
 from __future__ import annotations
@@ -143,7 +144,9 @@ class Leases(Generic[T]):
         return None
 
     def give_back_overdue(self) -> None:
-        """Return the waiting jobs if none was taken for a whole lease, and those that were dropped or have run too long."""
+        """Return the waiting jobs if none was taken for a whole lease,
+        and those that were dropped or have run too long.
+        """
         now_s = time.monotonic()
         lease_s = to_seconds(self._settings.descriptor.lease, "lease")
         if self._waiting and now_s - max(self._waiting[0].since_s, self._taken_s) >= lease_s:

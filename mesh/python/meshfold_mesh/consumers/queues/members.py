@@ -1,9 +1,9 @@
 """The consumers of a queue, as its host sees them.
 
-A lease lasts as long as its consumer is heard. A job is *started* once its consumer has said that the user's code has it.
-When a consumer goes, only its started jobs use up an attempt. A consumer that fell silent may have started others without
-having said so: they become *doubtful*. The start of a doubtful job is committed before the user's code gets it, so a job that
-ends every process still runs out of attempts.
+A lease lasts as long as its consumer is heard. A job is *started* once its consumer has said that the user's
+code has it. When a consumer goes, only its started jobs use up an attempt. A consumer that fell silent may
+have started others without having said so: they become *doubtful*. The start of a doubtful job is committed
+before the user's code gets it, so a job that ends every process still runs out of attempts.
 """
 
 from __future__ import annotations

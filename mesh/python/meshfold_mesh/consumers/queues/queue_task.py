@@ -114,7 +114,10 @@ class QueueTask(Task):
 
     @property
     def _stood_still(self) -> int:
-        """How far the time of the task is behind the wall clock, in ns. It stands still while no node runs the queue."""
+        """How far the time of the task is behind the wall clock, in ns.
+
+        It stands still while no node runs the queue.
+        """
         return wall_ns(self._graph) - self._now
 
     @property
@@ -131,7 +134,9 @@ class QueueTask(Task):
         self._entering = jobs[len(jobs) - int(saved["entering"]) :]
 
     def _convert(self, description: bytes) -> None:
-        """Bring the saved jobs to the schema of this node. One that cannot be converted becomes a dead letter.
+        """Bring the saved jobs to the schema of this node.
+
+        One that cannot be converted becomes a dead letter.
 
         :raises SchemaMismatch: if there are jobs, and this node cannot read their schema
         """
@@ -140,7 +145,8 @@ class QueueTask(Task):
         if (table.depth or self._entering) and (why := obstacle(description, route)):
             raise SchemaMismatch(
                 f"{self.settings.name} holds jobs of another schema: {why}",
-                fix="accept that schema with `accepts`, or let the version that wrote them finish or purge them",
+                fix="accept that schema with `accepts`, or let the version that wrote them finish"
+                " or purge them",
                 route=route.text,
                 expected=route.schema.name,
             )
@@ -260,7 +266,10 @@ class QueueTask(Task):
     def _bury(
         self, job: Event[Any], group: str, reason: str, other_schema: bytes | None = None, attempts: int = 0
     ) -> None:
-        """Make a dead letter. If the job has another schema than the dead-letter route, the copy there has no payload."""
+        """Make a dead letter.
+
+        If the job has another schema than the dead-letter route, the copy there has no payload.
+        """
         settings = self.settings
         self._dead.add(
             job, other_schema or settings.jobs.schema.description, reason, attempts=attempts, group=group
@@ -419,7 +428,10 @@ class QueueTask(Task):
         return self._table.redrive(letter.group, job, self._now)
 
     def cancel(self, request: str, jobs: Collection[str]) -> int:
-        """Remove jobs and dead letters by their ids. Return how many were here. The others are removed when they are read."""
+        """Remove jobs and dead letters by their ids.
+
+        Return how many were here. The others are removed when they are read.
+        """
         if (known := self._answers.recall(request, 0, int)) is not None:
             return known
         chosen = set(jobs).__contains__

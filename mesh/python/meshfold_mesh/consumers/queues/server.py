@@ -72,7 +72,10 @@ class QueueServer:
         return runner, runner.task
 
     def _of_consumer(self, sender: Identity, query: Query) -> Query:
-        """Check a consumer's query. Its name gets that of its node in front, so that no node can act for another."""
+        """Check a consumer's query.
+
+        Its name gets that of its node in front, so that no node can act for another.
+        """
         require_work(self._book, sender, query.queue, Action.WRITE_REQUEST, Action.OWN)
         return structs.replace(query, member=f"{sender.name}/{query.member.replace('/', '-')}")
 

@@ -40,10 +40,12 @@ def refuse_in_loop(loop: asyncio.AbstractEventLoop, instead: str) -> None:
 
 
 class Settlement:
-    """An outcome on its way to the queue. Await it, or call `result`, to know that it is committed. You need not.
+    """An outcome on its way to the queue.
 
-    Both raise `LeaseExpired` if the lease had ended before: the job was cancelled or is delivered again, and this result is
-    dropped. They raise `EncodeError` if the queue has refused the result, and
+    Await it, or call `result`, to know that it is committed. You need not.
+
+    Both raise `LeaseExpired` if the lease had ended before: the job was cancelled or is delivered again, and
+    this result is dropped. They raise `EncodeError` if the queue has refused the result, and
     `TransportClosed` if the consumer was closed before the queue answered, so that the outcome is unknown.
     """
 
@@ -107,7 +109,8 @@ class Settlement:
         if self._ticket in settled.expired:
             raise LeaseExpired(
                 f"the lease on {self._event.id} has ended",
-                fix="unless the job was cancelled or timed out, check the network, and do not block the node's event loop",
+                fix="unless the job was cancelled or timed out, check the network,"
+                " and do not block the node's event loop",
                 event=self._event.id,
                 ticket=self._ticket,
                 current=None,

@@ -34,7 +34,10 @@ CONSUMERS_MAX: Final = 16
 
 
 class WorkQueue(Consumer, Generic[T]):
-    """A queue of jobs across nodes. Made by `Node.queue`. With `host=False` it has no tasks and no counters: see `snapshot`."""
+    """A queue of jobs across nodes.
+
+    Made by `Node.queue`. With `host=False` it has no tasks and no counters: see `snapshot`.
+    """
 
     def __init__(
         self,
@@ -99,14 +102,19 @@ class WorkQueue(Consumer, Generic[T]):
     ) -> QueueConsumer[T]:
         """Join a consumer group.
 
-        :param group: None: a group of its own in the mode `mpmc_replicated`, else the first of the queue's groups
+        :param group: None: a group of its own in the mode `mpmc_replicated`,
+            else the first of the queue's groups
         :param name: the start of the member's name in listings
-        :param prefetch: how many jobs are leased in advance, up to 1024. This makes short jobs much faster. They use up no attempt
-            while they wait, and go back to the queue if none is taken during the `job_lease` of the queue
-        :param job_timeout: the time after which a running job counts as failed, so that another worker gets it. It is noticed
-            within two seconds, and does not interrupt your code. None: a job may take any time
-        :raises GrantDenied: without PAYLOAD_OPEN on the jobs, or without WRITE_REQUEST or OWN on the routes of the queue
-        :raises WiringError: for a prefetch or a timeout out of range, more than 16 consumers on this node, or if the queue is closed
+        :param prefetch: how many jobs are leased in advance, up to 1024. This makes short jobs much faster.
+            They use up no attempt while they wait, and go back to the queue if none is taken during the
+            `job_lease` of the queue
+        :param job_timeout: the time after which a running job counts as failed, so that another
+            worker gets it. It is noticed within two seconds, and does not interrupt your code. None:
+            a job may take any time
+        :raises GrantDenied: without PAYLOAD_OPEN on the jobs,
+            or without WRITE_REQUEST or OWN on the routes of the queue
+        :raises WiringError: for a prefetch or a timeout out of range, more than 16 consumers on this node, or
+            if the queue is closed
         """
         job_timeout = None if job_timeout is None else to_seconds(job_timeout, "job_timeout")
         settings = self._settings
@@ -136,7 +144,9 @@ class WorkQueue(Consumer, Generic[T]):
             return self._consumers[-1]
 
     def snapshot(self, timeout: Duration = 10.0) -> Reply[QueueSnapshot]:
-        """Return the present state of the queue. The reasons of dead letters need PAYLOAD_OPEN on the jobs, without caveats.
+        """Return the present state of the queue.
+
+        The reasons of dead letters need PAYLOAD_OPEN on the jobs, without caveats.
 
         :param timeout: how long to wait
         :raises TransportTimeout: if no node runs the queue
@@ -146,14 +156,17 @@ class WorkQueue(Consumer, Generic[T]):
         return Reply(self._host.snapshot(timeout), self._scope.loop)
 
     def redrive(self, jobs: Iterable[str] | None = None, *, timeout: Duration = 10.0) -> Reply[int]:
-        """Deliver dead letters again, with the same ids, to the groups in which they failed. Return their number.
+        """Deliver dead letters again, with the same ids, to the groups in which they failed.
 
-        They go to the end of the queue, and their attempts begin at 1. Those that cannot be converted to the present schema
-        stay.
+        Return their number.
+
+        They go to the end of the queue, and their attempts begin at 1.
+        Those that cannot be converted to the present schema stay.
 
         :param jobs: the ids of up to 1,000 jobs; None for all
         :param timeout: how long to wait
-        :raises TransportTimeout: if no node runs the queue, or it holds more jobs than its capacity, as after a redrive
+        :raises TransportTimeout: if no node runs the queue, or it holds more jobs than its capacity,
+            as after a redrive
         :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
         """
         return Reply(self._change_letters("redrive", jobs, to_seconds(timeout, "timeout")), self._scope.loop)
@@ -170,8 +183,9 @@ class WorkQueue(Consumer, Generic[T]):
     def cancel(self, jobs: Iterable[str], *, timeout: Duration = 10.0) -> Reply[int]:
         """Remove jobs for all groups, whether they wait, run or are dead letters. Return how many were found.
 
-        A running job is not interrupted: its `lost` becomes True, and its outcome is dropped. The queue remembers the newest
-        10,000 ids that it did not find, and removes those jobs when it reads them from the route.
+        A running job is not interrupted: its `lost` becomes True, and its outcome is dropped. The queue
+        remembers the newest 10,000 ids that it did not find, and removes those jobs when it reads them
+        from the route.
 
         :param jobs: the ids of the jobs, which are those of their events
         :param timeout: how long to wait
@@ -182,12 +196,16 @@ class WorkQueue(Consumer, Generic[T]):
         return Reply(self._host.cancel(jobs, timeout), self._scope.loop)
 
     def purge(self, *, timeout: Duration = 10.0) -> Reply[int]:
-        """Remove all jobs as `cancel` does, with the dead letters and those that wait in the route. Return their number.
+        """Remove all jobs as `cancel` does, with the dead letters and those that wait in the route.
 
-        Jobs that are published during the call may be removed too. Other readers of the route keep their events.
+        Return their number.
+
+        Jobs that are published during the call may be removed too.
+        Other readers of the route keep their events.
 
         :param timeout: the time without progress
-        :raises TransportTimeout: if no node runs the queue, or it cannot read its route. Some jobs may be removed
+        :raises TransportTimeout: if no node runs the queue, or it cannot read its route.
+            Some jobs may be removed
         :raises GrantDenied: without OWN or KEY_ADMIN on the routes of the queue
         """
         timeout = to_seconds(timeout, "timeout")

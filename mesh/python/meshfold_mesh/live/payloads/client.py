@@ -57,7 +57,10 @@ class ChunkStore(Protocol):
 
 
 class PayloadClient:
-    """Asks the producer of an event, and the store. Implements `RemotePayloads`. Create it in the node's event loop."""
+    """Asks the producer of an event, and the store.
+
+    Implements `RemotePayloads`. Create it in the node's event loop.
+    """
 
     def __init__(
         self,

@@ -1,4 +1,6 @@
-"""Finds the mesh for a command or node: from options, settings, variables, and the meshes that run on this machine."""
+"""Finds the mesh for a command or node: from options, settings, variables,
+and the meshes that run on this machine.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +29,8 @@ def find_mesh(
 ) -> tuple[Context, NodeSettings]:
     """Return the context with the server and login of the settings, and the settings.
 
-    :param context: a context file or the name of a running mesh. Or the name of a context of the `nats` command, which gives
-        server and login of the mesh that is found without it.
+    :param context: a context file or the name of a running mesh. Or the name of a context of the `nats`
+        command, which gives server and login of the mesh that is found without it.
     :raises ConfigError: if there is no mesh, or something cannot be used
     """
     environ = dict(os.environ)

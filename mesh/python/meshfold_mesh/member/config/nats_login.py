@@ -1,4 +1,6 @@
-"""Logins for servers that do not know the mesh: from settings, `NATS_*` variables and contexts of the `nats` command."""
+"""Logins for servers that do not know the mesh: from settings,
+`NATS_*` variables and contexts of the `nats` command.
+"""
 
 from __future__ import annotations
 

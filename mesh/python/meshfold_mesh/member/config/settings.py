@@ -1,10 +1,12 @@
-"""Settings of a node. Command-line options win over `MESHFOLD_*` and `NATS_*` variables, and these over `meshfold.toml`.
+"""Settings of a node.
 
-The file can name code to run, secrets to read and a server to send them to. So it is read only if the user names it, and never because
-it is in the working directory. Relative paths in it begin at its own folder.
+Command-line options win over `MESHFOLD_*` and `NATS_*` variables, and these over `meshfold.toml`.
 
-An unknown key, a wrong type or a syntax error in the file is an error that names the line. `meshfold schema` prints the JSON Schema
-of the file, which is made from the same types.
+The file can name code to run, secrets to read and a server to send them to. So it is read only if the user
+names it, and never because it is in the working directory. Relative paths in it begin at its own folder.
+
+An unknown key, a wrong type or a syntax error in the file is an error that names the line.
+`meshfold schema` prints the JSON Schema of the file, which is made from the same types.
 """
 
 from __future__ import annotations
@@ -105,7 +107,8 @@ class PackSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 class AllowSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     """The table `[allow]`: what a network file may use outside the mesh."""
 
-    #: `host:port` of the peers of connectors, of the servers that templates call, and on which something may listen
+    #: `host:port` of the peers of connectors, of the servers that templates call,
+    #: and on which something may listen
     connect: list[str] = msgspec.field(default_factory=list)
     http: list[str] = msgspec.field(default_factory=list)
     listen: list[str] = msgspec.field(default_factory=list)
@@ -188,8 +191,8 @@ def load_settings(
 ) -> NodeSettings:
     """Read the settings.
 
-    :param path: the file; None takes `MESHFOLD_CONFIG`. Without both, a `meshfold.toml` in the working directory
-        causes a warning, and is not read
+    :param path: the file; None takes `MESHFOLD_CONFIG`.
+        Without both, a `meshfold.toml` in the working directory causes a warning, and is not read
     :param options: what the command line gave; None values are left out
     :raises ConfigError: naming file and line, variable or option, and what to write instead
     """
@@ -225,7 +228,8 @@ def load_pack_settings(path: Path | None = None) -> PackSettings:
 def load_allow_settings(path: Path | None, options: Mapping[str, Any]) -> AllowSettings:
     """Read what network files may use. The file is found, and errors are raised, as in `load_settings`.
 
-    The lists of the file, of the variables `MESHFOLD_ALLOW_*` with commas between their items, and of the options add up.
+    The lists of the file, of the variables `MESHFOLD_ALLOW_*` with commas between their items,
+    and of the options add up.
     """
     chosen = path or _default_file(os.environ)
     allowed = AllowSettings() if chosen is None else _convert(_read(chosen), chosen).allow
@@ -253,14 +257,18 @@ def _warn_unused(path: Path) -> None:
     """Cached, because one command reads its settings several times."""
     owner = "" if is_trusted(path.lstat()) else ", and it belongs to another user"
     _log.warning(
-        "%s in the working directory is not used: it was not named%s. If you trust it, name it with --config or MESHFOLD_CONFIG",
+        "%s in the working directory is not used: it was not named%s. If you trust it,"
+        " name it with --config or MESHFOLD_CONFIG",
         FILE_NAME,
         owner,
     )
 
 
 def _beside(file: Path, path: str) -> str:
-    """Return a path of a settings file, independent of the working directory. One with `~` stays, to be refused where it is used."""
+    """Return a path of a settings file, independent of the working directory.
+
+    One with `~` stays, to be refused where it is used.
+    """
     return path if not path or path.startswith("~") else str(file.absolute().parent / path)
 
 

@@ -1,4 +1,7 @@
-"""Passing on a grant from the folder of its holder. The holder's own key signs; no voter or issuer is needed."""
+"""Passing on a grant from the folder of its holder.
+
+The holder's own key signs; no voter or issuer is needed.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,8 @@ def attenuate_from(
 
     :param grant_id: beginning of its id in hex
     :param public_key: the receiver's signing key in hex
-    :raises ConfigError: if folder, grant or key cannot be used, or the new link would allow more than the grant does
+    :raises ConfigError: if folder, grant or key cannot be used,
+        or the new link would allow more than the grant does
     """
     try:
         held = [grant for grant in read_grants(folder) if grant.hash.hex().startswith(grant_id)]

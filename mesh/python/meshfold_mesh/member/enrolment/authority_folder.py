@@ -10,7 +10,8 @@ access           `open` if every node may read everything and lead every electio
 invites/         one file for each join token
 grace            the grace period of a new mesh in ms, if it is not the default
 
-Every voter has such a folder. The keys that sign identities and grants are its own; the rest is the same at all voters.
+Every voter has such a folder. The keys that sign identities and grants are its own;
+the rest is the same at all voters.
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ SECRET_BYTES: Final = 4 * 32
 #: The longest life of a login, except for those that can only ask for a new one.
 LOGIN_S_MAX: Final = 86_400
 SYSTEM_LOGIN_S: Final = 60
-#: Keys of the issuer beside `account.key`, which signs users: one signs newer accounts, the other logs in to update them.
+#: Keys of the issuer beside `account.key`, which signs users:
+#: one signs newer accounts, the other logs in to update them.
 OPERATOR_KEY: Final = "operator.key"
 SYSTEM_KEY: Final = "system.key"
 BACKUP_KEY: Final = "backup.pub"
@@ -59,7 +61,8 @@ BACKUP_KEY: Final = "backup.pub"
 _HEX_FIELDS: Final = ("account_pub", "system_pub")
 #: Logins of retired nodes issued until this time are refused, which is all of them. Seconds since 1970.
 FOR_GOOD_S: Final = 2**40
-#: So many retired nodes stay refused after their last login with an end. Earlier ones can reach the voters, who refuse them.
+#: So many retired nodes stay refused after their last login with an end.
+#: Earlier ones can reach the voters, who refuse them.
 RETIRED_KEPT: Final = 1024
 #: The files that a new voter gets: its own, and copies. The last one says that the folder is complete.
 _OWN: Final = ("identity.key", "grant.key", "enrol.key", "certificate", "delegation")
@@ -109,7 +112,8 @@ class _Revoked(msgspec.Struct, forbid_unknown_fields=True):
     seen: list[str] = []
     #: login key in hex -> logins issued until this time, seconds since 1970, are refused
     logins: dict[str, int] = {}
-    #: login key of a retired node in hex -> when its last login with an end expires. All its logins are refused.
+    #: login key of a retired node in hex -> when its last login with an end expires.
+    #: All its logins are refused.
     retired: dict[str, int] = {}
 
 
@@ -134,7 +138,10 @@ class AuthorityFolder:
 
     @cached_property
     def is_open(self) -> bool:
-        """Whether every node may read everything and lead every election, whatever the rules say. That is for development."""
+        """Whether every node may read everything and lead every election, whatever the rules say.
+
+        That is for development.
+        """
         path = self.path / "access"
         return path.exists() and path.read_bytes() == b"open"
 
@@ -198,7 +205,10 @@ class AuthorityFolder:
         return folder
 
     def files_for_voter(self, root: Authority, now_ms: int) -> dict[str, bytes]:
-        """Generate the issuer of another voter. Return the files of its folder, for `install`. They include private keys."""
+        """Generate the issuer of another voter.
+
+        Return the files of its folder, for `install`. They include private keys.
+        """
         issuer = self.issuer.sibling(root, not_before_ms=now_ms, not_after_ms=now_ms + TERM_MS)
         own = {f"issuer/{name}": content for name, content in issuer.files().items()}
         return own | {name: (self.path / name).read_bytes() for name in _COPIED}
@@ -267,7 +277,8 @@ class AuthorityFolder:
     ) -> str:
         """Sign a login for the broker. The broker refuses it if the node was retired.
 
-        :param expires_s: None for a login that can only ask the voters for a new one. It ends only when the node is retired
+        :param expires_s: None for a login that can only ask the voters for a new one.
+            It ends only when the node is retired
         """
         self._read_revoked()
         # The issue time is after that of the last revocation, so that the new login is accepted.
@@ -306,16 +317,19 @@ class AuthorityFolder:
         retired: Mapping[bytes, int] | None = None,
         spare: frozenset[bytes] = frozenset(),
     ) -> None:
-        """Write accounts that refuse these logins. They are on disk on return; `LoginRevoker` sends them to the servers.
+        """Write accounts that refuse these logins.
+
+        They are on disk on return; `LoginRevoker` sends them to the servers.
 
         Times are seconds since 1970.
 
         :param revoked: everything that the policy has revoked
         :param logins: login key -> logins issued until this time are refused
         :param ended_s: revocations of logins that expired before this time are dropped
-        :param retired: login key -> when the node's identity and last login end; all its logins are refused until then,
-            and afterwards while it is among the last `RETIRED_KEPT`
-        :param spare: keys whose newest revocation waits for a call without them. Logins that were refused before stay refused.
+        :param retired: login key -> when the node's identity and last login end;
+            all its logins are refused until then, and afterwards while it is among the last `RETIRED_KEPT`
+        :param spare: keys whose newest revocation waits for a call without them.
+            Logins that were refused before stay refused.
         """
         with self._revoked_lock:
             gone = self._revoked.retired | {key.hex(): ends_s for key, ends_s in (retired or {}).items()}
@@ -344,7 +358,9 @@ class AuthorityFolder:
         _write_broker(self.path, self.accounts)
 
     def system_login(self, inbox: str, subject: str = "") -> Login | None:
-        """A login of one minute that may update the account at a server, or send to `subject`; None without a system account."""
+        """A login of one minute that may update the account at a server, or send to `subject`;
+        None without a system account.
+        """
         if not self.accounts.system_jwt:
             return None
         key = Ed25519PrivateKey.generate()

@@ -1,7 +1,7 @@
 """The file of a backup: the keys, the issuer and the control log of one voter.
 
-It begins with a line that names the format and its version. A `SealedBackup` follows, whose content is the files by their paths.
-Writing one needs no secret of the operator. Reading one needs the root key.
+It begins with a line that names the format and its version. A `SealedBackup` follows, whose content is the
+files by their paths. Writing one needs no secret of the operator. Reading one needs the root key.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ BACKUP_BYTES_MAX: Final = 1 << 30
 TRIES_MAX: Final = 50
 #: What a backup contains.
 PATTERNS: Final = ("*", "authority/**/*", "voter/**/*", "nodes/*/*")
-#: Files that begin with these names are left out. They are large, and a copy of a database in use is not consistent.
+#: Files that begin with these names are left out.
+#: They are large, and a copy of a database in use is not consistent.
 LEFT_OUT: Final = ("audit.", "durable.db")
 
 
@@ -44,7 +45,9 @@ class Backup(msgspec.Struct, frozen=True):
 
 
 def create_backup(folder: Path, now_ms: int) -> bytes:
-    """Return a backup of the voter in a state folder. The voter may run: the backup is what a crash would have left. Blocks.
+    """Return a backup of the voter in a state folder.
+
+    The voter may run: the backup is what a crash would have left. Blocks.
 
     :raises ConfigError: if the folder is not a voter's, its backup key is damaged, or the files keep changing
     :raises NewerFormat: if a newer version has written the folder
@@ -97,7 +100,8 @@ def open_backup(raw: bytes, lock: RootLock, source: str) -> Backup:
     """Check the signature of a backup against the root, and decrypt it.
 
     :param source: the name of its file, for errors
-    :raises ConfigError: if it is no backup, it was changed, no voter of its mesh has signed it, or the lock is the wrong one
+    :raises ConfigError: if it is no backup, it was changed, no voter of its mesh has signed it,
+        or the lock is the wrong one
     :raises NewerFormat: if a newer version has written it
     """
     first_line = _FIRST_LINE.match(raw)

@@ -1,4 +1,6 @@
-"""`Enrolment`: the keys, identity and grants with which a node starts, from local enrolment or a join token."""
+"""`Enrolment`: the keys, identity and grants with which a node starts,
+from local enrolment or a join token.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +27,17 @@ class EnrolmentStore(Protocol):
     def login(
         self, subjects: Subjects, now_ms: Callable[[], int], voters: Callable[[], Sequence[bytes]]
     ) -> Login:
-        """The login for the broker. Its JWT is read at each connect, so that a renewed one is used from then on."""
+        """The login for the broker.
+
+        Its JWT is read at each connect, so that a renewed one is used from then on.
+        """
         ...
 
     def save(self, grants: Iterable[Grant], trust: Trust) -> bool:
-        """Save grants and issuers that a voter sent. Return whether the next login has other rights than the last."""
+        """Save grants and issuers that a voter sent.
+
+        Return whether the next login has other rights than the last.
+        """
         ...
 
     def save_logins(self, login_jwt: str, narrow_jwt: str, grace_s: int, *, has_login: bool) -> bool:

@@ -54,7 +54,10 @@ def remove_grants(folder: Path, hashes: Iterable[bytes]) -> None:
 
 
 def disable_grants(folder: Path, hashes: Iterable[bytes]) -> None:
-    """Remove the files that `save_grants` wrote of revoked grants. Rename others, so that they are not read any more."""
+    """Remove the files that `save_grants` wrote of revoked grants.
+
+    Rename others, so that they are not read any more.
+    """
     revoked = frozenset(hashes)
     for path, grant in _grant_files(folder).items():
         if grant.hash not in revoked:

@@ -1,4 +1,6 @@
-"""`meshfold init`: creates the authority, the voters and the context of a mesh, and the configuration of its nats-server."""
+"""`meshfold init`: creates the authority, the voters and the context of a mesh,
+and the configuration of its nats-server.
+"""
 
 from __future__ import annotations
 
@@ -75,17 +77,20 @@ def init_mesh(
 ) -> NewMesh:
     """Create a mesh in `folder`: its authority, the identities of its voters, and a context.
 
-    Also writes `nats-server.conf`, with which a nats-server accepts the logins of this mesh. For each voter but the first it
-    writes the folder of a joined node to `voters/NAME`, which is to be moved to the voter's machine.
+    Also writes `nats-server.conf`, with which a nats-server accepts the logins of this mesh. For each voter
+    but the first it writes the folder of a joined node to `voters/NAME`, which is to be moved to the
+    voter's machine.
 
     :param voters: names of the voters; the first runs from `folder`. Each gets an issuer of its own
-    :param grace_ms: how long routes keep working without a voter; None for the default. An existing mesh keeps its own
+    :param grace_ms: how long routes keep working without a voter; None for the default.
+        An existing mesh keeps its own
     :param is_open: as `AuthorityFolder.is_open`. An existing mesh stays as it is
     :param url: the server's URL for the nodes
     :param server_config: path of that configuration instead, readable for everybody: nothing in it is secret
     :param sync_interval: of that server; see `sync_setting`
     :param if_missing: accept an existing mesh, and complete it if its creation was interrupted
-    :raises ConfigError: if the folder holds a mesh or cannot be written, a name or the sync interval is invalid, or the number of voters is even
+    :raises ConfigError: if the folder holds a mesh or cannot be written, a name or the sync interval is
+        invalid, or the number of voters is even
     """
     check_urls(url)
     check_voters(voters)
@@ -151,7 +156,8 @@ def _context(
         names = [Identity.parse(raw).name for raw in known.voters]
         if (known.mesh, names) != (mesh, list(voters)):
             raise ConfigError(
-                f"{folder} holds the mesh {known.mesh} with the voter{'s' * (len(names) > 1)} {', '.join(names)},"
+                f"{folder} holds the mesh {known.mesh} with the voter{'s' * (len(names) > 1)}"
+                f" {', '.join(names)},"
                 f" and not {mesh} with {', '.join(voters)}",
                 fix="choose another folder",
                 item="--dir",
@@ -205,7 +211,9 @@ def _write_voter_folder(folder: Path, authority: AuthorityFolder, context: Conte
 
 
 def _write_conf(path: Path, conf: str) -> None:
-    """Write the configuration so that another user's server can read it, such as from the volume of a container."""
+    """Write the configuration so that another user's server can read it,
+    such as from the volume of a container.
+    """
     with as_config_error("write the server's configuration"):
         write_private(path, conf.encode())
         path.chmod(0o644)

@@ -1,9 +1,11 @@
 """The issuer's record of join tokens, and of the requests that used them.
 
-There is one file for each token, named by its id. A token is bound to the first valid request: that request gets the same
-answer until the token expires, and any other is refused. The token of a fleet is bound to a fixed number of requests.
+There is one file for each token, named by its id. A token is bound to the first valid request: that request
+gets the same answer until the token expires, and any other is refused. The token of a fleet is bound to a
+fixed number of requests.
 
-A token can be made and withdrawn here while no voter runs. The voters copy that to the control log, which decides about its uses.
+A token can be made and withdrawn here while no voter runs.
+The voters copy that to the control log, which decides about its uses.
 """
 
 from __future__ import annotations
@@ -48,7 +50,8 @@ class Invite(msgspec.Struct, forbid_unknown_fields=True):
     """A token, the capabilities it grants, and the requests that used it."""
 
     token: JoinToken
-    #: (actions, pattern) of the new node's grant. A node of a fleet gets what its own name is granted instead.
+    #: (actions, pattern) of the new node's grant.
+    #: A node of a fleet gets what its own name is granted instead.
     capabilities: list[tuple[int, str]]
     uses: int = 1
     admissions: list[Admission] = []
@@ -84,7 +87,8 @@ class Invites:
     ) -> JoinToken:
         """Create a token for a node of that name, or for `uses` nodes whose names begin with it.
 
-        :raises ConfigError: if there are too many invites or uses, the name is reserved, or the folder cannot be written
+        :raises ConfigError: if there are too many invites or uses, the name is reserved,
+            or the folder cannot be written
         """
         refuse_reserved_name(name)
         if not 1 <= uses <= USES_MAX:
@@ -181,7 +185,9 @@ class Invites:
         return PutInvite(encoded, proof=self._authority.issuer.sign_with_certificate(PROOF_DOMAIN, encoded))
 
     def signer_of(self, request: PutInvite) -> bytes | None:
-        """Return the public key of the issuer from whose folder an offered invite comes; None if its proof is not valid."""
+        """Return the public key of the issuer from whose folder an offered invite comes;
+        None if its proof is not valid.
+        """
         trust = self._authority.issuer.trust
         try:
             return IssuerCertificate.of_signer(

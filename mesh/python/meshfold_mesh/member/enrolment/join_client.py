@@ -1,4 +1,6 @@
-"""The node's side of joining: exchanges a join token for an identity, grants and a login, and saves them in a folder."""
+"""The node's side of joining: exchanges a join token for an identity, grants and a login,
+and saves them in a folder.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,8 @@ from meshfold_security.join import JoinToken, check_answer_signature, new_body, 
 __all__ = ("JoinDocument", "join", "join_over", "save_membership")
 
 _log = get_logger("meshfold.mesh")
-#: The first requests time out sooner than `ASK_S`: only the leading voter answers, and there may be an election.
+#: The first requests time out sooner than `ASK_S`:
+#: only the leading voter answers, and there may be an election.
 FIRST_ASK_S: Final = 0.6
 ASK_S: Final = 2.0
 TRIES_MAX: Final = 10
@@ -58,7 +61,9 @@ async def join(
     tls: TlsFiles | None = None,
     wait_s: float = 0.0,
 ) -> MemberFolder:
-    """Join the mesh of a token, and save identity, grants and login in `folder`. An interrupted join continues there.
+    """Join the mesh of a token, and save identity, grants and login in `folder`.
+
+    An interrupted join continues there.
 
     :param login: a login for servers that do not know the JWTs of this mesh
     :param url: the server's URL, instead of the token's
@@ -173,7 +178,10 @@ async def join_over(
 
 
 def _prepare(folder: Path, token: JoinToken) -> tuple[NodeKeys, bytes, bool]:
-    """Return keys, request body, and whether they existed already. They are on disk before anything is sent."""
+    """Return keys, request body, and whether they existed already.
+
+    They are on disk before anything is sent.
+    """
     pending = folder / "join.body"
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -203,7 +211,9 @@ def _remove_pending(folder: Path) -> None:
 
 
 def _check_clock(issued_ms: int, asked_ms: int, now_ms: int) -> None:
-    """Refuse to join with a clock that is too far from the mesh's: its frames would be refused. Warn of a smaller offset.
+    """Refuse to join with a clock that is too far from the mesh's: its frames would be refused.
+
+    Warn of a smaller offset.
 
     :param issued_ms: when the answer was made, by the authority's clock
     :param asked_ms: when it was first asked for, by our clock; 0 if an earlier run asked
@@ -233,7 +243,8 @@ def _accept(
     member = document.member
     trust = member.trust()
     now_ms = int(time.time() * 1000)
-    # Checked before anything that depends on our clock. The answer is authentic: it was made with the token's secret.
+    # Checked before anything that depends on our clock. The answer is authentic:
+    # it was made with the token's secret.
     identity = Identity.parse(document.identity)
     _check_clock(identity.not_before_ms, asked_ms, now_ms)
     if trust.authority_hash != token.authority or member.cluster != token.cluster:

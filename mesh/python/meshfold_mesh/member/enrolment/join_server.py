@@ -1,8 +1,8 @@
 """The issuer's side of joining: answers join requests on the enrolment subject.
 
-A request is hostile until it proves that it knows the token's secret. Work is bounded: at most `REQUESTS_MAX` requests at
-once, fewer of one token, and one file read for each. An answer is recorded before it is sent. It is only sent to the inbox of
-its token.
+A request is hostile until it proves that it knows the token's secret. Work is bounded: at most `REQUESTS_MAX`
+requests at once, fewer of one token, and one file read for each. An answer is recorded before it is sent. It
+is only sent to the inbox of its token.
 """
 
 from __future__ import annotations
@@ -54,7 +54,10 @@ class Registry(Protocol):
     """What a join server needs to know of the mesh, and where it records whom it admits."""
 
     async def find(self, token_id: bytes) -> Invite | None:
-        """Return the invite of a token with all its uses, or None. Raises `NotLeader` if another server answers."""
+        """Return the invite of a token with all its uses, or None.
+
+        Raises `NotLeader` if another server answers.
+        """
         ...
 
     async def record(self, invite: Invite, admission: Admission) -> None:
@@ -62,7 +65,10 @@ class Registry(Protocol):
         ...
 
     async def register(self, identity: Identity, grants: list[Grant]) -> list[Grant]:
-        """Record an admitted node, and return its further grants. It is called again if the node repeats its request."""
+        """Record an admitted node, and return its further grants.
+
+        It is called again if the node repeats its request.
+        """
         ...
 
     def check_name(self, name: str, node_pub: bytes) -> None:
@@ -207,14 +213,20 @@ class JoinServer:
         return seal_answer(self._with_our_certificate(document), token, request, self._authority.issuer)
 
     def _with_our_certificate(self, document: JoinDocument) -> bytes:
-        """Encode a document that another voter may have made. The first certificate is that of the issuer which signs the answer."""
+        """Encode a document that another voter may have made.
+
+        The first certificate is that of the issuer which signs the answer.
+        """
         certificates = dict.fromkeys((self._authority.issuer.certificate.raw, *document.member.certificates))
         member = msgspec.structs.replace(document.member, certificates=tuple(certificates))
         state = self._registry.voters()[1].encode()
         return msgspec.msgpack.encode(msgspec.structs.replace(document, member=member, voter_state=state))
 
     def _capabilities(self, invite: Invite, name: str) -> list[Capability]:
-        """The capabilities of the new node. In a fleet they depend on its name, which was not known when the token was made."""
+        """The capabilities of the new node.
+
+        In a fleet they depend on its name, which was not known when the token was made.
+        """
         if invite.token.fleet and invite.capabilities:
             return list(capabilities_for(name, is_open=self._authority.is_open))
         return [Capability(Action(actions), pattern) for actions, pattern in invite.capabilities]

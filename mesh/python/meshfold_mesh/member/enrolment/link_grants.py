@@ -1,4 +1,7 @@
-"""The grants with which a node carries routes to other sites. The rules give them to the nodes that may run the links."""
+"""The grants with which a node carries routes to other sites.
+
+The rules give them to the nodes that may run the links.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,10 @@ def selects(patterns: Iterable[str], address: str) -> bool:
 
 
 def carried(grants: Iterable[Grant]) -> list[str]:
-    """Return the patterns of the routes that these grants let leave the site. A grant that was passed on lets none."""
+    """Return the patterns of the routes that these grants let leave the site.
+
+    A grant that was passed on lets none.
+    """
     marked = (grant for grant in grants if len(grant.links) == 2 and CARRYING in grant.capabilities)
     return [right.pattern for grant in marked for right in grant.capabilities if right != CARRYING]
 

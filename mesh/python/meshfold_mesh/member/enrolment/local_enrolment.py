@@ -1,9 +1,10 @@
 """Local enrolment: a process that can read a mesh's authority becomes a member under a name of its choice.
 
-The name decides the first grant. `outsider` gets none. Any other name owns the routes whose owner token is that name. In an open
-mesh it may also read everything, make and serve every call, lead every election, run every consumer, and publish on `shared/>`.
-`operator` may administer everything. A name that begins with `link-` may
-run the links, and store what other sites send. Reserved names are refused. The rules add further grants.
+The name decides the first grant. `outsider` gets none. Any other name owns the routes whose owner token is
+that name. In an open mesh it may also read everything, make and serve every call, lead every election, run
+every consumer, and publish on `shared/>`. `operator` may administer everything. A name that begins with
+`link-` may run the links, and store what other sites send. Reserved names are refused. The rules add
+further grants.
 """
 
 from __future__ import annotations
@@ -111,7 +112,10 @@ def extension_ms(grace_ms: int) -> int:
 
 
 def operator_of(issuer_pub: bytes) -> str:
-    """The name under which commands run at a voter that joined. `operator` belongs to the folder where the mesh was made."""
+    """The name under which commands run at a voter that joined.
+
+    `operator` belongs to the folder where the mesh was made.
+    """
     return f"{OPERATOR}-{issuer_pub.hex()[:12]}"
 
 
@@ -124,7 +128,10 @@ def sign_login(
     now_ms: int,
     grace_ms: int = 0,
 ) -> str:
-    """Sign a login with the permissions of the grants. It is valid for a day, or longer to outlast the grace period."""
+    """Sign a login with the permissions of the grants.
+
+    It is valid for a day, or longer to outlast the grace period.
+    """
     return authority.mint_login(
         identity.login_pub,
         name=identity.name,
@@ -150,7 +157,9 @@ def narrow_login(
 def local_identity(
     authority: AuthorityFolder, nodes_dir: Path, name: str, now_ms: int, roles: tuple[str, ...]
 ) -> tuple[NodeKeys, Identity]:
-    """Return keys and identity of `name` in `nodes_dir`. They are created on first use, and renewed before they end.
+    """Return keys and identity of `name` in `nodes_dir`.
+
+    They are created on first use, and renewed before they end.
 
     :raises ConfigError: if they cannot be read
     """
@@ -185,7 +194,8 @@ def local_identity(
 def local_voters(
     authority: AuthorityFolder, state_dir: Path, names: Sequence[str], now_ms: int
 ) -> tuple[bytes, ...]:
-    """Return the identity records of the voters of a mesh whose state is in `state_dir`, in the order of `names`.
+    """Return the identity records of the voters of a mesh whose state is in `state_dir`,
+    in the order of `names`.
 
     :raises ConfigError: if a mesh cannot have these voters
     """

@@ -143,7 +143,10 @@ class MemberFolder:
     def login(
         self, subjects: Subjects, now_ms: Callable[[], int], voters: Callable[[], Sequence[bytes]]
     ) -> Login:
-        """The stored logins. They are read at each connect. A voter signs its own, so it needs no other voter to start."""
+        """The stored logins.
+
+        They are read at each connect. A voter signs its own, so it needs no other voter to start.
+        """
         narrow = self.path / "narrow.jwt"
 
         def jwt() -> str:
@@ -168,10 +171,14 @@ class MemberFolder:
         return changed
 
     def save_logins(self, login_jwt: str, narrow_jwt: str, grace_s: int, *, has_login: bool) -> bool:
-        """Save the logins that a voter sent, unless they are here already. Return whether the normal one is new.
+        """Save the logins that a voter sent, unless they are here already.
 
-        :param has_login: False if the server refuses the last one. The new one is then taken whatever our clock shows
-        :raises FrameRejected: if the login is a bearer token, has no end, or ends too late; it was not saved then
+        Return whether the normal one is new.
+
+        :param has_login: False if the server refuses the last one.
+            The new one is then taken whatever our clock shows
+        :raises FrameRejected: if the login is a bearer token, has no end, or ends too late;
+            it was not saved then
         """
         narrow = self.path / "narrow.jwt"
         if not narrow.exists() or narrow.read_text() != narrow_jwt:

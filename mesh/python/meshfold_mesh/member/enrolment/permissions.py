@@ -1,7 +1,7 @@
 """Maps grants to NATS permissions: allow lists only, never a deny.
 
-The table has the subjects that each action may publish and subscribe. The broker is only the outer fence: every node checks
-signatures and grants of what the broker delivers.
+The table has the subjects that each action may publish and subscribe. The broker is only the outer fence:
+every node checks signatures and grants of what the broker delivers.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ def permissions(
         publish |= {subjects.every("v"), subjects.every("q"), subjects.raft(GROUP, None)}
     if capabilities:
         publish |= {subjects.node("h", identity.tag), subjects.beats_from(identity.tag), subjects.every("q")}
-        # Only voters receive all heartbeats. Others receive those of the voters, those sent to them, and their own.
+        # Only voters receive all heartbeats. Others receive those of the voters, those sent to them,
+        # and their own.
         subscribe |= {subjects.voter_beats, subjects.node("h", identity.tag)}
         subscribe.add(subjects.beats_to(identity.tag))
         if identity.tag in tags:
@@ -72,8 +73,8 @@ def permissions(
     # A voter answers the other voters before it has a grant: without its signature nobody gets one.
     answers = bool(capabilities) or identity.tag in tags
     if answers:
-        # Not the server's `allow_responses`: a node could send itself a request with any reply subject, and then publish there.
-        # It could delete the stream that way.
+        # Not the server's `allow_responses`: a node could send itself a request with any reply subject, and
+        # then publish there. It could delete the stream that way.
         publish |= {subjects.inboxes, "$JS.FC.>"}
     if identity.tag in tags:
         publish |= {"$JS.API.>", "$JS.ACK.>", subjects.every("sc")}

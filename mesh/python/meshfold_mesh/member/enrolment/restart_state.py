@@ -1,4 +1,6 @@
-"""What a node must remember over a restart to stay safe, as files in its folder. Each is replaced atomically and fsynced.
+"""What a node must remember over a restart to stay safe, as files in its folder.
+
+Each is replaced atomically and fsynced.
 
 running     locked while a process runs as this node
 start       start record of the last incarnation (SR1)
@@ -60,7 +62,8 @@ class RestartState:
         """Order this incarnation after the last one. The start record is on disk on return.
 
         :param at_hlc: the time of the start
-        :returns: the start record, and the replay windows: empty after an unclean stop, None for the first incarnation
+        :returns: the start record, and the replay windows:
+            empty after an unclean stop, None for the first incarnation
         :raises ConfigError: if the last start record is damaged or of another node
         :raises OSError: if the folder cannot be written
         """
@@ -123,8 +126,8 @@ class RestartState:
     def save_policy(self, raw: bytes) -> None:
         """Write a newer policy record soon.
 
-        A power failure may bring back the record before it. A starting node asks a voter for the newest one, and uses its
-        own only in the grace period.
+        A power failure may bring back the record before it.
+        A starting node asks a voter for the newest one, and uses its own only in the grace period.
         """
         if self.writer is not None:
             self.writer.put(self.folder / "policy", raw)
@@ -135,7 +138,10 @@ class RestartState:
         return WrapRecord.parse(raw, cluster=cluster, node_pub=keys.node_pub) if raw else None
 
     def announced_wrap(self, keys: NodeKeys, identity: Identity) -> WrapRecord | None:
-        """As `wrap`. If an earlier run ended after it replaced the key and before it wrote the record, write it now."""
+        """As `wrap`.
+
+        If an earlier run ended after it replaced the key and before it wrote the record, write it now.
+        """
         last = self.wrap(keys, identity.cluster)
         known = last.wrap_pub if last is not None else Identity.parse(identity.raw).wrap_pub
         return last if keys.wrap_pub == known else self._write_wrap(keys, identity.cluster, last)

@@ -1,4 +1,7 @@
-"""`VoterState`: what nodes tell each other about the voters, and keep in the file `voter-list`. All of it is signed."""
+"""`VoterState`: what nodes tell each other about the voters, and keep in the file `voter-list`.
+
+All of it is signed.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,9 @@ PROPOSALS_MAX: Final = 8
 
 
 class VoterState(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
-    """The voter list in force, proposals for the next one, the certificates of the issuers, and the voters' confirmations."""
+    """The voter list in force, proposals for the next one, the certificates of the issuers,
+    and the voters' confirmations.
+    """
 
     #: empty while the voters are the founders, and share one issuer
     current: bytes = b""
@@ -50,5 +55,8 @@ def saved_files(state_dir: Path) -> list[Path]:
 
 
 def ever_changed(state_dir: Path) -> bool:
-    """Whether the mesh of a state folder has a voter list. Without one, all its voters run from the folder where it was made."""
+    """Whether the mesh of a state folder has a voter list.
+
+    Without one, all its voters run from the folder where it was made.
+    """
     return any(VoterState.decode(path.read_bytes()).current for path in saved_files(state_dir))

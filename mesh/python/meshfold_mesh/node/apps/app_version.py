@@ -8,9 +8,12 @@ __all__ = ("find_app_version",)
 
 
 def find_app_version(app: str) -> str:
-    """Return the version of an app `package.module:function` that was just imported, or an empty text. Blocks.
+    """Return the version of an app `package.module:function` that was just imported, or an empty text.
 
-    It is `__version__` of the module or of a package above it, or else the version of the distribution that has installed it.
+    Blocks.
+
+    It is `__version__` of the module or of a package above it,
+    or else the version of the distribution that has installed it.
     """
     module, is_users, _ = app.partition(":")
     if not is_users:

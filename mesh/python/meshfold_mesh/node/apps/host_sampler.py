@@ -21,7 +21,10 @@ PROCESSES = 5
 
 @dataclass
 class Sample:
-    """One measurement. `meshfold up` sets `mark` to a random text, to look for it in the traffic of the broker."""
+    """One measurement.
+
+    `meshfold up` sets `mark` to a random text, to look for it in the traffic of the broker.
+    """
 
     values: dict[str, float]
     mark: str

@@ -93,7 +93,8 @@ async def _without_app(node: Node, stop: asyncio.Event) -> None:
 
 
 def load_app(name: str | None, read: list[str]) -> App:
-    """Return an app by name: `sampler`, `reader`, or `package.module:function`, installed or else in the current folder.
+    """Return an app by name: `sampler`, `reader`, or `package.module:function`,
+    installed or else in the current folder.
 
     :raises ConfigError: if there is no such app, or it is not an `async def app(node, stop)`
     """

@@ -2,8 +2,9 @@
 
     python -IS guard.py PARENT_PID PROGRAM ARGS...
 
-The child sets `PR_SET_PDEATHSIG` itself, because code between fork and exec can deadlock in a parent with threads. Then it
-checks the parent, which may have died before. It runs as a file, so it imports nothing of this package.
+The child sets `PR_SET_PDEATHSIG` itself, because code between fork and exec can deadlock in a parent with
+threads. Then it checks the parent, which may have died before. It runs as a file, so it imports nothing
+of this package.
 """
 
 import ctypes

@@ -1,7 +1,7 @@
 """NATS JWTs and key texts, made from raw Ed25519 keys without another library.
 
-A key's text is base32 of a prefix byte, the 32 bytes and a CRC-16 (XMODEM polynomial, little-endian). A JWT is signed
-with algorithm `ed25519-nkey`; its id is base32 of SHA-256 of the claims with an empty id.
+A key's text is base32 of a prefix byte, the 32 bytes and a CRC-16 (XMODEM polynomial, little-endian).
+A JWT is signed with algorithm `ed25519-nkey`; its id is base32 of SHA-256 of the claims with an empty id.
 """
 
 from __future__ import annotations
@@ -69,7 +69,10 @@ def _sign(claims: dict[str, Any], key: bytes, issuer_kind: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class BrokerAccounts:
-    """The operator and account JWTs with which a server accepts the logins of a mesh. Nothing in them is secret."""
+    """The operator and account JWTs with which a server accepts the logins of a mesh.
+
+    Nothing in them is secret.
+    """
 
     operator_jwt: str
     account_jwt: str
@@ -90,7 +93,8 @@ class BrokerAccounts:
     ) -> BrokerAccounts:
         """Sign the JWTs.
 
-        :param operator_signing: a key that may sign newer accounts, so that the operator's own key can stay sealed
+        :param operator_signing: a key that may sign newer accounts,
+            so that the operator's own key can stay sealed
         :param system_key: key of the system account
         """
         signers = (_public(operator_signing),) if operator_signing else ()
@@ -142,10 +146,13 @@ def mint_account(
     *,
     name: str = "meshfold",
 ) -> str:
-    """Sign the JWT of an account. It has no limits, and accepts no bearer tokens. Holders of `signing` keys may sign its users.
+    """Sign the JWT of an account.
+
+    It has no limits, and accepts no bearer tokens. Holders of `signing` keys may sign its users.
 
     :param operator_key: the operator's own key, or one of its signing keys
-    :param revoked: login key -> seconds since 1970. Logins issued until then are refused, and their connections closed.
+    :param revoked: login key -> seconds since 1970.
+        Logins issued until then are refused, and their connections closed.
     """
     unlimited = dict.fromkeys(("subs", "data", "payload", "imports", "exports", "conn", "leaf"), -1)
     limits = unlimited | {"wildcards": True, "disallow_bearer": True}
@@ -175,7 +182,8 @@ def mint_user(
     account_pub: bytes | None = None,
     issued_s: int | None = None,
 ) -> str:
-    """Sign a login for the holder of `login_pub`, valid until `expires_s` (seconds since 1970), or without an end.
+    """Sign a login for the holder of `login_pub`, valid until `expires_s` (seconds since 1970),
+    or without an end.
 
     :param signing_key: the account's own key, or one of its signing keys together with `account_pub`
     :param issued_s: seconds since 1970, default now. A revocation covers logins issued until its time.

@@ -68,8 +68,8 @@ def server_version() -> str:
 def guarded(*command: str) -> list[str]:
     """Return the command line that runs `command` as a child which dies with this process.
 
-    Start it in its own process group. Otherwise Ctrl-C reaches the child, too, and its owner cannot decide the order in which
-    its children stop.
+    Start it in its own process group. Otherwise Ctrl-C reaches the child, too, and its owner cannot decide
+    the order in which its children stop.
     """
     return [sys.executable, "-IS", str(Path(guard.__file__)), str(os.getpid()), *command]
 
@@ -111,7 +111,10 @@ def sync_setting(sync_interval: str) -> str:
 
 
 def jetstream_config(folder: Path, sync_interval: str) -> str:
-    """The line of a server's configuration that stores durable routes in `folder`/jetstream. Raises as `sync_setting`."""
+    """The line of a server's configuration that stores durable routes in `folder`/jetstream.
+
+    Raises as `sync_setting`.
+    """
     return f"jetstream {{ store_dir: {_quoted(folder.absolute())}, {sync_setting(sync_interval)} }}\n"
 
 

@@ -1,4 +1,6 @@
-"""`Attester`: signs the attestations of the entries that the ledger has accepted, and stores them in the stream."""
+"""`Attester`: signs the attestations of the entries that the ledger has accepted,
+and stores them in the stream.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +66,10 @@ class Attester:
             self._unsigned_count += len(entries)
 
     async def sign_all(self) -> None:
-        """Store an attestation for all entries that wait. Raises as `StoreStream`; the rest then still waits."""
+        """Store an attestation for all entries that wait.
+
+        Raises as `StoreStream`; the rest then still waits.
+        """
         for (address, tag), entries in list(self._unsigned.items()):
             while entries:
                 await self._sign(address, tag, entries[:DIGESTS_MAX])
@@ -75,7 +80,8 @@ class Attester:
     async def last_signed(self, key: tuple[Address, bytes]) -> int:
         """Return the last entry of a writer that an attestation names, or 0.
 
-        Voters that were restored from a backup do not know the grants under which their predecessors accepted it.
+        Voters that were restored from a backup do not know the grants under which their
+        predecessors accepted it.
         """
         if key not in self._signed_before:
             address, tag = key

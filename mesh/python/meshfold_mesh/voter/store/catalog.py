@@ -62,7 +62,8 @@ class RouteRecord(msgspec.Struct, frozen=True):
     payer: str
     election: str = ""
     token: int = 0
-    #: the descriptions of the schemas that it was declared with, the latest last. They are not kept decoded, which takes 50 times the memory
+    #: the descriptions of the schemas that it was declared with, the latest last.
+    #: They are not kept decoded, which takes 50 times the memory
     schemas: tuple[bytes, ...] = ()
     #: the outline of the latest schema, if that is too large to be listed
     outline: bytes = b""
@@ -87,7 +88,8 @@ class TaskRecord(msgspec.Struct, frozen=True):
     #: of its outputs
     producer: bytes
     progress: TaskProgress
-    #: whether its consumer no longer has it, or it has never run. The record stays, so that a late report does not bring it back
+    #: whether its consumer no longer has it, or it has never run.
+    #: The record stays, so that a late report does not bring it back
     is_removed: bool = False
 
     @property
@@ -107,7 +109,10 @@ def is_compacted(address: str, record: RouteRecord) -> bool:
 
 
 class StoreCatalog:
-    """Reads this voter's copy of the records, which may be behind unless it leads. Changes raise as `ControlLog.put`."""
+    """Reads this voter's copy of the records, which may be behind unless it leads.
+
+    Changes raise as `ControlLog.put`.
+    """
 
     def __init__(self, log: RaftLog, rules: RulesLog) -> None:
         self._log = log

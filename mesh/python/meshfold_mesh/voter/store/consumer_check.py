@@ -1,6 +1,7 @@
 """`ConsumerCheck`: deletes the consumers of nodes that may no longer read their routes.
 
-It compares the broker's consumers with the grants, and remembers nothing. So a new leader also finds what the last one left.
+It compares the broker's consumers with the grants, and remembers nothing.
+So a new leader also finds what the last one left.
 """
 
 from __future__ import annotations
@@ -23,12 +24,15 @@ from meshfold_security.identity import SKEW_MS
 
 __all__ = ("ConsumerCheck",)
 
-#: Seconds between two checks without a cause. They find a consumer that another voter created while its grant ended.
+#: Seconds between two checks without a cause. They find a consumer that another voter created while
+#: its grant ended.
 CHECK_S: Final = 60.0
 
 
 class ConsumerCheck:
-    """Checks the consumers at the voter that leads: when it begins to lead, after a revocation, on request, and regularly."""
+    """Checks the consumers at the voter that leads:
+    when it begins to lead, after a revocation, on request, and regularly.
+    """
 
     def __init__(
         self, clock: HybridClock, book: GrantBook, log: RaftLog, catalog: StoreCatalog, stream: StoreStream
@@ -48,7 +52,10 @@ class ConsumerCheck:
         self._due_at = 0.0
 
     async def run_if_due(self) -> None:
-        """Check the consumers if that is due. Call it regularly. Raises as the log, and as `JetStream.request`."""
+        """Check the consumers if that is due.
+
+        Call it regularly. Raises as the log, and as `JetStream.request`.
+        """
         term = self._catalog.leading_term()
         if term is None or self._catalog.head() is None:
             return

@@ -1,7 +1,8 @@
-"""`ConsumerQuotas`: lets a member, together with its replicas, have half of the consumers that the others leave.
+"""`ConsumerQuotas`: lets a member, together with its replicas,
+have half of the consumers that the others leave.
 
-Each voter creates consumers, and the server removes unused ones without telling anybody. So a voter counts those that it creates, and
-reads the server's list from time to time, and before it refuses a node.
+Each voter creates consumers, and the server removes unused ones without telling anybody. So a voter counts
+those that it creates, and reads the server's list from time to time, and before it refuses a node.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from meshfold_security import Identity
 
 __all__ = ("ConsumerQuotas",)
 
-#: Consumers for all nodes. The stream allows more: for the voters' own, and for those that this voter has not heard of yet.
+#: Consumers for all nodes. The stream allows more:
+#: for the voters' own, and for those that this voter has not heard of yet.
 CONSUMERS_MAX: Final = 24_576
 #: The list is read after so many new consumers, and for a refusal at most once in so many seconds.
 LIST_AFTER: Final = 256
@@ -54,7 +56,8 @@ class ConsumerQuotas:
             return
         if self._is_at_quota(reader):
             raise WouldBlock(
-                f"{member_of(reader.name)} has {self._counts[member_of(reader.name)]} readers of durable routes, which is its quota",
+                f"{member_of(reader.name)} has {self._counts[member_of(reader.name)]} readers of durable"
+                " routes, which is its quota",
                 fix="close some of its readers",
             )
         self._names.add(name)

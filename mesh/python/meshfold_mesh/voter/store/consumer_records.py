@@ -77,7 +77,10 @@ def _decode(value: bytes) -> TaskRecord:
 
 
 def _has_moved(value: bytes) -> bool:
-    """Whether a record is that of a checkpoint which has left a disk. It only names the producer of earlier outputs."""
+    """Whether a record is that of a checkpoint which has left a disk.
+
+    It only names the producer of earlier outputs.
+    """
     record = _decode(value)
     return record.is_removed and not record.token
 
@@ -188,7 +191,8 @@ class ConsumerRecords:
         return NOTHING
 
     async def _add_placeholders(self, sender: Identity, like: TaskRecord, tasks: Mapping[str, str]) -> None:
-        """Give each task that has never run a record, so that its command counts towards a quota and can be forgotten.
+        """Give each task that has never run a record,
+        so that its command counts towards a quota and can be forgotten.
 
         :param tasks: their names by key
         """
@@ -377,7 +381,8 @@ def _require_support(kind: ConsumerKind, query: SubmitCommand) -> None:
         raise WiringError(f"{name} is a queue, whose jobs have no order", fix=fix, item=name)
     if kind == "queue" and query.action != "skip":
         raise WiringError(
-            f"{name} is a queue, so it cannot {query.action}: its workers may hold jobs that it would deliver again",
+            f"{name} is a queue, so it cannot {query.action}: its workers may hold jobs that it would"
+            " deliver again",
             fix="empty it with `meshfold queue purge`, or declare it under a new name with since=",
             item=name,
         )

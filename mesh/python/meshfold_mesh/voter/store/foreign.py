@@ -1,8 +1,8 @@
 """`ForeignMessages`: removes what no writer of a durable route was entitled to store.
 
-Any member can store messages on any subject of the stream, because the server stores its own acknowledgement under a reply subject.
-A burst is removed with one call, also the part that was not read yet, if one pattern covers it and no durable route. Other messages
-are removed by number, many at once.
+Any member can store messages on any subject of the stream, because the server stores its own acknowledgement
+under a reply subject. A burst is removed with one call, also the part that was not read yet, if one pattern
+covers it and no durable route. Other messages are removed by number, many at once.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ BURST_MIN: Final = 16
 #: Tokens of a valid subject, and how many of them stand before the address.
 TOKENS: Final = 10
 PREFIX_TOKENS: Final = 4
-#: A token that may be part of a pattern. Members can also store wildcards, control characters and tokens of many kilobytes.
+#: A token that may be part of a pattern. Members can also store wildcards,
+#: control characters and tokens of many kilobytes.
 _PLAIN: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 _Tokens: TypeAlias = tuple[str, ...]
@@ -42,7 +43,10 @@ def _tokens(subject: str) -> _Tokens:
 
 
 def patterns_of(subjects: Sequence[_Tokens], routes: Collection[str]) -> list[str]:
-    """Return patterns for the bursts among subjects of one length. None of them covers a message of one of the routes."""
+    """Return patterns for the bursts among subjects of one length.
+
+    None of them covers a message of one of the routes.
+    """
     if len(subjects) < BURST_MIN:
         return []
     columns = [set(column) for column in zip(*subjects, strict=True)]
@@ -94,12 +98,18 @@ class ForeignMessages:
         return len(self._waiting) >= AT_ONCE
 
     def add(self, seq: int, subject: str) -> None:
-        """Count a message as refused, and remember to remove it. The subject is empty if it could not be read."""
+        """Count a message as refused, and remember to remove it.
+
+        The subject is empty if it could not be read.
+        """
         self._refusals.reject("header", "a foreign message in the stream")
         self._waiting[seq] = _tokens(subject)
 
     async def remove(self, routes: Collection[str]) -> None:
-        """Remove the messages that wait. No route may be declared meanwhile. Raises as `StoreStream` and `StoreCatalog.lead`."""
+        """Remove the messages that wait.
+
+        No route may be declared meanwhile. Raises as `StoreStream` and `StoreCatalog.lead`.
+        """
         by_length: defaultdict[int, list[_Tokens]] = defaultdict(list)
         for tokens in self._waiting.values():
             if len(tokens) >= PREFIX_TOKENS:
@@ -107,7 +117,8 @@ class ForeignMessages:
         for burst in by_length.values():
             for pattern in patterns_of(burst, routes):
                 await self._purge(pattern)
-        # Also after a purge: the server stores subjects that no pattern matches, such as those that end in `>`.
+        # Also after a purge: the server stores subjects that no pattern matches,
+        # such as those that end in `>`.
         while numbers := list(self._waiting)[:AT_ONCE]:
             await all_of(self._stream.delete(self._name, seq) for seq in numbers)
             for seq in numbers:

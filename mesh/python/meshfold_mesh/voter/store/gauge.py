@@ -1,8 +1,8 @@
 """`Gauge`: finds out how much the broker can store, while this voter leads.
 
-A server tells that only to its system account. But it refuses a stream that reserves more than it has. So the gauge asks for ever
-smaller empty streams, and deletes the first one that it gets. The stream of the mesh reserves nothing: a server that restarts on a
-fuller disk would refuse every change of that reservation.
+A server tells that only to its system account. But it refuses a stream that reserves more than it has. So the
+gauge asks for ever smaller empty streams, and deletes the first one that it gets. The stream of the mesh
+reserves nothing: a server that restarts on a fuller disk would refuse every change of that reservation.
 """
 
 from __future__ import annotations

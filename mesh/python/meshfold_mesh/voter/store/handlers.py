@@ -152,7 +152,10 @@ class StoreHandlers:
         )
 
     def journals(self) -> list[str]:
-        """Return the addresses of the journals of all tasks that consumers have. Empty unless this voter leads."""
+        """Return the addresses of the journals of all tasks that consumers have.
+
+        Empty unless this voter leads.
+        """
         if self._catalog.leading_term() is None:
             return []
         tasks = {address: TaskName.of_journal(address) for address in self._catalog.addresses(JOURNALS)}
@@ -166,7 +169,8 @@ class StoreHandlers:
 
         scope.defer(self._keeper.leave)
         self._revocations.start(scope)
-        # These read what any writer has stored. If that ended the node, one entry could end all voters, at each start.
+        # These read what any writer has stored. If that ended the node, one entry could end all voters,
+        # at each start.
         reading = scope.child("stream", on_failure=on_failure)
         reading.spawn("keeping durable routes", self._keeper.run())
         reading.spawn("checking stored entries", self._scrubber.run())
@@ -177,7 +181,10 @@ class StoreHandlers:
         self._revocations.notice()
 
     def _require(self, sender: Identity, action: Action, route: str) -> Address:
-        """Return the address of a route if the sender owns it, or may take the action. A link reads without keys."""
+        """Return the address of a route if the sender owns it, or may take the action.
+
+        A link reads without keys.
+        """
         address = Address.parse(route)
         book = self._trust.book
         held = (capability for grant in book.grants_of(sender.tag) for capability in grant.capabilities)
@@ -311,14 +318,18 @@ class StoreHandlers:
         return Following(backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:], name if is_pulled else "")
 
     async def pull(self, sender: Identity, query: PullEntries) -> Nothing:
-        """Answer `durable_pull`. The name of a consumer has the tag of its reader, so a node reaches only its own."""
+        """Answer `durable_pull`.
+
+        The name of a consumer has the tag of its reader, so a node reaches only its own.
+        """
         await self._stream.pull(sender.tag, query)
         return NOTHING
 
     async def chunk(self, sender: Identity, query: FetchChunk) -> ChunkWriter:
         """Answer `durable_chunk` with the identity of the producer. The broker sends the chunk.
 
-        :raises PayloadGone: if the producer has stored nothing of the route, or the grant has limits, which only the owner enforces
+        :raises PayloadGone: if the producer has stored nothing of the route, or the grant has limits, which
+            only the owner enforces
         """
         address = Address.parse(query.chunk.route)
         chunk = query.chunk
@@ -373,7 +384,10 @@ class StoreHandlers:
         return Generation(ledger.head.generation, ledger.quota(account_of(query.route, sender.name)))
 
     async def check(self, sender: Identity, query: CheckStream) -> Checked:
-        """Answer `durable_check`. A link names its last entries, because the ledger misses only what it has counted."""
+        """Answer `durable_check`.
+
+        A link names its last entries, because the ledger misses only what it has counted.
+        """
         lost = list[str]()
         if not sender.name.startswith(LINK_PREFIX):
             require_admin(self._trust.book, sender, "check the store")

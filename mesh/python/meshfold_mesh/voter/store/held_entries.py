@@ -1,4 +1,6 @@
-"""`HeldEntries`: the last entries of writers that did not own their routes. They wait a moment before they count as foreign.
+"""`HeldEntries`: the last entries of writers that did not own their routes.
+
+They wait a moment before they count as foreign.
 
 Invariant: each entry is either released to its writer's next accepted entry, or becomes a foreign message.
 """
@@ -18,8 +20,9 @@ from meshfold_security.stored import DIGESTS_MAX
 
 __all__ = ("HeldEntries", "HeldEntry", "Place")
 
-#: If a writer owns its route again, its entries of this time before are signed, too. It may not have noticed the revocation, and
-#: would store them again behind later ones. So the entries of a former owner are removed only after this time.
+#: If a writer owns its route again, its entries of this time before are signed, too. It may not have noticed
+#: the revocation, and would store them again behind later ones. So the entries of a former owner are removed
+#: only after this time.
 REGRANTED_NS: Final = 2 * 10**9
 
 
@@ -59,7 +62,10 @@ class HeldEntries:
         held.append(HeldEntry(message, label, before, self._now_s() + REGRANTED_NS / 1e9))
 
     def just_before(self, key: tuple[Address, bytes], time_ns: int) -> list[HeldEntry]:
-        """Return the entries of a writer that were stored within `REGRANTED_NS` before a time. Give up older ones."""
+        """Return the entries of a writer that were stored within `REGRANTED_NS` before a time.
+
+        Give up older ones.
+        """
         held = self._held.get(key, deque())
         while held and held[0].message.time_ns < time_ns - REGRANTED_NS:
             self._give_up_oldest(held)

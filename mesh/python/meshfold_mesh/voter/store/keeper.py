@@ -1,4 +1,5 @@
-"""`StreamKeeper`: while this voter leads, it reads the headers of all new messages into a ledger, and checks the stream.
+"""`StreamKeeper`: while this voter leads, it reads the headers of all new messages into a ledger,
+and checks the stream.
 
 If the broker has lost data, a new generation begins: the stream is counted again, and the writers refill it.
 """
@@ -92,7 +93,9 @@ class StreamKeeper:
 
     @contextlib.asynccontextmanager
     async def checked(self, address: str | None) -> AsyncGenerator[Ledger]:
-        """Lock the ledger, after checking the stream for one route, or with None for those whose turn it is. A missing stream is created.
+        """Lock the ledger, after checking the stream for one route, or with None for those whose turn it is.
+
+        A missing stream is created.
 
         :raises NotLeader, NoQuorum: if this voter does not lead
         :raises MeshfoldError: as `JetStream.request`

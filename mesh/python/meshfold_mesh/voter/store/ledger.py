@@ -1,6 +1,9 @@
-"""`Ledger`: the leading voter's account of one generation of the stream. It counts, countersigns and removes messages.
+"""`Ledger`: the leading voter's account of one generation of the stream.
 
-A message is counted only if its writer was entitled to store it, and had room for it. All others are foreign: they are removed, and push nothing out.
+It counts, countersigns and removes messages.
+
+A message is counted only if its writer was entitled to store it, and had room for it.
+All others are foreign: they are removed, and push nothing out.
 """
 
 from __future__ import annotations
@@ -97,7 +100,10 @@ class Ledger:
 
     @property
     def saved_seq(self) -> int:
-        """The last message that the control log has counted. The next leader notices a loss only up to here."""
+        """The last message that the control log has counted.
+
+        The next leader notices a loss only up to here.
+        """
         head = self._catalog.head()
         return head.counted.seq if head is not None and head.generation == self.head.generation else 0
 
@@ -133,7 +139,10 @@ class Ledger:
         return max((run for sender, (run, _) in labels.items() if sender.endswith(writer)), default=0)
 
     async def count(self, message: StreamMessage) -> None:
-        """Count the next message of the stream, of which only the headers are here. Raises as `StoreStream`, and has not counted it then."""
+        """Count the next message of the stream, of which only the headers are here.
+
+        Raises as `StoreStream`, and has not counted it then.
+        """
         self._times.reach(message.seq - 1)
         if not await self._count(message):
             self._foreign.add(message.seq, message.subject)
@@ -186,7 +195,8 @@ class Ledger:
         size = headers.get("Nats-Msg-Size", "")
         if record is None or not (size.isdecimal() and len(size) < 10):
             return None
-        # The server appends the size. After an unfinished line it is part of another header, and `size` is the writer's word.
+        # The server appends the size. After an unfinished line it is part of another header,
+        # and `size` is the writer's word.
         stream = self.head.stream
         if not headers.keys() <= HEADERS or headers.get("Nats-Expected-Stream", stream) != stream:
             return None
@@ -195,7 +205,10 @@ class Ledger:
     def _add(
         self, address: str, kind: str, message: StreamMessage, label: Label, more_bytes: int = 0
     ) -> bool:
-        """Add a message to the usage of its route, unless that has it. Return False if it is a copy of an earlier one."""
+        """Add a message to the usage of its route, unless that has it.
+
+        Return False if it is a copy of an earlier one.
+        """
         usage = self.usage(address)
         if message.seq <= usage.last_seq or message.seq < usage.floor_seq:
             return True
@@ -211,7 +224,10 @@ class Ledger:
         return True
 
     def _accept(self, key: tuple[Address, bytes], kind: str, message: StreamMessage, label: Label) -> bool:
-        """Count a message of an owner. An entry gets an attestation, and so do those that were refused just before it."""
+        """Count a message of an owner.
+
+        An entry gets an attestation, and so do those that were refused just before it.
+        """
         address = key[0].text
         if kind != "s":
             return self._add(address, kind, message, label)
@@ -229,7 +245,9 @@ class Ledger:
         return True
 
     async def settle(self) -> None:
-        """Remove foreign messages and what exceeds a size or count, then store the attestations that are due."""
+        """Remove foreign messages and what exceeds a size or count,
+        then store the attestations that are due.
+        """
         self.urgent = False
         self._held.expire()
         await self._foreign.remove(self.routes)
@@ -265,7 +283,10 @@ class Ledger:
         await self._catalog.put_head(self.head)
 
     async def lacks(self, address: str, seq: int, digest: bytes) -> bool:
-        """Whether an entry that the broker acknowledged was lost before it was counted. `is_intact` finds later losses."""
+        """Whether an entry that the broker acknowledged was lost before it was counted.
+
+        `is_intact` finds later losses.
+        """
         if self._mirrored.get(seq) == digest:
             return False
         message = await self._stream.message(self.head.stream, seq=seq)
@@ -274,7 +295,9 @@ class Ledger:
         return address not in self.routes or seq >= self.usage(address).floor_seq
 
     async def is_intact(self, address: str | None) -> bool:
-        """Whether the stream has the last message that was counted, and the entries of a route; with None, of the next routes in turn."""
+        """Whether the stream has the last message that was counted, and the entries of a route;
+        with None, of the next routes in turn.
+        """
         name = self.head.stream
         counted = self.counted
         asked_ms = self._clock.now_ms()
@@ -306,7 +329,10 @@ class Ledger:
 
 
 def _size_of(message: StreamMessage) -> int:
-    """The bytes that a message with a valid label takes in the stream. The header with its size is not stored."""
+    """The bytes that a message with a valid label takes in the stream.
+
+    The header with its size is not stored.
+    """
     size = message.headers["Nats-Msg-Size"]
     headers_bytes = message.headers_bytes - len(f"Nats-Msg-Size: {size}\r\n")
     return MESSAGE_BYTES + len(message.subject.encode()) + headers_bytes + int(size)

@@ -1,4 +1,6 @@
-"""Answers the queries about the limits of the store: the quotas of nodes, and the retention that an operator sets."""
+"""Answers the queries about the limits of the store:
+the quotas of nodes, and the retention that an operator sets.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +100,8 @@ class LimitHandlers:
                 left_bytes = max(0, quotas.pool_bytes - sum(fixed.values()))
                 if query.size_bytes > left_bytes or len(fixed) >= FIXED_MAX:
                     raise TooLarge(
-                        f"{left_bytes} bytes of the store are left for fixed quotas, of at most {FIXED_MAX} nodes",
+                        f"{left_bytes} bytes of the store are left for fixed quotas,"
+                        f" of at most {FIXED_MAX} nodes",
                         fix="lower another one (see `meshfold store usage`), or give the broker more space",
                         item=query.node,
                     )

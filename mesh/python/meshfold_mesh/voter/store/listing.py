@@ -1,4 +1,6 @@
-"""`StoredRoutes`: what a voter knows of each durable route, and of all that a route with placeholders matches."""
+"""`StoredRoutes`: what a voter knows of each durable route,
+and of all that a route with placeholders matches.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,10 @@ class StoredRoutes:
         self._usage = usage
 
     def state(self, address: str) -> RouteState | None:
-        """Return the state of a route; None if it is not durable. With placeholders, it has the sums of all matches."""
+        """Return the state of a route; None if it is not durable.
+
+        With placeholders, it has the sums of all matches.
+        """
         parsed = Address.parse(address)
         if not parsed.placeholders:
             return self._state_of_single(address)

@@ -1,6 +1,7 @@
 """`Owners`: whether the writer of a message owned its route when the message was stored.
 
-A label proves only who wrote it. Tickets do not end, and a server may accept a login long after its grants have ended.
+A label proves only who wrote it. Tickets do not end,
+and a server may accept a login long after its grants have ended.
 """
 
 from __future__ import annotations
@@ -74,7 +75,8 @@ class Owners:
         writer = self._catalog.writer(address.text, tag)
         if writer is None:
             return 0
-        # The writer may have stopped before this voter started, and its grants may have been renewed since it declared the route.
+        # The writer may have stopped before this voter started,
+        # and its grants may have been renewed since it declared the route.
         learn_writer(self._clock, self._directory, self._book, writer)
         grants = [*map(Grant.parse, writer.grants), *self._catalog.grants_of(Identity.parse(writer.identity))]
         return max((self._end_of(grant) for grant in grants if _gives(grant, address)), default=0)

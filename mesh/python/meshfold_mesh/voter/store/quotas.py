@@ -1,10 +1,12 @@
 """`Quotas`: how many bytes of the store each node may use. Nodes are known by their names.
 
-A node is *charged* for what it has in the stream. Its *quota* is half of the space that the others leave, or the `store` of its role.
-A node without a role has a small share. An operator can *fix* a quota instead, which is then kept free for its node.
+A node is *charged* for what it has in the stream. Its *quota* is half of the space that the others leave, or
+the `store` of its role. A node without a role has a small share. An operator can *fix* a quota instead, which
+is then kept free for its node.
 
-The broker takes an entry before any voter sees it. So a writer stops by itself at its quota, and stores at most its *credit* beyond what
-the voters have counted. A node that goes on uses up its *overdraft*, and then its messages are removed.
+The broker takes an entry before any voter sees it. So a writer stops by itself at its quota, and stores at
+most its *credit* beyond what the voters have counted. A node that goes on uses up its *overdraft*, and then
+its messages are removed.
 
 Invariant: the overdraft is larger than the credit, so nothing is removed of a node that follows the rules.
 """
@@ -26,7 +28,10 @@ UNMEASURED_BYTES: Final = CREDIT_PARTS * CREDIT_BYTES
 
 
 def fair_share(pool: int, used_by_others: int) -> int:
-    """Return how much of a pool one node may use. It leaves as much free as it takes, so there is some for the next one."""
+    """Return how much of a pool one node may use.
+
+    It leaves as much free as it takes, so there is some for the next one.
+    """
     return max(0, pool - used_by_others) // 2
 
 
@@ -57,7 +62,10 @@ class Quotas:
 
     @property
     def pool_bytes(self) -> int:
-        """The space for all quotas. The rest is for overdrafts, and for foreign messages until they are removed."""
+        """The space for all quotas.
+
+        The rest is for overdrafts, and for foreign messages until they are removed.
+        """
         return self.capacity_bytes * 7 // 8
 
     @property
@@ -92,7 +100,10 @@ class Quotas:
         )
 
     def admit(self, node: str, size_bytes: int) -> bool:
-        """Whether a node's next message may stay. Beyond its quota, the message is taken from its overdraft."""
+        """Whether a node's next message may stay.
+
+        Beyond its quota, the message is taken from its overdraft.
+        """
         if self.used[node] + size_bytes <= self.limit_bytes(node):
             del self._overdrawn[node]
             return True

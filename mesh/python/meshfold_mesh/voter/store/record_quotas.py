@@ -1,10 +1,12 @@
-"""`RecordQuotas`: how much of the voters' memory each member can fill with the records of its routes, writers, readers and tasks.
+"""`RecordQuotas`: how much of the voters' memory each member can fill with the records of its routes,
+writers, readers and tasks.
 
-Each record is charged to an *account*: a member together with its replicas, or `@SITE` for the routes of another site. An account may use
-half of what the others leave: of the bytes, of the routes and of the readers. A member without a role gets at most `NO_ROLE_BYTES`.
+Each record is charged to an *account*: a member together with its replicas, or `@SITE` for the routes of
+another site. An account may use half of what the others leave: of the bytes, of the routes and of the
+readers. A member without a role gets at most `NO_ROLE_BYTES`.
 
-The charges follow from the records alone, so they are the same after a restart and at the next leader. An account at its quota can still
-declare and update what it has.
+The charges follow from the records alone, so they are the same after a restart and at the next leader.
+An account at its quota can still declare and update what it has.
 """
 
 from __future__ import annotations
@@ -29,11 +31,13 @@ from meshfold_security import Identity
 
 __all__ = ("RecordQuotas", "account_for")
 
-#: What all accounts together can have. With its copies and caches, a record takes up to seven times its size in the leader's memory.
+#: What all accounts together can have. With its copies and caches, a record takes up to seven times its size
+#: in the leader's memory.
 POOL_BYTES: Final = 128 * 1024 * 1024
 READERS_MAX: Final = 32_768
 NO_ROLE_BYTES: Final = 6 * 1024 * 1024
-#: The charge for a route without its schemas, for a task, and for each of its inputs. Their counters vary in size.
+#: The charge for a route without its schemas, for a task, and for each of its inputs.
+#: Their counters vary in size.
 ROUTE_BYTES: Final = 512
 READER_BYTES: Final = 512
 INPUT_BYTES: Final = 128
@@ -125,7 +129,10 @@ class RecordQuotas:
         pool = {"bytes": POOL_BYTES, "routes": ROUTES_MAX, "readers": READERS_MAX}[resource]
         limit = fair_share(pool, self._totals[resource] - used)
         reason = f"a member and its replicas may use half of what the others leave of {pool}"
-        fix = "use keys instead of routes, or remove unused ones with `meshfold route purge` and `meshfold consumer forget`"
+        fix = (
+            "use keys instead of routes, or remove unused ones with `meshfold route purge` and `meshfold"
+            " consumer forget`"
+        )
         if resource == "bytes" and limit > NO_ROLE_BYTES and not self._rules.is_trusted(account):
             limit = NO_ROLE_BYTES
             reason = "that is the quota of a member without a role, and its replicas"

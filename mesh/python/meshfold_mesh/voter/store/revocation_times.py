@@ -1,7 +1,8 @@
 """`RevocationTimes`: when grants and keys were revoked.
 
-The policy does not say so. But a voter that reads the stream later has to tell what a writer stored before its revocation from what it
-stored afterwards. So the leader saves the time in the control log. A leader that ends before that leaves it to the next one.
+The policy does not say so. But a voter that reads the stream later has to tell what a writer stored before
+its revocation from what it stored afterwards. So the leader saves the time in the control log. A leader that
+ends before that leaves it to the next one.
 """
 
 from __future__ import annotations
@@ -49,7 +50,10 @@ class RevocationTimes:
         scope.when("dating revocations", self._due, self.save, problem=problem, quiet=(NotLeader,))
 
     async def save(self) -> None:
-        """If this voter leads, save the new times, and remove those that are not needed any more. Raises as `ControlLog.put`."""
+        """If this voter leads, save the new times, and remove those that are not needed any more.
+
+        Raises as `ControlLog.put`.
+        """
         head = self._catalog.head()
         if head is None or self._catalog.leading_term() is None:
             return
@@ -57,7 +61,8 @@ class RevocationTimes:
         seen_ms = self._seen_ms
         for item in sorted(seen_ms.keys() - saved):
             await self._catalog.put_revoked_ms(item, seen_ms[item])
-        # The policy drops a revocation `ENDED_MS` after its grant has expired. All that is left to count is younger than that.
+        # The policy drops a revocation `ENDED_MS` after its grant has expired.
+        # All that is left to count is younger than that.
         if self._clock.now_ms() - head.after_ms < ENDED_MS // 2:
             for item in sorted(saved - self._book.policy.revoked):
                 await self._catalog.remove_revoked_ms(item)

@@ -1,7 +1,7 @@
 """`RouteUsages`: what each route has in the stream, and the removal of what exceeds its retention.
 
-Invariant: the stream has at least what the saved usages say. So a usage is saved before its messages are removed, and a stream
-that has less has lost data. The quotas are charged with the sum of all usages.
+Invariant: the stream has at least what the saved usages say. So a usage is saved before its messages are
+removed, and a stream that has less has lost data. The quotas are charged with the sum of all usages.
 """
 
 from __future__ import annotations
@@ -68,7 +68,10 @@ class RouteUsages:
         return self._usages[address]
 
     def name_of(self, address: str, tag: bytes) -> str:
-        """The name of a writer of a route, under which it is charged. For a replica, that of its member; for a link, that of the site."""
+        """The name of a writer of a route, under which it is charged.
+
+        For a replica, that of its member; for a link, that of the site.
+        """
         if is_mirror(address):
             return account_of(address, "")
         if tag not in self._names:

@@ -17,7 +17,8 @@ from meshfold_mesh.protocol.store import Declare
 
 __all__ = ("admit_schema", "description_of")
 
-#: The descriptions of one route, and their bytes. Beyond these the oldest are forgotten, and readers have to accept those.
+#: The descriptions of one route, and their bytes.
+#: Beyond these the oldest are forgotten, and readers have to accept those.
 ROUTE_SCHEMAS_MAX: Final = 128
 ROUTE_BYTES_MAX: Final = 32 * 1024
 #: A larger description is listed by its outline.
@@ -28,7 +29,8 @@ KIND_CHARACTERS_MAX: Final = 64
 def admit_schema(query: Declare, earlier: tuple[bytes, ...]) -> tuple[tuple[bytes, ...], bytes]:
     """Return `RouteRecord.schemas` and `RouteRecord.outline` with the schema of a producer.
 
-    :raises SchemaMismatch: if it is no descriptor, or is not compatible with an earlier one of the same version
+    :raises SchemaMismatch: if it is no descriptor,
+        or is not compatible with an earlier one of the same version
     """
     description = query.description
     descriptor = _parse(description)
@@ -66,7 +68,8 @@ def _check_new_version(route: str, outline: dict[str, Any], versions: list[int])
         raise SchemaMismatch(
             f"the description of {name} has more than {DESCRIPTION_BYTES_MAX} bytes,"
             f" so the voters cannot compare it with the earlier schemas of {route}",
-            fix=f"make it smaller, or declare it with version={max(versions) + 1} and let its readers accept the old one",
+            fix=f"make it smaller, or declare it with version={max(versions) + 1} and let its readers"
+            " accept the old one",
             reason="compat",
             route=route,
             expected=f"at most {DESCRIPTION_BYTES_MAX} bytes",

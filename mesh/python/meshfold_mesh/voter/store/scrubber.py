@@ -1,7 +1,7 @@
 """`Scrubber`: finds entries that the server counts, but can no longer read.
 
-A server skips a message with a wrong checksum, and tells nobody. So the leading voter reads the headers of a route again: when a reader
-has found a gap, and else a few times a day.
+A server skips a message with a wrong checksum, and tells nobody. So the leading voter reads the headers of a
+route again: when a reader has found a gap, and else a few times a day.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`StoreTimes`: when a message was stored, by the clock of the voters.
 
-The broker dates each message, but its clock may be wrong, and it may lie. So the leader notes from time to time where the stream ends.
-What comes behind that place was stored later, whatever date it has.
+The broker dates each message, but its clock may be wrong, and it may lie. So the leader notes from time to
+time where the stream ends. What comes behind that place was stored later, whatever date it has.
 """
 
 from __future__ import annotations
@@ -41,5 +41,7 @@ class StoreTimes:
             self._end = None
 
     def stored_ms(self, broker_ns: int) -> int:
-        """Return the earliest time at which the next message can have been stored, given the broker's date."""
+        """Return the earliest time at which the next message can have been stored,
+        given the broker's date.
+        """
         return max(self.after_ms, broker_ns // 10**6 - self._broker_ahead_ms)

@@ -1,10 +1,12 @@
 """`StoreStream`: the calls of JetStream's API. Only voters may make them.
 
-A cluster that has lost a server is degraded: its API may have no leader while the stream has one, and for minutes it assigns new consumers
-to the dead server. Consumers are then created as `direct` ones, for which the leader of the stream is enough.
+A cluster that has lost a server is degraded: its API may have no leader while the stream has one, and for
+minutes it assigns new consumers to the dead server. Consumers are then created as `direct` ones, for which
+the leader of the stream is enough.
 
-Members can store any number of subjects of any length, also beside those of a route. So no call asks for the subjects that match a
-wildcard, and a consumer has either exact subjects or a window. A server drops a client to which it has too much to send.
+Members can store any number of subjects of any length, also beside those of a route. So no call asks for the
+subjects that match a wildcard, and a consumer has either exact subjects or a window. A server drops a client
+to which it has too much to send.
 """
 
 from __future__ import annotations
@@ -49,12 +51,14 @@ REPLICAS: Final = 3
 AWAY_NS: Final = 5 * 10**9
 #: Consumers of the stream. Without a number, the server allows 1,000.
 STREAM_CONSUMERS_MAX: Final = 32_768
-#: A cluster that does not answer a call for a reader within the first time counts as degraded for the second, in seconds.
+#: A cluster that does not answer a call for a reader within the first time counts as degraded for the
+#: second, in seconds.
 PROMPT_S: Final = 0.3
 DEGRADED_S: Final = 180.0
 #: Seconds after which such a call to a degraded cluster is sent again. It drops calls during an election.
 AGAIN_S: Final = 0.15
-#: If the place of a reader cannot be looked up, it begins so much earlier. The servers' clocks must agree that well.
+#: If the place of a reader cannot be looked up, it begins so much earlier.
+#: The servers' clocks must agree that well.
 SLACK_NS: Final = 10 * 10**9
 
 
@@ -163,7 +167,8 @@ class _Answer(msgspec.Struct):
 class StoreStream:
     """The one stream of a mesh. All calls raise as `JetStream.request`.
 
-    A new stream has a new name, and writers name the stream that they expect. So none of them continues in an empty one unawares.
+    A new stream has a new name, and writers name the stream that they expect.
+    So none of them continues in an empty one unawares.
     """
 
     def __init__(self, me: ThisNode, connection: BrokerConnection) -> None:
@@ -218,7 +223,9 @@ class StoreStream:
         return known if self._degraded else await self._promptly(self.find)
 
     async def start_after(self, name: str, after: Anchor, since_ns: int) -> tuple[int, int]:
-        """Return `seq` and `since_ns` for a consumer that continues after a message, or from a time if that one is gone."""
+        """Return `seq` and `since_ns` for a consumer that continues after a message,
+        or from a time if that one is gone.
+        """
         try:
             last = await self._promptly(lambda: self.message(name, seq=after.seq)) if after.seq else None
         except StoreUnavailable:
@@ -257,7 +264,10 @@ class StoreStream:
         return f"PROBE_{self._me.context.cluster.hex().upper()}"
 
     async def create_probe(self, size_bytes: int, replicas: int) -> None:
-        """Create an empty stream that reserves so much. The server refuses more than it has, with `because` `full`."""
+        """Create an empty stream that reserves so much.
+
+        The server refuses more than it has, with `because` `full`.
+        """
         await self._call(
             f"STREAM.CREATE.{self._probe}",
             _Answer,
@@ -298,7 +308,9 @@ class StoreStream:
         return info
 
     async def message(self, name: str, **which: int | str) -> StoredMessage | None:
-        """Return a message by `seq`, the `next_by_subj` from there, or the `last_by_subj`, or None if there is none."""
+        """Return a message by `seq`, the `next_by_subj` from there, or the `last_by_subj`,
+        or None if there is none.
+        """
         return (await self._about_message(f"STREAM.MSG.GET.{name}", **which)).message
 
     async def send_message(self, name: str, subject: str, after: int, inbox: str) -> None:
@@ -400,7 +412,10 @@ class StoreStream:
         await publish(f"$JS.API.CONSUMER.MSG.NEXT.{query.stream}.{consumer}", body, reply=inbox)
 
     async def discard_pull_consumer(self, name: str, reader: bytes, inbox: str) -> None:
-        """Remove the pull consumer of a node's query, without waiting for the answer. Otherwise it expires."""
+        """Remove the pull consumer of a node's query, without waiting for the answer.
+
+        Otherwise it expires.
+        """
         consumer = self.consumer_name(reader, self.pull_token(inbox))
         await self._connection.transport.publish(f"$JS.API.CONSUMER.DELETE.{name}.{consumer}", b"")
 

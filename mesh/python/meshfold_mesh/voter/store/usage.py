@@ -1,6 +1,7 @@
 """`RouteUsage`: what a route has in the stream, and which part of it is beyond its retention.
 
-Messages are counted in spans, each about a 32nd of a limit. Whole spans are removed, so the record stays small.
+Messages are counted in spans, each about a 32nd of a limit.
+Whole spans are removed, so the record stays small.
 """
 
 from __future__ import annotations
@@ -51,7 +52,8 @@ class RouteUsage(msgspec.Struct):
     labels: dict[bytes, tuple[int, int]] = {}
     #: see `RouteState.mark`; the next generation begins with it
     mark: int = 0
-    #: `size_bytes` by the name of the writer. Removed bytes are taken from all in proportion, so that the record stays small
+    #: `size_bytes` by the name of the writer. Removed bytes are taken from all in proportion,
+    #: so that the record stays small
     charges: dict[str, int] = {}
 
     @property
@@ -76,7 +78,10 @@ class RouteUsage(msgspec.Struct):
             span.coarse = True
 
     def refund(self) -> dict[str, int]:
-        """Lower the charges by what was removed since the last call. Return how much each writer gets back."""
+        """Lower the charges by what was removed since the last call.
+
+        Return how much each writer gets back.
+        """
         charged_bytes = sum(self.charges.values())
         removed_bytes = charged_bytes - self.size_bytes
         refunds: dict[str, int] = {}

@@ -1,4 +1,6 @@
-"""The containers of the chart: `python -m meshfold_ops.deploy.kubernetes prepare SECRET | control SECRET | join | test HOST...`."""
+"""The containers of the chart: `python -m meshfold_ops.deploy.kubernetes prepare SECRET | control SECRET |
+join | test HOST...`.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,10 @@ TEST_S: Final = 240.0
 
 
 def _retry(work: Callable[[], None], timeout_s: float = math.inf) -> None:
-    """Call `work` until it succeeds, and log each new reason why it did not. Exit with 1 after the timeout."""
+    """Call `work` until it succeeds, and log each new reason why it did not.
+
+    Exit with 1 after the timeout.
+    """
     deadline = time.monotonic() + timeout_s
     reason = ""
     pause_s = 1.0

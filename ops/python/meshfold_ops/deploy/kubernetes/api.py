@@ -20,8 +20,9 @@ __all__ = ("active_pods", "make_immutable", "read_secret", "update_secret", "vol
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 TIMEOUT_S: Final = 20.0
 MANAGER: Final = "meshfold-controller"
-#: The labels of the Secrets that the controller creates. They must not include `app.kubernetes.io/instance`: Argo CD can
-#: track the objects of an application by that label, and prunes those that the chart does not render.
+#: The labels of the Secrets that the controller creates. They must not include
+#: `app.kubernetes.io/instance`: Argo CD can track the objects of an application by that label, and prunes
+#: those that the chart does not render.
 LABELS: Final = {"app.kubernetes.io/managed-by": MANAGER, "app.kubernetes.io/part-of": "meshfold"}
 
 
@@ -41,8 +42,8 @@ def update_secret(name: str, entries: Mapping[str, bytes | None]) -> None:
     """
     data = {key: None if raw is None else b64encode(raw).decode() for key, raw in entries.items()}
     if not _request("PATCH", f"secrets/{name}", {"data": data}, missing_ok=True):
-        # Unlike POST, server-side apply names the object in its URL, so the Role can allow `create` for single names.
-        # It has no entries, so it removes none if another pod has created the Secret meanwhile.
+        # Unlike POST, server-side apply names the object in its URL, so the Role can allow `create` for
+        # single names. It has no entries, so it removes none if another pod has created the Secret meanwhile.
         empty = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name, "labels": LABELS}}
         _request("PATCH", f"secrets/{name}?fieldManager={MANAGER}", empty, patch="apply-patch+yaml")
         _request("PATCH", f"secrets/{name}", {"data": data})
@@ -54,7 +55,10 @@ def make_immutable(name: str) -> None:
 
 
 def active_pods(selector: str) -> dict[str, str]:
-    """Return the id of each pending or running pod that matches a label selector, by name. Raises as `read_secret`."""
+    """Return the id of each pending or running pod that matches a label selector, by name.
+
+    Raises as `read_secret`.
+    """
     # A pending pod may have joined already, and wait for the image of its app.
     return _list("pods", labelSelector=selector, fieldSelector="status.phase!=Succeeded,status.phase!=Failed")
 

@@ -1,4 +1,7 @@
-"""Makes the mesh match its release. Every voter's pod reports its node; the pod of the leader makes the changes."""
+"""Makes the mesh match its release.
+
+Every voter's pod reports its node; the pod of the leader makes the changes.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +84,10 @@ class Controller:
         self._next_check = time.monotonic() + (CHECK_S if settled else GONE_S)
 
     def _retire_members(self, pod: VoterPod, workers: dict[str, _WorkerObjects]) -> bool:
-        """Retire the members whose folders are gone. Return whether there are none, and each pod has a member that is alive."""
+        """Retire the members whose folders are gone.
+
+        Return whether there are none, and each pod has a member that is alive.
+        """
         members = [row for row in pod.read(RecordedMembers, "node", "ls").nodes if not row.voter]
         now = time.monotonic()
         all_alive = True
@@ -105,7 +111,9 @@ class Controller:
 
 
 def _worker_objects(pod: VoterPod) -> dict[str, _WorkerObjects]:
-    """Return the objects of each kind that may have members, including the kinds that were removed from the release."""
+    """Return the objects of each kind that may have members,
+    including the kinds that were removed from the release.
+    """
     kinds = {*pod.plan.workers, *(name for key, name in pod.entries.items() if key.startswith("kind."))}
     selectors = {kind: pod.plan.selector_of(kind) for kind in kinds}
     return {
@@ -119,7 +127,9 @@ def _wanted_voters(pod: VoterPod) -> list[str | None]:
 
 
 def _protect_passphrase(pod: VoterPod, has_passphrase: bool) -> None:
-    """Make the generated passphrase immutable, or report its loss now, and not only when a voter has to be replaced."""
+    """Make the generated passphrase immutable, or report its loss now,
+    and not only when a voter has to be replaced.
+    """
     if has_passphrase:
         api.make_immutable(pod.plan.root_secret)
     else:

@@ -17,7 +17,10 @@ TOKEN_DAYS: Final = 30
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The values of a release that concern the controller. The chart renders them into a Secret of its own."""
+    """The values of a release that concern the controller.
+
+    The chart renders them into a Secret of its own.
+    """
 
     mesh: str
     #: where pods reach the NATS servers
@@ -47,7 +50,8 @@ class Plan(msgspec.Struct, frozen=True):
 def voter_changes(wanted: Sequence[str | None], responds: Mapping[str, bool]) -> list[tuple[str, str]]:
     """Return the steps (`add` or `remove`, name) from the present voters to the wanted ones.
 
-    :param wanted: the node of each pod; None if the pod has not reported it. Then no voter is removed, because it may be that node.
+    :param wanted: the node of each pod; None if the pod has not reported it.
+        Then no voter is removed, because it may be that node.
     :param responds: whether each present voter responds
     """
     added = [("add", name) for name in wanted if name is not None and name not in responds]
@@ -65,8 +69,8 @@ def gone_members(
 ) -> set[str]:
     """Return the ids of the members of one kind of workers whose folders no longer exist.
 
-    Nothing says which member has which folder. So the result is empty while a silent member may be a pod that is cut off, or may come
-    back with a volume that no pod uses now.
+    Nothing says which member has which folder. So the result is empty while a silent member may be a pod that
+    is cut off, or may come back with a volume that no pod uses now.
 
     :param pods: the names of the pending and running pods
     :param claims: the names of the volume claims

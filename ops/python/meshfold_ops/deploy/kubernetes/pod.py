@@ -1,4 +1,6 @@
-"""A voter's pod as its controller sees it: the node's folder, the plan, and the Secret that all pods of the release share."""
+"""A voter's pod as its controller sees it: the node's folder, the plan,
+and the Secret that all pods of the release share.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,8 @@ COMMAND_S: Final = 180.0
 class VoterPod:
     """One look at a pod and its release. The constructor and every method raise `ConfigError` if they fail.
 
-    :param secret: name of the release's Secret, which only the controller writes. The chart's plan is in `SECRET-plan`
+    :param secret: name of the release's Secret, which only the controller writes.
+        The chart's plan is in `SECRET-plan`
     :param name: name of the pod, which ends with its ordinal
     :param folder: the state folder of its node
     """

@@ -1,4 +1,6 @@
-"""Runs before the node of a voter's pod: creates the mesh, or fetches a token with which the node joins it."""
+"""Runs before the node of a voter's pod: creates the mesh,
+or fetches a token with which the node joins it.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,8 @@ def prepare(pod: VoterPod, token_file: Path) -> None:
         return
     if pod.ordinal == 0:
         log.warning(
-            "the volume is empty, so this pod joins the mesh of the Secret %s. If the volumes of all voters are gone, "
+            "the volume is empty, so this pod joins the mesh of the Secret %s."
+            " If the volumes of all voters are gone, "
             "restore a backup, or uninstall the release and delete that Secret to create a new mesh",
             pod.secret,
         )
@@ -55,7 +58,9 @@ def _create_mesh(pod: VoterPod) -> None:
 
 
 def publish_mesh(pod: VoterPod) -> None:
-    """Write each entry that pods need to start and that the release's Secret lacks. Only a voter can derive them.
+    """Write each entry that pods need to start and that the release's Secret lacks.
+
+    Only a voter can derive them.
 
     :raises ConfigError: if the volume belongs to another mesh, or the Kubernetes API fails
     """
@@ -65,7 +70,8 @@ def publish_mesh(pod: VoterPod) -> None:
     if pod.entries.get("cluster", cluster) != cluster:
         raise ConfigError(
             f"the volume of pod {pod.ordinal} belongs to another mesh than the Secret {pod.secret}",
-            fix="uninstall the release, delete that Secret and the volumes of the mesh that you do not want, and install it again",
+            fix="uninstall the release, delete that Secret and the volumes of the mesh that you do not"
+            " want, and install it again",
         )
     if pod.entries.keys() >= {"cluster", "accounts.conf", "route-password"}:
         return

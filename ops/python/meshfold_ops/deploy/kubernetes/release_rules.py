@@ -10,14 +10,18 @@ from meshfold_ops.deploy.kubernetes.pod import VoterPod, log
 
 __all__ = ("apply_rules",)
 
-#: This entry of the release's Secret says that the rules in force may be from the values, so that removing them there ends them.
+#: This entry of the release's Secret says that the rules in force may be from the values, so that removing
+#: them there ends them.
 FROM_VALUES: Final = "rules-from-values"
 
 
 def apply_rules(pod: VoterPod) -> bool:
-    """Apply the rules of the release if they are not in force. A release that never had any leaves the rules to the operator.
+    """Apply the rules of the release if they are not in force.
 
-    :returns: False if they were refused, which is logged. The earlier rules stay then, and the controller goes on
+    A release that never had any leaves the rules to the operator.
+
+    :returns: False if they were refused, which is logged.
+        The earlier rules stay then, and the controller goes on
     :raises ConfigError: if the Kubernetes API fails
     """
     text = pod.plan.rules.encode()
