@@ -218,9 +218,12 @@ async def test_the_rules_show_what_each_revision_has_changed(page: Page) -> None
 async def test_equal_nodes_are_found_by_their_routes_and_silent_ones_by_their_names(page: Page) -> None:
     script = """async (nodes) => {
       const { fleetsOfNodes, fleetsOfSites } = await import("./fleets.js");
-      const full = ([name, route]) => ({ name, shares: route ? [{ route }] : [], readings: [], leads: [], listed: route !== null });
-      const sizes = (fleets) => [...new Set(fleets.values())].map((fleet) => [fleet.title, fleet.members.length]);
-      return [...sizes(fleetsOfNodes(nodes.map(full))), ...sizes(fleetsOfSites(["office", "ship-1", "ship-2", "ship-3", "ship-40"]))];
+      const full = ([name, route]) => ({ name, shares: route ? [{ route }] : [],
+        readings: [], leads: [], listed: route !== null });
+      const sizes = (fleets) => [...new Set(fleets.values())]
+        .map((fleet) => [fleet.title, fleet.members.length]);
+      return [...sizes(fleetsOfNodes(nodes.map(full))),
+        ...sizes(fleetsOfSites(["office", "ship-1", "ship-2", "ship-3", "ship-40"]))];
     }"""
     nodes: list[tuple[str, str | None]] = [
         (f"gw-{name}", f"gw-{name}/kiln/heat") for name in ("a7", "3f", "c1", "9e")

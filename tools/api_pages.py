@@ -24,7 +24,8 @@ EXAMPLES_MAX = 2
 HIDDEN = {"Node.after_fork_in_child", "Node.transport", "Stream.poll", "Stream.wait"}
 RETURNED_ABOUT = """# Types that calls return
 
-A program gets these from a call or an attribute, such as `graph.flow`, and does not make them. For an annotation, import one
+A program gets these from a call or an attribute, such as `graph.flow`, and does not make them.
+For an annotation, import one
 from the package that its section names."""
 
 

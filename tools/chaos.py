@@ -1,7 +1,9 @@
 """Run a mesh of real processes under load, cause faults, and check that nothing is lost unnoticed.
 
-    python -m tools.chaos --minutes 5           kill, pause and disconnect voters, nodes and servers; fill and lose their disks
-    python -m tools.chaos --workload durable    the same for durable routes; also wipe the store, rotate keys and revoke the producer
+    python -m tools.chaos --minutes 5           kill, pause and disconnect voters, nodes and servers;
+                                                fill and lose their disks
+    python -m tools.chaos --workload durable    the same for durable routes; also wipe the store,
+                                                rotate keys and revoke the producer
     python -m tools.chaos growth --rounds 50    grow from 1 to 3 to 5 voters and back, while voters are killed
     python -m tools.chaos failover --rounds 20  kill a voter, and measure until the mesh works again
 

@@ -31,8 +31,9 @@ With `--json`, a command prints one JSON document on stdout. Messages and logs g
 | 2 | The input is not valid. The message says what is wrong, where, and what to do. |
 | 3 | A grant is missing. The message names it. |
 
-Durations have a unit: `500ms`, `15s`, `2m`, `1h`, `1d`. Secrets are read from files, environment variables or stdin, never from the command line.
-"""
+Durations have a unit: `500ms`, `15s`, `2m`, `1h`, `1d`. Secrets are read from files, environment variables or
+stdin, never from the command line.
+"""  # noqa: E501 - a row of a table
 
 
 def commands(group: Any, before: str = "meshfold") -> Iterator[tuple[str, Any]]:

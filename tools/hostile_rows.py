@@ -2,7 +2,8 @@
 tests, or check it.
 
 python -m tools.hostile_rows                        write the table
-python -m tools.hostile_rows --check                exit with 1 if the table is outdated, or if a row has no test
+python -m tools.hostile_rows --check                exit with 1 if the table is outdated,
+                                                    or if a row has no test
 python -m tools.hostile_rows --results XML [XML...] exit with 1 if no test of a row passed in these runs
 
 A marker names the rows that a test covers: `@pytest.mark.covers("HG18", "HG19")`. Tests
@@ -23,11 +24,14 @@ SOURCE = ROOT / "docs/contributing/hostile.toml"
 TARGET = ROOT / "docs/contributing/hostile.md"
 HEAD = """# Hostile input, row by row
 
-This table lists hostile input from peers, members, the broker and disks, what Meshfold does with it, and the tests that prove it. Every row has a test, and CI checks that it passed.
+This table lists hostile input from peers, members, the broker and disks, what Meshfold does with it, and the
+tests that prove it. Every row has a test, and CI checks that it passed.
 
-A word in `code` is the reason with which a frame is refused and counted. Input that consists of bytes is tested in at least a hundred variants. The tests also check that refused input has changed nothing.
+A word in `code` is the reason with which a frame is refused and counted. Input that consists of bytes is
+tested in at least a hundred variants. The tests also check that refused input has changed nothing.
 
-`tools/hostile_rows.py` generates this page from `docs/contributing/hostile.toml` and the markers of the tests.
+`tools/hostile_rows.py` generates this page from `docs/contributing/hostile.toml` and the
+markers of the tests.
 
 """
 

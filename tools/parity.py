@@ -48,7 +48,9 @@ TESTS_SHOWN_MAX = 3
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 HEAD = """# Parity, row by row
 
-This table lists the features of the systems that Meshfold follows, their names in Meshfold, and the tests that prove them. A row can only say `works` if it has a test that always has to pass, and CI checks that the test passed, unless the row names another target. A row that says `not yet` is missing from Meshfold.
+This table lists the features of the systems that Meshfold follows, their names in Meshfold, and the tests
+that prove them. A row can only say `works` if it has a test that always has to pass, and CI checks that the
+test passed, unless the row names another target. A row that says `not yet` is missing from Meshfold.
 
 Rows that begin with M are features of manyfold, and rows with R those of reflow.
 

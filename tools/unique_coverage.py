@@ -1,6 +1,7 @@
 """List the code that only some tests cover, from the last run of `make coverage`.
 
-python -m tools.unique_coverage PATTERN...  exit with 1 if the tests that match cover a line or branch that no other test does
+python -m tools.unique_coverage PATTERN...  exit with 1 if the tests that match cover a line or branch
+                                            that no other test does
 
 A pattern is a regular expression for a part of a test's id, such as `test_queues.py::test_a_job`. `12->15` is
 a branch between two lines. Only the bodies of functions count, because the rest of a module runs in whichever

@@ -280,14 +280,15 @@ async def test_a_join_of_routes_of_another_node_continues_after_a_restart(bench:
     file.write_text("""format = "meshfold-network/1"
     name = "line"
     connections = [
-      { source = "a", sink = "both.left" }, { source = "b", sink = "both.right" }, { source = "both.out", sink = "pairs" }
+      { source = "a", sink = "both.left" }, { source = "b", sink = "both.right" },
+      { source = "both.out", sink = "pairs" }
     ]
     routes.a = { address = "hub/line/a", schema = "float" }
     routes.b = { address = "hub/line/b", schema = "int" }
     routes.pairs = { address = "gateway/line/pairs", schema = { left = "float", right = "int", note = "str?" } }
     actors.both = { use = "join", config.within = "1h" }
     sinks.memory = { use = "memory", of = "pairs", config.name = "first" }
-    """)
+    """)  # noqa: E501 - TOML cannot wrap an inline table
     await bench.hub.publish(route("hub/line/a", float, keep="7d"), 1.5, key="k")
     for number in (1, 2):
         async with running(bench, file):

@@ -62,6 +62,8 @@ def stats(size: int, frames: int, seconds: float, error: str | None = None) -> s
 
 GAP = "a frame of the stream is missing"
 
+# Tables with one case on each line.
+# ruff: disable[E501]
 # fmt: off
 OPERATORS: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     "window": [
@@ -72,10 +74,10 @@ OPERATORS: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("extreme", {"width": "0s", "aggregate": "sum"}, "refused width"),
     ],
     "join": [
-        ("usual", {"within": "2s", "by_key": False}, ("left < 1; + 1; right < 'a'; out > {'left': 1, 'right': 'a'}; + 5; right < 'b'")),
+        ("usual", {"within": "2s", "by_key": False}, "left < 1; + 1; right < 'a'; out > {'left': 1, 'right': 'a'}; + 5; right < 'b'"),
         ("empty", {}, "left < None; + 100; right < []; out > {'left': None, 'right': []}"),
         ("wrong", {"within": "soon"}, "refused within"),
-        ("extreme", {"within": "0s", "by_key": False}, (f"left < {MAX}; right < 0; out > {{'left': {MAX}, 'right': 0}}")),
+        ("extreme", {"within": "0s", "by_key": False}, f"left < {MAX}; right < 0; out > {{'left': {MAX}, 'right': 0}}"),
     ],
     "throttle": [
         ("usual", {"seconds": 5}, "in < 1; out > 1; in < 2; + 5; in < 3; out > 3"),
@@ -123,7 +125,7 @@ OPERATORS: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("usual", {"field": "id"}, "in < {'id': 1}; out > {'id': 1}; in < {'id': 1, 'a': 2}"),
         ("empty", {}, "in < 1; out > 1; in < 1; out > 1"),
         ("wrong", {"field": "id"}, "in < {}; ! KeyError"),
-        ("extreme", {"field": "id", "ids_max": 1}, ("in < {'id': 1}; out > {'id': 1}; in < {'id': 2}; out > {'id': 2}; in < {'id': 1};" " out > {'id': 1}")),
+        ("extreme", {"field": "id", "ids_max": 1}, "in < {'id': 1}; out > {'id': 1}; in < {'id': 2}; out > {'id': 2}; in < {'id': 1}; out > {'id': 1}"),
     ],
 }
 CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
@@ -148,13 +150,13 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("extreme", {"cases": {f"c{n}": [n] for n in range(63)}}, "in < [62]; c62 > [62]"),
     ],
     "gate": [
-        ("usual", {}, ("in < 1; out > 1; control < 0; in < 2; blocked > 2; control < True; in < 3; out > 3;" " in < 4; out > 4")),
+        ("usual", {}, "in < 1; out > 1; control < 0; in < 2; blocked > 2; control < True; in < 3; out > 3; in < 4; out > 4"),
         ("empty", {"open": False}, "in < None; blocked > None"),
         ("wrong", {}, "control < 'no'; ! takes bool or number; in < 1; out > 1"),
-        ("extreme", {"paired": True, "invert": True}, ("in < 1; in < 2; control < 0; out > 1; control < 1e-300; blocked > 2")),
+        ("extreme", {"paired": True, "invert": True}, "in < 1; in < 2; control < 0; out > 1; control < 1e-300; blocked > 2"),
     ],
     "merge": [
-        ("usual", {"wait": "zip"}, ("a < 1; a < 2; b < 'x'; out > {'a': 1, 'b': 'x'}; b < []; out > {'a': 2, 'b': []}")),
+        ("usual", {"wait": "zip"}, "a < 1; a < 2; b < 'x'; out > {'a': 1, 'b': 'x'}; b < []; out > {'a': 2, 'b': []}"),
         ("usual", {"wait": "latest", "as_": "list"}, "b < 1; a < 2; out > [2, 1]; a < 3; out > [3, 1]"),
         ("empty", {}, "b < None; out > {'b': None}"),
         ("wrong", {"types": {"a": float}}, "a < nan; ! NaN"),
@@ -162,13 +164,13 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("extreme", {"inputs": 65}, "refused 1 to 64"),
     ],
     "signal": [
-        ("usual", {"event": "e", "data": {"a": 1, "b": 1}}, ("in < {'a': 2}; out > {'id': 'e', 'data': {'a': 2, 'b': 1}}")),
+        ("usual", {"event": "e", "data": {"a": 1, "b": 1}}, "in < {'a': 2}; out > {'id': 'e', 'data': {'a': 2, 'b': 1}}"),
         ("empty", {"event": "e"}, "in < [1]; out > {'id': 'e', 'data': {}}"),
         ("wrong", {"event": 1}, "refused Expected `str`"),
         ("extreme", {"event": "e"}, "in < " + "{'a': " * 128 + "1" + "}" * 128 + "; ! nested too deeply"),
     ],
     "subscribe": [
-        ("usual", {"event": "e"}, ("in < {'id': 'f'}; in < {'id': 'e', 'data': [1]}; data > [1]; trigger > True")),
+        ("usual", {"event": "e"}, "in < {'id': 'f'}; in < {'id': 'e', 'data': [1]}; data > [1]; trigger > True"),
         ("empty", {}, "in < {'id': 'f'}; trigger > True; in < {}; ! missing"),
         ("wrong", {}, "in < 'e'; ! takes object"),
         ("extreme", {}, "in < {'id': '', 'data': None}; data > None; trigger > True"),
@@ -182,7 +184,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     ],
     "within": [
         ("usual", BOX,
-         ("in < {'x': 0, 'y': 0}; inside > True; enter > True; in < {}; inside > True; in < {'x': 3};" " inside > False; leave > True")),
+         "in < {'x': 0, 'y': 0}; inside > True; enter > True; in < {}; inside > True; in < {'x': 3}; inside > False; leave > True"),
         ("empty", BOX, "in < {}; in < {'x': 9}; in < {'y': 0}; inside > False"),
         ("wrong", BOX, "in < {'x': 0, 'y': 'a'}; ! not a number; in < {'y': 0}"),
         ("extreme", {**BOX, "scale": "s"}, "in < {'x': -4, 'y': 2, 's': 2}; inside > True; enter > True"),
@@ -210,7 +212,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("usual", INTS, "a < 6; b < 3; out > 2.0"),
         ("empty", {"a": 1}, "b < 0; ! by zero"),
         ("wrong", {"a": 1}, "b < [1]; ! takes number"),
-        ("extreme", {"a": 1, "error_port": True}, ("b < -0.0; error > 'a division by zero'; b < 5e-324; out > inf")),
+        ("extreme", {"a": 1, "error_port": True}, "b < -0.0; error > 'a division by zero'; b < 5e-324; out > inf"),
     ],
     "modulo": [
         ("usual", INTS, "a < -7; b < 3; out > 2"),
@@ -234,7 +236,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("usual", {"digits": 2}, "in < 2; out > 1.41"),
         ("empty", {}, "in < 0; out > 0.0"),
         ("wrong", {}, "in < -1; ! negative; in < '4'; ! takes number"),
-        ("extreme", {"error_port": True, **FLOAT}, ("in < inf; out > inf; in < -inf; error > 'the square root of a negative number'")),
+        ("extreme", {"error_port": True, **FLOAT}, "in < inf; out > inf; in < -inf; error > 'the square root of a negative number'"),
     ],
     "absolute": [
         ("usual", {"types": {"in": int}}, "in < -3; out > 3"),
@@ -275,10 +277,10 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("extreme", {}, f"in < [1e100, 1, -1e100]; out > 1.0; in < [{MAX}, 1, -1]; out > {MAX}"),
     ],
     "statistics": [
-        ("usual", {}, ("in < [2, 4, 4, 4, 5, 5, 7, 9]; mean > 5.0; median > 4.5; deviation > 2.0; min > 2;" " max > 9; count > 8")),
+        ("usual", {}, "in < [2, 4, 4, 4, 5, 5, 7, 9]; mean > 5.0; median > 4.5; deviation > 2.0; min > 2; max > 9; count > 8"),
         ("empty", {}, "in < []; count > 0"),
         ("wrong", {}, "in < [None]; ! not a number"),
-        ("extreme", {}, ("in < [1e308, -1e308]; mean > 0.0; median > 0.0; deviation > 1e308; min > -1e308;" " max > 1e308; count > 2")),
+        ("extreme", {}, "in < [1e308, -1e308]; mean > 0.0; median > 0.0; deviation > 1e308; min > -1e308; max > 1e308; count > 2"),
     ],
     "compute": [
         ("usual", {"expression": "sqrt(x ** 2 + y ** 2)"}, "in < {'x': 3, 'y': 4}; out > 5.0"),
@@ -287,17 +289,17 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("extreme", {"expression": "value" + " + 1" * 64}, "in < 0; out > 64"),
     ],
     "each": [
-        ("usual", {}, ("in < ['a', [2]]; item > {'value': 'a', 'index': 0}; item > {'value': [2], 'index': 1}; done > 2")),
+        ("usual", {}, "in < ['a', [2]]; item > {'value': 'a', 'index': 0}; item > {'value': [2], 'index': 1}; done > 2"),
         ("empty", {}, "in < []; done > 0"),
         ("wrong", {}, "in < 'ab'; ! takes list"),
         ("extreme", {}, f"in < [{2**64 - 1}]; item > {{'value': {2**64 - 1}, 'index': 0}}; done > 1"),
     ],
     "collect": [
-        ("usual", {"count": 2}, ("in < 1; in < 'b'; out > [1, 'b']; count > 2; in < 3; flush < 0; out > [3]; count > 1")),
+        ("usual", {"count": 2}, "in < 1; in < 'b'; out > [1, 'b']; count > 2; in < 3; flush < 0; out > [3]; count > 1"),
         ("usual", {"seconds": 2}, "in < 1; + 1; in < 2; + 1; out > [1, 2]; count > 2"),
         ("empty", {"seconds": 1}, "flush < 0; + 5"),
         ("wrong", {"count": 2, **FLOAT}, "in < 1; in < nan; ! NaN; in < 2; out > [1.0, 2.0]; count > 2"),
-        ("extreme", {"count": 1}, (f"in < {'[' * 128}{']' * 128}; ! nested too deeply; in < []; out > [[]]; count > 1")),
+        ("extreme", {"count": 1}, f"in < {'[' * 128}{']' * 128}; ! nested too deeply; in < []; out > [[]]; count > 1"),
     ],
     "gather": [
         ("usual", {"timeout": 2}, "in < 1; + 1"),
@@ -321,7 +323,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("usual", {"when": "value > 1"}, "in < [3, 1, 2]; kept > [3, 2]; rejected > [1]"),
         ("empty", {}, "in < []; kept > []; rejected > []"),
         ("wrong", {"when": "value > 1"}, "in < [3, 'a']; ! do not support"),
-        ("extreme", {}, ("in < [0, '', '0', None, [], [0], {}]; kept > ['0', [0]]; rejected > [0, '', None, [], {}]")),
+        ("extreme", {}, "in < [0, '', '0', None, [], [0], {}]; kept > ['0', [0]]; rejected > [0, '', None, [], {}]"),
     ],
     "reduce_items": [
         *(("usual", {"do": do}, f"in < [2, 1, 6]; out > {out}; in < []; ! empty")
@@ -333,20 +335,20 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     "query_items": [
         ("usual", {"steps": [{"filter": "n > 0"}, {"transform": {"m": "n * 2"}}, {"map": "n + m"}, {"aggregate": "sum(value)"}]},
          "in < [{'n': 1}, {'n': -1}, {'n': 2}]; out > 9"),
-        ("usual", {"steps": [{"group": "value"}]}, ("in < [2, '2', 2.0]; out > [{'key': 2, 'items': [2, 2.0]}, {'key': '2', 'items': ['2']}]")),
+        ("usual", {"steps": [{"group": "value"}]}, "in < [2, '2', 2.0]; out > [{'key': 2, 'items': [2, 2.0]}, {'key': '2', 'items': ['2']}]"),
         ("empty", {"steps": [{"sort": "n"}, {"group": "n"}]}, "in < []; out > []"),
         ("wrong", {"steps": [{"sort": "value"}]}, "in < [1, 'a']; ! not all numbers"),
         ("wrong", {"steps": [{"sort": "n", "map": "n"}]}, "refused 2 operations"),
-        ("extreme", {"steps": [{"sort": "value[0]", "descending": True}]}, ("in < [[], [1], [None], [2], [1.0]]; out > [[2], [1], [1.0], [], [None]]")),
+        ("extreme", {"steps": [{"sort": "value[0]", "descending": True}]}, "in < [[], [1], [None], [2], [1.0]]; out > [[2], [1], [1.0], [], [None]]"),
     ],
     "sequence": [
-        ("usual", {"end": 1, "step": 0.1}, (f"trigger < 0; out > {[i * 0.1 for i in range(10)]}; info > {{'kind': 'range', 'count': 10}}")),
+        ("usual", {"end": 1, "step": 0.1}, f"trigger < 0; out > {[i * 0.1 for i in range(10)]}; info > {{'kind': 'range', 'count': 10}}"),
         *(("usual", {"start": 2, "end": 0, "step": -1, "count": 2, "columns": 2},
            f"params < {{'kind': {kind!r}}}; out > {out}; info > {{'kind': {kind!r}, 'count': 2}}")
           for kind, out in {"range": [2, 1], "linspace": [2.0, 0.0], "repeat": [None, None], "index": [0, 1],
                             "grid": [{"row": 0, "column": 0}, {"row": 0, "column": 1}]}.items()),
         ("empty", {"end": 0}, "trigger < 0; out > []; info > {'kind': 'range', 'count': 0}"),
-        ("wrong", {}, ("params < {'end': 'a'}; ! not a number; params < {'step': 0}; ! step is 0; params < {'x': 1};" " ! no parameter")),
+        ("wrong", {}, "params < {'end': 'a'}; ! not a number; params < {'step': 0}; ! step is 0; params < {'x': 1}; ! no parameter"),
         ("extreme", {"kind": "index", "count": 1_000_001}, "refused at most 1,000,000"),
     ],
     "constant": [
@@ -360,7 +362,7 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("usual", {"do": "template", "template": "{{value.a[0]}} {x} {value}"}, """in < {'a': ['b']}; out > '{b} {x} {"a":["b"]}'"""),
         ("usual", {"do": "field", "path": "a.b"}, "in < {'a': {'b': [1]}}; out > [1]"),
         ("usual", {"do": "to_json"}, "in < [1, None]; out > '[1,null]'"),
-        ("empty", {"do": "set", "path": "a.b", "value": 1}, ("in < {}; out > {'a': {'b': 1}}; in < {'a': {'c': 2}}; out > {'a': {'c': 2, 'b': 1}}")),
+        ("empty", {"do": "set", "path": "a.b", "value": 1}, "in < {}; out > {'a': {'b': 1}}; in < {'a': {'c': 2}}; out > {'a': {'c': 2, 'b': 1}}"),
         ("wrong", {"do": "from_json"}, "in < '{'; ! not valid JSON; in < ' 1 '; out > 1"),
         ("wrong", {"do": "lower"}, "in < 1; ! not a text; in < 'A'; out > 'a'"),
         ("extreme", {"do": "upper"}, "in < 'straße'; out > 'STRASSE'"),
@@ -374,14 +376,14 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
     ],
     "match": [
         ("usual", {"pattern": r"(?P<n>\d)(x)?", "all": True},
-         ("in < 'ä1x2'; matched > True; matches > [{'text': '1x', 'start': 1, 'end': 3, 'groups': {'n':" " '1', '2': 'x'}}, "
-          "{'text': '2', 'start': 3, 'end': 4, 'groups': {'n': '2', '2': None}}]; groups > {'n':" " '1', '2': 'x'}")),
+         ("in < 'ä1x2'; matched > True; matches > [{'text': '1x', 'start': 1, 'end': 3, 'groups': {'n': '1', '2': 'x'}}, "
+          "{'text': '2', 'start': 3, 'end': 4, 'groups': {'n': '2', '2': None}}]; groups > {'n': '1', '2': 'x'}")),
         ("empty", {"pattern": "a"}, "in < ''; matched > False; matches > []"),
         ("wrong", {"pattern": "("}, "refused unclosed group"),
         ("extreme", {"pattern": "^(a+)+$"}, f"in < '{'a' * 10_000}b'; matched > False; matches > []"),
     ],
     "delay": [
-        ("usual", {"seconds": 2}, ("in < 1; in < 2; + 1; in < 3; + 0.999; + 0.001; out > 1; out > 2; + 1; out > 3")),
+        ("usual", {"seconds": 2}, "in < 1; in < 2; + 1; in < 3; + 0.999; + 0.001; out > 1; out > 2; + 1; out > 3"),
         ("empty", {"seconds": 0}, "in < None; out > None"),
         ("wrong", {"seconds": -1}, "refused cannot be"),
         ("extreme", {"seconds": 9e8}, "in < 1; + 8e8; + 1e8; out > 1"),
@@ -393,46 +395,46 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
         ("extreme", {"every": "1s", "now": False, "most": 1}, f"+ 1e6; {beat(1, 10**6, 999_999)}; + 5"),
     ],
     "cron": [
-        ("usual", {"schedule": "@hourly"}, ("+ 3599; + 1; out > {'time': 3600_000_000_000, 'schedule': '@hourly'}; + 3599")),
+        ("usual", {"schedule": "@hourly"}, "+ 3599; + 1; out > {'time': 3600_000_000_000, 'schedule': '@hourly'}; + 3599"),
         ("empty", {"schedule": "0 0 30 2 *"}, "refused not in the calendar"),
         ("wrong", {"schedule": "60 * * * *"}, "refused minute"),
         ("wrong", {"schedule": "@daily", "zone": "Mars"}, "refused unknown time zone"),
-        ("extreme", {"schedule": "* * * * * *", "most": 1}, ("+ 1e6; out > {'time': 1_000_000_000, 'schedule': '* * * * * *'}; + 9")),
+        ("extreme", {"schedule": "* * * * * *", "most": 1}, "+ 1e6; out > {'time': 1_000_000_000, 'schedule': '* * * * * *'}; + 9"),
     ],
     "now": [
-        ("usual", {}, (f"+ 60; trigger < 0; time > {60 * 10**9}; text > '1970-01-01T00:01:00+00:00'; {parts(0, 1, 0)}")),
+        ("usual", {}, f"+ 60; trigger < 0; time > {60 * 10**9}; text > '1970-01-01T00:01:00+00:00'; {parts(0, 1, 0)}"),
         ("empty", {"format": ""}, f"trigger < None; time > 0; text > ''; {parts(0, 0, 0)}"),
         ("wrong", {"format": "%"}, "refused it: "),
-        ("extreme", {"zone": "Asia/Kolkata", "format": "%H:%M"}, (f"trigger < 0; time > 0; text > '05:30'; {parts(5, 30, 19_800)}")),
+        ("extreme", {"zone": "Asia/Kolkata", "format": "%H:%M"}, f"trigger < 0; time > 0; text > '05:30'; {parts(5, 30, 19_800)}"),
     ],
     "machine": [
         ("usual", DOOR, (f"{SHUT}; {PUSH}; {change('shut', 'open', 'push')}; context > {{'n': 1}}; + 4; + 1; "
                          f"emit > {{'id': 'bang', 'data': {{}}}}; {change('open', 'shut', 'after')}")),
-        ("usual", DOOR, (f"{SHUT}; data < {{'n': 2}}; {change('shut', 'broken', 'always')}; done > 'broken';" f" context > {{'n': 2}}; {PUSH}; "
+        ("usual", DOOR, (f"{SHUT}; data < {{'n': 2}}; {change('shut', 'broken', 'always')}; done > 'broken'; context > {{'n': 2}}; {PUSH}; "
                          f"control < 'reset'; {change('broken', 'shut', 'reset')}; context > {{'n': 0}}")),
         ("usual", {"initial": "a", "states": {"a": {"entry": {"set": {"n": 2, "b": False}, "multiply": {"n": 3}, "toggle": ["b"]}}}},
          f"state > 'a'; context > {{'n': 6, 'b': True}}; control < 'set:a'; {change('a', 'a', 'set:a')}"),
         ("empty", DOOR, f"{SHUT}; event < ''; event < 'push'; event < {{}}; ! not a text"),
-        ("wrong", DOOR, (f"{SHUT}; event < 1; ! takes text or object; control < 'set:x'; ! no state x;" f" data < {{'n': ''}}; ! guard worn; event < ''")),
+        ("wrong", DOOR, f"{SHUT}; event < 1; ! takes text or object; control < 'set:x'; ! no state x; data < {{'n': ''}}; ! guard worn; event < ''"),
         ("wrong", {**DOOR, "guards": {"know": "true"}}, "refused did you mean know"),
         ("wrong", {**DOOR, "initial": "shot"}, "refused did you mean shut"),
         ("extreme", {"initial": "a", "states": {"a": {"on": {"go": "b", "stay": "a"}}, "b": {"always": "b"}}},
-         (f"state > 'a'; context > {{}}; event < 'go'; ! more than 10; event < 'stay';" f" {change('a', 'a', 'stay')}")),
+         f"state > 'a'; context > {{}}; event < 'go'; ! more than 10; event < 'stay'; {change('a', 'a', 'stay')}"),
     ],
     "to_stream": [
         ("usual", {"chunk": 2, "content_type": "a/b"},
-         ("in < 'abc'; out > ('b', 0, b'a/b'); out > ('d', 1, b'ab'); out > ('d', 2, b'c');" " out > ('e', 3, b'')")),
+         "in < 'abc'; out > ('b', 0, b'a/b'); out > ('d', 1, b'ab'); out > ('d', 2, b'c'); out > ('e', 3, b'')"),
         ("empty", {"types": {"in": bytes}}, "in < b''; out > ('e', 0, b'')"),
         ("wrong", {}, "in < 1; ! takes bytes or text"),
         ("extreme", {"chunk": 262_145}, "refused 262144"),
     ],
     "from_stream": [
-        ("usual", {}, ("in < ('b', 0, b'a/b'); in < ('d', 1, b'x'); in < ('d', 1, b'x'); in < ('d', 2, b'y');" " in < ('e', 3, b''); "
+        ("usual", {}, ("in < ('b', 0, b'a/b'); in < ('d', 1, b'x'); in < ('d', 1, b'x'); in < ('d', 2, b'y'); in < ('e', 3, b''); "
                        "out > b'xy'; info > {'size': 2, 'type': 'a/b'}")),
         ("empty", {}, "in < ('e', 0, b''); out > b''; info > {'size': 0, 'type': None}"),
         ("wrong", {}, "in < b'x'; ! not a frame; in < ('d', 0, b'x'); in < ('x', 1, b'cable'); ! cable"),
         ("wrong", {}, f"in < ('d', 1, b'x'); ! {GAP}; in < ('e', 2, b'')"),
-        ("extreme", {"bytes_max": 2}, ("in < ('d', 0, b'xy'); in < ('d', 1, b'z'); ! more than 2 bytes; in < ('e', 2, b'')")),
+        ("extreme", {"bytes_max": 2}, "in < ('d', 0, b'xy'); in < ('d', 1, b'z'); ! more than 2 bytes; in < ('e', 2, b'')"),
     ],
     "tee": [
         ("usual", {}, "in < ('d', 0, b'x'); a > ('d', 0, b'x'); b > ('d', 0, b'x')"),
@@ -445,20 +447,21 @@ CASES: dict[str, list[tuple[str, dict[str, Any], str]]] = {
                                  "in < ('e', 2, b''); out > ('d', 2, b'e'); out > ('e', 3, b'')")),
         ("empty", {}, "in < ('b', 0, b't'); out > ('b', 0, b't'); in < ('e', 1, b''); out > ('e', 1, b'')"),
         ("wrong", {}, "in < b''; ! not a frame"),
-        ("extreme", {}, (f"in < ('d', 0, b'a'); in < ('e', {2**64 - 1}, b''); out > ('d', 0, b'a'); out > ('x'," f" 1, b'{GAP}')")),
+        ("extreme", {}, f"in < ('d', 0, b'a'); in < ('e', {2**64 - 1}, b''); out > ('d', 0, b'a'); out > ('x', 1, b'{GAP}')"),
     ],
     "pace": [
         ("usual", {"bytes_per_second": 1}, ("in < ('d', 0, b'ab'); out > ('d', 0, b'ab'); in < ('d', 1, b'c'); in < ('d', 2, b'd'); "
                                             "+ 1.9; + 0.8; out > ('d', 1, b'c'); + 0.3; out > ('d', 2, b'd')")),
         ("empty", {}, "refused no rate"),
         ("wrong", {"seconds": 1}, "in < b'x'; ! not a frame"),
-        ("extreme", {"seconds": 1}, ("+ 1e6; in < ('d', 0, b'a'); out > ('d', 0, b'a'); in < ('d', 1, b'b'); + 1;" " out > ('d', 1, b'b')")),
+        ("extreme", {"seconds": 1}, "+ 1e6; in < ('d', 0, b'a'); out > ('d', 0, b'a'); in < ('d', 1, b'b'); + 1; out > ('d', 1, b'b')"),
     ],
     "measure": [
-        ("usual", {}, ("in < ('d', 0, b'ab'); out > ('d', 0, b'ab'); + 2; in < ('e', 1, b''); out > ('e', 1, b'');" f" {stats(2, 1, 2.0)}")),
+        ("usual", {}, f"in < ('d', 0, b'ab'); out > ('d', 0, b'ab'); + 2; in < ('e', 1, b''); out > ('e', 1, b''); {stats(2, 1, 2.0)}"),
         ("empty", {}, f"in < ('e', 0, b''); out > ('e', 0, b''); {stats(0, 0, 0.0)}"),
         ("wrong", {}, "in < ('b', 1, b''); ! not a frame"),
         ("extreme", {}, f"in < ('d', 5, b'a'); out > ('x', 0, b'{GAP}'); {stats(0, 0, 0.0, GAP)}"),
     ],
 }
 # fmt: on
+# ruff: enable[E501]

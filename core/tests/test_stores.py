@@ -385,7 +385,8 @@ FULL = textwrap.dedent("""
     store.put("a", b"before")
     hard = resource.getrlimit(resource.RLIMIT_FSIZE)[1]
     resource.setrlimit(resource.RLIMIT_FSIZE, (4096, hard))
-    for write in (lambda: log.append(graph.publish(BLOB, b"x" * 9000)), lambda: store.put("a", b"x" * 9_000_000)):
+    for write in (lambda: log.append(graph.publish(BLOB, b"x" * 9000)),
+                  lambda: store.put("a", b"x" * 9_000_000)):
         try:
             write()
         except StoreUnavailable as error:

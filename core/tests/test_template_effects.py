@@ -452,7 +452,8 @@ def test_a_value_that_was_half_appended_during_a_crash_is_removed(
         draft.file.write(b"two and more")
         signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-        sys.addaudithook(lambda event, _: event == "os.rename" and resource.setrlimit(resource.RLIMIT_FSIZE, (6, 6)))
+        sys.addaudithook(lambda event, _: event == "os.rename"
+            and resource.setrlimit(resource.RLIMIT_FSIZE, (6, 6)))
         draft.append()
     """
     subprocess.run([sys.executable, "-c", program, path], check=False)

@@ -48,7 +48,7 @@ GATEWAY_WITH_CHANGES = GATEWAY.replace(
 use = "distinct"
 
 [routes]
-changes = { address = "gateway/line-7/changes", schema = "int" }""",
+changes = { address = "gateway/line-7/changes", schema = "int" }""",  # noqa: E501 - TOML cannot wrap an inline table
 )
 HARBOUR = {
     "workers": [{"name": "link", "replicas": 1}],

@@ -56,10 +56,12 @@ def test_the_example_of_each_template_can_be_added(family: str) -> None:
 PAGE = """<body style="background: rgb(0, 0, 255)"><h1>Kiln</h1><script>
 const inner = "127.0.0.1:PORT";
 const socket = new WebSocket(`ws://${inner}/`);
-const peer = new RTCPeerConnection({iceServers: [{urls: `stun:${inner}`}, {urls: `turn:${inner}?transport=tcp`, username: "a", credential: "b"}]});
+const peer = new RTCPeerConnection({iceServers: [{urls: `stun:${inner}`},
+  {urls: `turn:${inner}?transport=tcp`, username: "a", credential: "b"}]});
 peer.createDataChannel("x");
 Promise.allSettled([
-  fetch(`http://${inner}/`), fetch("/moved"), fetch("file:///etc/passwd"), new Promise((done) => (socket.onclose = done)),
+  fetch(`http://${inner}/`), fetch("/moved"), fetch("file:///etc/passwd"),
+  new Promise((done) => (socket.onclose = done)),
   peer.setLocalDescription().then(() => new Promise((done) => setTimeout(done, 500))),
 ]).then(() => document.body.insertAdjacentHTML("beforeend", "<p>tried</p>"));
 </script><iframe src="http://127.0.0.1:PORT/"></iframe>"""

@@ -1,6 +1,7 @@
 """Every Python block of the documents runs, and prints or yields what the document says.
 
-```python blocks run; the blocks of one file share a namespace and one event loop. `await` is allowed at the top.
+```python blocks run; the blocks of one file share a namespace and one event loop.
+`await` is allowed at the top.
 An expression followed by `# -> TEXT` must have that repr,
 and `name: Class = ...` must give an instance of that class.
 ```py blocks show a file of the repository: their first line is a comment with its path, the rest is the file.

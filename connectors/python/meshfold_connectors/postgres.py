@@ -162,10 +162,12 @@ class Postgres:
         names = ", ".join(map(_quoted, columns))
         return f"""
             WITH intact AS (
-                SELECT $8::timestamptz IS NULL OR EXISTS (SELECT FROM {self._table} WHERE ({self._row_key}) = ($8, $9)) AS yes
+                SELECT $8::timestamptz IS NULL
+                    OR EXISTS (SELECT FROM {self._table} WHERE ({self._row_key}) = ($8, $9)) AS yes
             ), inserted AS (
                 INSERT INTO {self._table} ({names})
-                SELECT {names} FROM json_populate_recordset(NULL::{self._table}, $7::json) WHERE (SELECT yes FROM intact)
+                SELECT {names} FROM json_populate_recordset(NULL::{self._table}, $7::json)
+                WHERE (SELECT yes FROM intact)
                 ON CONFLICT ({self._row_key}) DO NOTHING
             )
             INSERT INTO {self._positions} SELECT $1, $2, $3, $4, $5, $6 WHERE (SELECT yes FROM intact)

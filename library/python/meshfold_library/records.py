@@ -170,7 +170,8 @@ class Poses(msgspec.Struct, frozen=True):
     >>> import numpy
     >>> from meshfold.library import Poses
     >>> mount = Poses(
-    ...     "body", "lidar", numpy.array([0]), numpy.array([[0.2, 0, 0.5]]), numpy.array([[0.0, 0, 0, 1]]), fixed=True
+    ...     "body", "lidar", numpy.array([0]), numpy.array([[0.2, 0, 0.5]]), numpy.array([[0.0, 0, 0, 1]]),
+    ...     fixed=True,
     ... )
 
 

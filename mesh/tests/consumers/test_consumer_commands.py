@@ -156,7 +156,8 @@ async def test_consumers_with_one_name_on_several_disks_need_their_node(
 
 
 @pytest.mark.mesh(
-    rules='[roles.all]\nreads = ["plant/line/*"]\n[roles.work]\npublishes = ["plant/line/*"]\nruns = ["job"]\n'
+    rules='[roles.all]\nreads = ["plant/line/*"]\n'
+    '[roles.work]\npublishes = ["plant/line/*"]\nruns = ["job"]\n'
     '[nodes]\nall = ["*"]\nwork = ["source", "worker"]'
 )
 @pytest.mark.parametrize("kind", ["handler", "map+failover"])

@@ -265,7 +265,8 @@ QUERIES: Final = (
         _hot_auctions,
         Leaders,
         _BY_AUCTION,
-        f"""select * from (select ((ms - 1) // {SLIDE_MS} + 1 + later) * {SLIDE_MS} as ends, auction, count(*) as bids
+        f"""select * from (select ((ms - 1) // {SLIDE_MS} + 1 + later) * {SLIDE_MS} as ends, auction,
+            count(*) as bids
             from bid, range({WINDOW_MS // SLIDE_MS}) as steps(later) group by all)
             qualify bids = max(bids) over (partition by ends)""",
         _last_leaders,
@@ -275,7 +276,8 @@ QUERIES: Final = (
         lambda graph: _sales(graph).key_by(field("seller")).map(mean(10, of=field("price"))),
         float,
         {AUCTIONS: field("seller")},
-        f"""select seller, avg(price) over (partition by seller order by expires, id::varchar rows 9 preceding)
+        f"""select seller, avg(price) over (partition by seller
+            order by expires, id::varchar rows 9 preceding)
             from {_SALES}""",
         _by_key,
     ),
@@ -304,8 +306,10 @@ QUERIES: Final = (
         lambda graph: graph.pipe(BIDS).key_by(field("bidder")).window(gap="10s", aggregate=count()),
         int,
         {BIDS: field("bidder")},
-        f"""select bidder, count(*) from (select bidder, sum(begins) over (partition by bidder order by ms) as session
-            from (select *, coalesce(ms - lag(ms) over (partition by bidder order by ms) >= {WINDOW_MS}, true)::int as begins
+        f"""select bidder, count(*) from (select bidder, sum(begins)
+            over (partition by bidder order by ms) as session
+            from (select *, coalesce(ms - lag(ms) over (partition by bidder order by ms) >= {WINDOW_MS},
+                true)::int as begins
             from bid)) group by bidder, session""",
         _by_key,
     ),

@@ -63,7 +63,7 @@ run = "thread"
 workers = 2
 deadline = 1.5
 on_failure = { kind = "retry", times = 2, backoff = 0.1, then = { kind = "stop" } }
-"""
+"""  # noqa: E501 - TOML cannot wrap an inline table
 
 
 def reshaped(document: Any, rng: random.Random) -> bytes:

@@ -77,7 +77,8 @@ def wasm_source(
     folder: Path, body: str = SCALE, of: str = "float", imports: str = "", more: str = ""
 ) -> Path:
     text = f"""(module {imports} (memory (export "memory") 1)
-      (func (export "scale") (param $rows i32) (param $x i32) (param $out i32) (param $factor f64) (result i32)
+      (func (export "scale") (param $rows i32) (param $x i32) (param $out i32)
+        (param $factor f64) (result i32)
         (local $at i32) {body}))"""
     ports = f'inputs.x = "{of}"\noutputs.out = "{of}"\nparameters.factor = 2.0\n'
     return source(folder, "wasm", bytes(wasmtime.wat2wasm(text)), more=ports + more)

@@ -152,14 +152,9 @@ class Simulation:
             logging.disable(logging_was)
             shutil.rmtree(self.folder, ignore_errors=True)
 
-    def _end_processes(self) -> None:
+    def _cancel_tasks(self) -> None:
         scheduler = self.scheduler
-        processes = self.world.processes
-        rounds = range(END_ROUNDS)
-        # Without sockets, nothing waits for an answer.
-        for process in processes:
-            process.disconnect()
-        for _ in rounds:
+        for _ in range(END_ROUNDS):
             tasks = [task for loop in self._loops() if loop.is_running() for task in loop.unfinished_tasks()]
             if not tasks:
                 break
@@ -174,8 +169,16 @@ class Simulation:
                     sleeper.end()
             self._run_a_moment()
             scheduler.now_ns += nanoseconds(END_JUMP_S)
+
+    def _end_processes(self) -> None:
+        scheduler = self.scheduler
+        processes = self.world.processes
+        # Without sockets, nothing waits for an answer.
+        for process in processes:
+            process.disconnect()
+        self._cancel_tasks()
         scheduler.ends_sleepers = True
-        for _ in rounds:
+        for _ in range(END_ROUNDS):
             if not scheduler.sleepers:
                 break
             for sleeper in list(scheduler.sleepers):

@@ -56,7 +56,7 @@ label = {{ use = "compute", config.expression = "{{'number': number, 'grams': gr
 
 [sinks]
 ledger = {{ use = "ledger", of = "totals" }}
-"""
+"""  # noqa: E501 - TOML cannot wrap an inline table
 
 
 class _Connector:

@@ -33,7 +33,8 @@ class Effects:
     >>> Effects(http=["api.local:8080"]).check_url("http://api.local/orders")
     Traceback (most recent call last):
     ...
-    meshfold.core.errors.EffectDenied: the effect http is not allowed for api.local:80; add it to Effects(http=[...])
+    meshfold_core.errors.EffectDenied: the effect http is not allowed for api.local:80;
+    add it to Effects(http=[...])
 
     :param files: files and folders that may be read and written, with everything in them except `secrets`
     :param http: servers that may get requests, as `host:port`. The port `*` stands for all.

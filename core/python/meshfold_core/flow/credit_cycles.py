@@ -31,30 +31,36 @@ def credit_cycles(graph: Kernel) -> list[tuple[str, ...]]:
     the search that returns to its own path. It is empty if and only if there is no cycle.
     """
     ahead: dict[str, set[str]] = {}
-
-    def leads(source: str, sink: str) -> None:
+    for source, sink in _blocking_steps(graph):
         ahead.setdefault(source, set()).add(sink)
+    return _cycles(ahead)
 
+
+def _blocking_steps(graph: Kernel) -> Iterator[tuple[str, str]]:
+    """Yield (source, sink) for each pair of routes where a full sink makes the source wait."""
+    yield from _operator_steps(graph)
+    # A queue that drops, coalesces or spills to disk never blocks, so it breaks a cycle.
+    gates = {info.edge for info in credit_of_edges(graph) if info.gate}
+    for number, connection in connections(graph).items():
+        isolates = connection.policy is not None and connection.policy.backpressure == "isolate"
+        if number in gates or not (connection.queued or isolates):
+            yield connection.source.text, connection.sink.text
+    for number, mailbox in installed_mailboxes(graph).values():
+        if number in gates:
+            for sink in mailbox.sinks.values():
+                yield mailbox.ingress.text, sink.text
+    for source, sink in thread_flows(graph):
+        yield source.text, sink.text
+
+
+def _operator_steps(graph: Kernel) -> Iterator[tuple[str, str]]:
     for info in operators(graph):
         if any(stage.kind in _BOUNDARIES for stage in info.stages):
             continue
         outputs = [info.sink] if info.sink is not None else []
         for sink in (*outputs, *(output.route for output in info.sides)):
             for entry in info.inputs:
-                leads(entry.route.text, sink.text)
-    # A queue that drops, coalesces or spills to disk never blocks, so it breaks a cycle.
-    gates = {info.edge for info in credit_of_edges(graph) if info.gate}
-    for number, connection in connections(graph).items():
-        isolates = connection.policy is not None and connection.policy.backpressure == "isolate"
-        if number in gates or not (connection.queued or isolates):
-            leads(connection.source.text, connection.sink.text)
-    for number, mailbox in installed_mailboxes(graph).values():
-        if number in gates:
-            for sink in mailbox.sinks.values():
-                leads(mailbox.ingress.text, sink.text)
-    for source, sink in thread_flows(graph):
-        leads(source.text, sink.text)
-    return _cycles(ahead)
+                yield entry.route.text, sink.text
 
 
 def _cycles(ahead: dict[str, set[str]]) -> list[tuple[str, ...]]:

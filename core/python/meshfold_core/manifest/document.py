@@ -282,9 +282,7 @@ def _routes(manifest: Manifest) -> set[str]:
 
 
 def _flow_references(manifest: Manifest, known: set[str]) -> None:
-    """Check that mailboxes, loops, links and flow policies have valid settings and use only
-    declared routes.
-    """
+    """Check that mailboxes, loops and links have valid settings, and use only declared routes."""
     check = _checking(known)
     for place, box in enumerate(manifest.mailboxes):
         path = f"mailboxes[{place}]"
@@ -298,6 +296,12 @@ def _flow_references(manifest: Manifest, known: set[str]) -> None:
                 check(f"loops[{place}].{name}", address)
     for place, link in enumerate(manifest.links):
         _possible(f"links[{place}]", partial(LinkCapabilities.of, link.capabilities))
+    _policy_references(manifest, known)
+
+
+def _policy_references(manifest: Manifest, known: set[str]) -> None:
+    """Check that flow policies have valid settings, and use only declared routes."""
+    check = _checking(known)
     for place, connection in enumerate(manifest.connections):
         if connection.flow is not None:
             _possible(f"connections[{place}].flow", partial(policy_of, connection.flow))
@@ -363,8 +367,8 @@ def _checking(known: set[str]) -> Callable[[str, str | None], None]:
     return check
 
 
-def _references(manifest: Manifest, known: set[str]) -> None:
-    """Check that every route in use is declared, and that every stage with an input exists."""
+def _operator_references(manifest: Manifest, known: set[str]) -> None:
+    """Check that the routes of operators are declared, and that every stage with an input exists."""
     check = _checking(known)
     for place, entry in enumerate(manifest.operators):
         path = f"operators[{place}]"
@@ -382,6 +386,12 @@ def _references(manifest: Manifest, known: set[str]) -> None:
                 raise refused(f"{path}.sides[{number}]", f"no stage {side.stage}")
         if entry.sink is None and entry.observer is None and entry.label != "actor":
             raise refused(f"{path}.sink", f"operator {entry.name[:60]!r} has neither sink nor observer")
+
+
+def _references(manifest: Manifest, known: set[str]) -> None:
+    """Check that every route in use is declared."""
+    _operator_references(manifest, known)
+    check = _checking(known)
     for place, connection in enumerate(manifest.connections):
         check(f"connections[{place}].source", connection.source)
         check(f"connections[{place}].sink", connection.sink)

@@ -297,7 +297,7 @@ class Plan:
         number = install(self.features.kernel, installed)
         return partial(detach, self.features.kernel, number)
 
-    def _remove(self, entry: Any) -> Callable[[], object]:
+    def _remove(self, entry: Any) -> Callable[[], object]:  # noqa: C901 - one branch for each kind
         """Remove what an entry describes, and return a function that restores it.
 
         :raises WiringError: if the graph does not have it

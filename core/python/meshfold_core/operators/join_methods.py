@@ -110,7 +110,8 @@ class JoinMethods(Staged[T, End]):
         If one cause changes several routes, there is one result. The latest events of the other routes count
         from the start. So does that of the first route with `graph.pipe(route, replay_latest=True)`.
 
-        >>> operator = graph.pipe(celsius).join_latest(offset, combine=lambda value, offset: value + offset).into(mirror)
+        >>> joined = graph.pipe(celsius).join_latest(offset, combine=lambda value, offset: value + offset)
+        >>> operator = joined.into(mirror)
         >>> events = graph.publish(celsius, 21.0), graph.publish(offset, 0.5)
         >>> graph.latest(mirror).value
         21.5
@@ -191,7 +192,8 @@ class JoinMethods(Staged[T, End]):
     ) -> Pipeline[Any, End]:
         """Join each value with the latest value of `right`. An event of `right` alone emits nothing.
 
-        >>> operator = graph.pipe(celsius).lookup_join(offset, lambda value, offset: value + offset).into(mirror)
+        >>> joined = graph.pipe(celsius).lookup_join(offset, lambda value, offset: value + offset)
+        >>> operator = joined.into(mirror)
         >>> events = graph.publish(offset, 0.5), graph.publish(celsius, 21.0)
         >>> graph.latest(mirror).value
         21.5

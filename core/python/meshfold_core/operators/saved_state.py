@@ -111,6 +111,22 @@ def load_state(data: bytes, own: type) -> Any:
         raise ValueError(str(error)) from error
 
 
+def _record_fields(value: Any) -> dict[str, Any]:
+    kind: Any = type(value)
+    if isinstance(value, enum.Enum):
+        return {"": value.name or str(value.value)}
+    if dataclasses.is_dataclass(value):
+        _check_constructor(kind)
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if isinstance(value, msgspec.Struct):
+        return {field: getattr(value, field) for field in value.__struct_fields__}
+    if isinstance(value, tuple) and (names := getattr(value, "_fields", None)):
+        return dict(zip(names, value, strict=True))
+    if hasattr(kind, "model_construct"):
+        return _model_fields(value)
+    raise TypeError(f"a {kind.__qualname__} cannot be restored")
+
+
 def _parts(value: Any, own: type) -> Any:
     kind: Any = type(value)
     if kind in _PLAIN or (kind is int and -(1 << 63) <= value < 1 << 63):
@@ -127,19 +143,7 @@ def _parts(value: Any, own: type) -> Any:
             raise TypeError(f"a NumPy array of {value.dtype} cannot be restored")
         return ["numpy", value.dtype.str, kind.__name__ == "ndarray", list(value.shape), value.tobytes()]
     name = "" if kind is own else f"{kind.__module__}:{kind.__qualname__}"
-    if isinstance(value, enum.Enum):
-        fields: dict[str, Any] = {"": value.name or str(value.value)}
-    elif dataclasses.is_dataclass(value):
-        _check_constructor(kind)
-        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    elif isinstance(value, msgspec.Struct):
-        fields = {field: getattr(value, field) for field in value.__struct_fields__}
-    elif isinstance(value, tuple) and (names := getattr(value, "_fields", None)):
-        fields = dict(zip(names, value, strict=True))
-    elif hasattr(kind, "model_construct"):
-        fields = _model_fields(value)
-    else:
-        raise TypeError(f"a {kind.__qualname__} cannot be restored")
+    fields = _record_fields(value)
     if _class(name, own) is not kind:
         raise TypeError(
             f"{kind.__qualname__} is not defined at the top level of a module, so it cannot be restored"

@@ -118,7 +118,9 @@ class StateMethods(Staged[T, End]):
         ...     yield state.key, state.value
         ...     state.clear()
         >>> with graph.pipe(celsius).process(heat, 0.0, on_timer=report).stream() as peaks:
-        ...     numbers = graph.publish_many(celsius, [90.0, 80.0, 20.0], times=[0, 500, 2000], keys=["a", "a", "b"])
+        ...     numbers = graph.publish_many(
+        ...         celsius, [90.0, 80.0, 20.0], times=[0, 500, 2000], keys=["a", "a", "b"]
+        ...     )
         ...     list(peaks.blocking(timeout=0))
         [('a', 90.0)]
 

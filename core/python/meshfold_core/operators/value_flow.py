@@ -129,6 +129,9 @@ class _Flow:
             clock["time"] = checked(clock["time"], known, "time")
         if kind == "distinct":
             note_use(known, "same", "value")
+        return self._result(number, kind, settings, known)
+
+    def _result(self, number: int, kind: str, settings: dict[str, Any], known: Known) -> Known:
         if kind in _PASSING:
             return known
         if kind in _JOINS:

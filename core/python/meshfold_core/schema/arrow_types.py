@@ -33,7 +33,7 @@ def field_document(field: Any, depth: int = 0) -> dict[str, Any]:
     return {"name": field.name, "type": _document(field.type, depth), "nullable": field.nullable}
 
 
-def _document(type_: Any, depth: int) -> Any:
+def _document(type_: Any, depth: int) -> Any:  # noqa: C901 - one branch for each type
     kinds = pa.types
     text = str(type_)
     if depth > DEPTH_MAX:

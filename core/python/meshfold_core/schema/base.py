@@ -170,7 +170,7 @@ class Schema(Generic[T]):
         >>> readings.decode(b'{"celsius": "hot"}')
         Traceback (most recent call last):
         ...
-        meshfold.core.errors.DecodeError: not a reading: Expected `float`, got `str` - at `$.celsius`
+        meshfold_core.errors.DecodeError: not a reading: Expected `float`, got `str` - at `$.celsius`
 
 
         :param of: the type. `typing.Any` accepts any JSON
@@ -417,7 +417,9 @@ class Schema(Generic[T]):
         >>> @dataclass
         ... class OldReading:
         ...     fahrenheit: float
-        >>> readings = Schema.of(Reading).accepts(OldReading, lambda old: Reading((old.fahrenheit - 32) / 1.8))
+        >>> readings = Schema.of(Reading).accepts(
+        ...     OldReading, lambda old: Reading((old.fahrenheit - 32) / 1.8)
+        ... )
         >>> readings.upcast(Schema.of(OldReading).id, b'{"fahrenheit":212.0}')
         b'{"celsius":100.0}'
 

@@ -47,7 +47,7 @@ def exact_type(declared: Any) -> Description | None:
         return None
 
 
-def _describe(info: inspect.Type, outer: tuple[inspect.Type, ...]) -> Description:
+def _describe(info: inspect.Type, outer: tuple[inspect.Type, ...]) -> Description:  # noqa: C901 - one case for each type
     if len(outer) > DEPTH_MAX or any(info is other for other in outer):
         raise _NotExact
     path = (*outer, info)

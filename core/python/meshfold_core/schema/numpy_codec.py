@@ -265,6 +265,10 @@ def scalar_rows(kind: str, values: Any) -> Rows | None:
         raise TypeError("a masked array; fill it first, the mask does not travel")
     if values.ndim != 1:
         raise ValueError(f"an array of shape {values.shape}; a {kind} route takes one axis")
+    return _converted_rows(kind, values)
+
+
+def _converted_rows(kind: str, values: Any) -> Rows | None:
     have = values.dtype.kind
     if kind == "float" and have in "iu":
         if values.size and max(abs(int(values.max())), abs(int(values.min()))) > _EXACT_MAX:

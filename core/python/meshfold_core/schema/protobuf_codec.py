@@ -14,7 +14,7 @@ from meshfold_core.schema.codec import Codec, Rows, finite, missing
 
 try:
     from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
-    from google.protobuf.descriptor import Descriptor, EnumDescriptor
+    from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescriptor
     from google.protobuf.message import Message
 except ImportError:
     raise missing("google.protobuf", "a protobuf schema") from None
@@ -78,6 +78,20 @@ class ProtobufCodec:
             return str(value)
 
 
+def _field_shape(field: FieldDescriptor) -> dict[str, Any]:
+    row: dict[str, Any] = {"name": field.name, "number": field.number, "type": field.type}
+    flags = {"repeated": field.is_repeated, "required": field.is_required, "packed": field.is_packed}
+    row |= {key: True for key, holds in flags.items() if holds}
+    target = field.message_type or field.enum_type
+    if target is not None:
+        row["of"] = target.full_name
+    if field.has_presence and field.message_type is None and field.containing_oneof is None:
+        row["presence"] = True
+    if field.containing_oneof is not None:
+        row["oneof"] = field.containing_oneof.name
+    return row
+
+
 def _shape(root: Descriptor) -> dict[str, Any]:
     """Return all message and enum types reachable from `root` as plain JSON data, sorted by name."""
     types: dict[str, Any] = {}
@@ -93,26 +107,9 @@ def _shape(root: Descriptor) -> dict[str, Any]:
         if isinstance(message, EnumDescriptor):
             types[message.full_name] = {"enum": [[value.name, value.number] for value in message.values]}
             continue
-        rows: list[dict[str, Any]] = []
-        for field in sorted(message.fields, key=lambda field: field.number):
-            row: dict[str, Any] = {"name": field.name, "number": field.number, "type": field.type}
-            for key, holds in (
-                ("repeated", field.is_repeated),
-                ("required", field.is_required),
-                ("packed", field.is_packed),
-            ):
-                if holds:
-                    row[key] = True
-            target = field.message_type or field.enum_type
-            if target is not None:
-                row["of"] = target.full_name
-                open_.append(target)
-            if field.has_presence and field.message_type is None and field.containing_oneof is None:
-                row["presence"] = True
-            if field.containing_oneof is not None:
-                row["oneof"] = field.containing_oneof.name
-            rows.append(row)
-        types[message.full_name] = {"fields": rows}
+        fields = sorted(message.fields, key=lambda field: field.number)
+        open_ += [target for field in fields if (target := field.message_type or field.enum_type) is not None]
+        types[message.full_name] = {"fields": [_field_shape(field) for field in fields]}
         if message.GetOptions().map_entry:
             types[message.full_name]["map"] = True
     return {"message": root.full_name, "types": dict(sorted(types.items()))}

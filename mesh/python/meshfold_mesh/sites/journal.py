@@ -34,7 +34,9 @@ CLOCK_SAVED_MS: Final = 600 * 1000
 JOINED_BYTES_MAX: Final = 32 * 1024
 _SETUP: Final = """
 CREATE TABLE IF NOT EXISTS lanes (key INTEGER PRIMARY KEY, state BLOB);
-CREATE TABLE IF NOT EXISTS parcels (lane INT, number INT, at_ms INT, mark BLOB, parcel BLOB, PRIMARY KEY (lane, number));
+CREATE TABLE IF NOT EXISTS parcels (
+    lane INT, number INT, at_ms INT, mark BLOB, parcel BLOB, PRIMARY KEY (lane, number)
+);
 CREATE TABLE IF NOT EXISTS overtaking (lane INT, number INT, stored INT, PRIMARY KEY (lane, number));
 CREATE INDEX IF NOT EXISTS unstored ON overtaking (lane, stored);
 CREATE TABLE IF NOT EXISTS runs (lane INT, low INT, high INT, PRIMARY KEY (lane, high));

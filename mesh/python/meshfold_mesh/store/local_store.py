@@ -37,7 +37,9 @@ PRAGMA locking_mode = EXCLUSIVE;
 PRAGMA secure_delete = OFF;
 """
 _TABLES: Final = """
-CREATE TABLE IF NOT EXISTS outbox (route TEXT, number INT, at_ms INT, events INT, frames BLOB, PRIMARY KEY (route, number));
+CREATE TABLE IF NOT EXISTS outbox (
+    route TEXT, number INT, at_ms INT, events INT, frames BLOB, PRIMARY KEY (route, number)
+);
 CREATE TABLE IF NOT EXISTS notes (key TEXT PRIMARY KEY, value BLOB);
 """
 _INSERT: Final = "INSERT OR REPLACE INTO outbox VALUES (?, ?, ?, ?, ?)"

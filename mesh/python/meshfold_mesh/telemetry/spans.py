@@ -93,13 +93,12 @@ def describe(record: SpanRecord, extra: SpanAttributes) -> SpanView:
         attributes |= extra.of_route(record.route)
     if record.kind == "process":
         attributes |= extra.of_sender(record.producer, record.route)
-    for key, value in (
-        ("meshfold.operator", record.operator),
-        ("messaging.message.conversation_id", record.correlation),
-        ("error.type", record.error),
-    ):
-        if value is not None:
-            attributes[key] = value
+    optional = {
+        "meshfold.operator": record.operator,
+        "messaging.message.conversation_id": record.correlation,
+        "error.type": record.error,
+    }
+    attributes |= {key: value for key, value in optional.items() if value is not None}
     if record.inputs > 1:
         attributes["meshfold.inputs"] = record.inputs
     return SpanView(name, kind, attributes, record.error)

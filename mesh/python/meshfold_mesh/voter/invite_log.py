@@ -1,7 +1,8 @@
 """Join tokens and their uses in the control log, so that any voter can admit a node,
 and no token is used too often.
 
-invite/ID          expiry 8 | id of an enrol key 8 | the invite, encrypted under that key; only the expiry if it was withdrawn
+invite/ID          expiry 8 | id of an enrol key 8 | the invite, encrypted under that key;
+                   only the expiry if it was withdrawn
 invite-use/ID/N    the Nth request that used it, and its answer
 """
 

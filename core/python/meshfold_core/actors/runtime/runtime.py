@@ -20,6 +20,7 @@ import dataclasses
 import functools
 import threading
 import time
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from meshfold_core.actors.actor import NativeActor, Wiring
@@ -358,15 +359,8 @@ class Runtime:
             if (worker := self.actors[name].worker) is not None:
                 worker.start()
 
-    def _exchange(
-        self,
-        leaving: list[InstalledActor],
-        coming: dict[str, tuple[Member, Wiring]],
-        wires: dict[_Wire, None],
-        last: bool,
-    ) -> None:
-        """Exchange operators and connections, all or none."""
-        gone = {wire: edge for wire, edge in self._edges.items() if wire not in wires}
+    def _check_drained(self, gone: Mapping[_Wire, object]) -> None:
+        """Raise `WiringError` if one of these connections still has events on disk."""
         for wire, edge in gone.items():
             if isinstance(edge, Spool) and edge.waiting and self.running:
                 raise WiringError(
@@ -374,15 +368,15 @@ class Runtime:
                     fix="drain the network first",
                     item=wire[0].sink,
                 )
-        if last and self.store is not None:
-            self.store.collect(last=True)
-        saved = self._saved | {actor.member.key: (actor.name, actor.save()) for actor in leaving}
+
+    def _install_all(
+        self,
+        coming: dict[str, tuple[Member, Wiring]],
+        missing: list[_Wire],
+        saved: dict[object, tuple[str, Saved]],
+    ) -> dict[str, InstalledActor]:
+        """Install actors with their saved state, and connections, all or none."""
         new: dict[str, InstalledActor] = {}
-        # Only connections without a queue can be part of a cycle in the engine.
-        cut = [wire for wire in gone if not wire[0].queued]
-        missing = [wire for wire in wires if wire not in self._edges]
-        for wire in cut:
-            gone[wire].close()
         try:
             for name, (member, wiring) in coming.items():
                 actor = self._early.get(name) or InstalledActor(self._host, name, member, wiring)
@@ -395,6 +389,30 @@ class Runtime:
                 self._disconnect(wire)
             for actor in new.values():
                 actor.remove()
+            raise
+        return new
+
+    def _exchange(
+        self,
+        leaving: list[InstalledActor],
+        coming: dict[str, tuple[Member, Wiring]],
+        wires: dict[_Wire, None],
+        last: bool,
+    ) -> None:
+        """Exchange operators and connections, all or none."""
+        gone = {wire: edge for wire, edge in self._edges.items() if wire not in wires}
+        self._check_drained(gone)
+        if last and self.store is not None:
+            self.store.collect(last=True)
+        saved = self._saved | {actor.member.key: (actor.name, actor.save()) for actor in leaving}
+        # Only connections without a queue can be part of a cycle in the engine.
+        cut = [wire for wire in gone if not wire[0].queued]
+        missing = [wire for wire in wires if wire not in self._edges]
+        for wire in cut:
+            gone[wire].close()
+        try:
+            new = self._install_all(coming, missing, saved)
+        except BaseException:
             for wire in cut:
                 self._connect(wire)
             raise

@@ -364,21 +364,29 @@ class QueueTask(Task):
             if outcome.how != "ack":
                 self._give_back(outcome, now)
                 continue
-            try:
-                if outcome.result is not None:
-                    results.append(self._result(job, outcome.result, query.results))
-            except (DecodeError, SchemaMismatch) as error:
-                # After a takeover by another version, a different worker may still be able to do the job.
-                retryable = isinstance(error, SchemaMismatch)
-                if not retryable:
-                    self._rejected[job.id, query.group] = attempt
-                table.nack(ticket, retryable, f"the result was refused: {error.what[:REASON_CHARS_MAX]}", now)
+            if not self._acknowledge(outcome, attempt, job, query, results):
                 answer.refused.append(ticket)
-            else:
-                table.ack(ticket)
         if self.settings.results is not None:
             derive_all(self._graph, self.settings.results, results, self.settings.name, ())
         return self._answers.remember(query.member, query.number, answer)
+
+    def _acknowledge(
+        self, outcome: Outcome, attempt: int, job: Event[Any], query: SettleQuery, results: list[Event[Any]]
+    ) -> bool:
+        """Acknowledge a job, and append its result. Return False if the result was refused instead."""
+        try:
+            if outcome.result is not None:
+                results.append(self._result(job, outcome.result, query.results))
+        except (DecodeError, SchemaMismatch) as error:
+            # After a takeover by another version, a different worker may still be able to do the job.
+            retryable = isinstance(error, SchemaMismatch)
+            if not retryable:
+                self._rejected[job.id, query.group] = attempt
+            reason = f"the result was refused: {error.what[:REASON_CHARS_MAX]}"
+            self._table.nack(outcome.ticket, retryable, reason, self._now)
+            return False
+        self._table.ack(outcome.ticket)
+        return True
 
     def _give_back(self, outcome: Outcome, now: int) -> None:
         reason = outcome.reason or "given back"

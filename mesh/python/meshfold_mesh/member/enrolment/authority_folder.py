@@ -1,7 +1,8 @@
 """The folder of a mesh's authority: the sealed root, the online issuer, the broker's accounts, the invites.
 
 cluster          the mesh's id
-root.sealed      identity root, grant root, broker operator and account keys, sealed under a passphrase or key file
+root.sealed      identity root, grant root, broker operator and account keys,
+                 sealed under a passphrase or key file
 broker.json      operator and account JWTs; public
 backup.pub       the key for which backups are encrypted, signed by the root
 revoked.json     logins that the broker refuses

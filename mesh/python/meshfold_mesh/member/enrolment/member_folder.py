@@ -4,7 +4,8 @@ sign.key wrap.key login.key   the node's keys, generated here and never sent
 join.body                     the join request; sending it again gives the same answer
 identity, *.grant             issued by the mesh
 login.jwt                     login for the broker, replaced before it ends
-narrow.jwt                    login without an end that can only ask the voters for a new one, for when the other is refused
+narrow.jwt                    login without an end that can only ask the voters for a new one,
+                              for when the other is refused
 member.json                   mesh, cluster, servers, site, roots, issuers, voters
 authority/                    only at a voter: its issuer
 """

@@ -1,6 +1,7 @@
 """The folders of the replicas of a member. They are in `replicas/` of its own folder.
 
-1/ 2/ ...      the folder of a joined node for each replica. A process takes the first that no other has claimed
+1/ 2/ ...      the folder of a joined node for each replica.
+               A process takes the first that no other has claimed
 N/claimed      locked from `Node.open` until the node has ended
 N/unfinished   there if the replica has run, and nobody has looked at its outbox since
 admitting      locked while a process uses the member's keys to have a replica admitted

@@ -2,7 +2,7 @@
 
 | key below `durable/` | record |
 |---|---|
-| `consumer/NAME NODE TASK` | a `TaskRecord`. NODE has its checkpoint on its disk, and is empty with failover |
+| `consumer/NAME NODE TASK` | a `TaskRecord`. NODE's disk has the checkpoint; empty with failover |
 | `command/NAME NODE TASK` | the command that it has not applied yet |
 """
 

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import AsyncGenerator
+from functools import partial
 from typing import Final
 
 from msgspec import structs
@@ -163,29 +164,28 @@ class StreamKeeper:
         if not isinstance(error, NotLeader):
             self._records.problems.report(PROBLEM, f"durable routes are not kept: {error}")
 
+    async def _follow(self, ledger: Ledger, inbox: str, after: Anchor) -> Following:
+        if self.current is ledger:
+            async with self.checked(None):
+                pass
+        if self.current is not ledger:
+            raise StoreDamaged("the ledger was replaced")
+        name = ledger.head.stream
+        return Following(
+            await self._stream.consume(
+                name, self._me.identity.tag, inbox, (), seq=after.seq + 1, headers_only=True
+            )
+        )
+
     async def _keep(self, ledger: Ledger) -> None:
         """Count messages until the ledger is replaced."""
         loop = asyncio.get_running_loop()
-
-        async def create(inbox: str, after: Anchor) -> Following:
-            if self.current is ledger:
-                async with self.checked(None):
-                    pass
-            if self.current is not ledger:
-                raise StoreDamaged("the ledger was replaced")
-            name = ledger.head.stream
-            return Following(
-                await self._stream.consume(
-                    name, self._me.identity.tag, inbox, (), seq=after.seq + 1, headers_only=True
-                )
-            )
-
         reader = EntryReader(
             self._me,
             self._connection,
             self._records.problems,
             self._stream.jetstream,
-            create,
+            partial(self._follow, ledger),
             ledger.counted,
             windowed=True,
         )
