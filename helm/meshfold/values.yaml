@@ -97,13 +97,27 @@ nats:
   resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 1Gi}}
   # -- Additional lines of the servers' configuration.
   extraConfig: ""
+  # -- Affinity of the servers. Unless it has a `podAntiAffinity`, that of `voters.antiAffinity` is added.
+  affinity: {}
+  # -- Topology spread constraints of the servers. Empty: they prefer different zones.
+  topologySpreadConstraints: []
+  # -- Node selector of the servers. Empty: that of the voters.
+  nodeSelector: {}
+  # -- Tolerations of the servers. Empty: those of the voters.
+  tolerations: []
+  # -- Priority class of the servers. Empty: that of the voters.
+  priorityClassName: ""
+  # -- Annotations of the servers' pods.
+  podAnnotations: {}
+  # -- Labels of the servers' pods.
+  podLabels: {}
   service:
     # -- Type of the service for clients: ClusterIP, NodePort or LoadBalancer.
     type: ClusterIP
     # -- Annotations of that service.
     annotations: {}
 
-# The nodes that keep the control log. NATS servers are placed by the same rules.
+# The nodes that keep the control log.
 voters:
   # -- Number of voters: 1, 3, 5 or 7. With 3 or more, the mesh survives the loss of any pod, Kubernetes node or volume.
   replicas: 1
@@ -122,8 +136,12 @@ voters:
     accessModes: [ReadWriteOnce]
   # -- Resource requests and limits of each voter.
   resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 512Mi}}
-  # -- Whether voters must (`hard`) or should (`soft`) run on different Kubernetes nodes.
+  # -- Whether voters must (`hard`) or should (`soft`) run on different Kubernetes nodes. It applies to the NATS servers, too.
   antiAffinity: soft
+  # -- Affinity of the voters. Unless it has a `podAntiAffinity`, that of `antiAffinity` is added.
+  affinity: {}
+  # -- Topology spread constraints of the voters. Empty: they prefer different zones.
+  topologySpreadConstraints: []
   # -- Node selector of the voters.
   nodeSelector: {}
   # -- Tolerations of the voters.
@@ -172,6 +190,8 @@ workerDefaults:
   updateStrategy: {}
   # -- Affinity of the workers.
   affinity: {}
+  # -- Topology spread constraints of the workers. Empty: they prefer different Kubernetes nodes.
+  topologySpreadConstraints: []
   service:
     # -- Ports of a service for the app, such as `[{name: web, port: 80, targetPort: 8000}]`. Empty: there is no service.
     ports: []
@@ -295,5 +315,3 @@ extraContainers: []
 extraInitContainers: []
 # -- Additional Kubernetes objects. Each one is a map, or a template as text.
 extraObjects: []
-# -- Patches for the objects of the chart, by `Kind` or `Kind/name`. Maps are merged, and lists are replaced.
-merge: {}

@@ -9,7 +9,7 @@ from typing import Any, Final
 import helm_python
 import yaml
 
-__all__ = ("BASE", "BUNDLED", "CHART", "RELEASE", "Chart", "Objects", "merged", "pods")
+__all__ = ("BASE", "BUNDLED", "CHART", "RELEASE", "Chart", "Objects", "merged", "parse_objects", "pods")
 
 CHART: Final = Path(__file__).resolve().parents[1] / "meshfold"
 RELEASE: Final = "demo"
@@ -35,6 +35,20 @@ def merged(values: dict[str, Any], over: dict[str, Any]) -> dict[str, Any]:
     return result
 
 
+def parse_objects(files: dict[str, str]) -> Objects:
+    """Return the objects of rendered templates by kind and name."""
+    objects: Objects = {}
+    for name, text in files.items():
+        if name.endswith("NOTES.txt"):
+            continue
+        for document in yaml.load_all(text, yaml.CSafeLoader):
+            if document:
+                key = (document["kind"], document["metadata"]["name"])
+                assert key not in objects, f"{key} twice"
+                objects[key] = document
+    return objects
+
+
 class Chart:
     """Lints and renders the chart."""
 
@@ -54,16 +68,7 @@ class Chart:
 
     def render(self, values: dict[str, Any] | None = None) -> Objects:
         """Render the chart with `BASE` and these values, and return the objects by kind and name."""
-        found: Objects = {}
-        for name, text in self.files(merged(BASE, values or {})).items():
-            if name.endswith("NOTES.txt"):
-                continue
-            for document in yaml.load_all(text, yaml.CSafeLoader):
-                if document:
-                    key = (document["kind"], document["metadata"]["name"])
-                    assert key not in found, f"{key} twice"
-                    found[key] = document
-        return found
+        return parse_objects(self.files(merged(BASE, values or {})))
 
     def notes(self, values: dict[str, Any] | None = None) -> str:
         """Return the rendered NOTES.txt."""

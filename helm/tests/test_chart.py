@@ -352,14 +352,31 @@ def test_a_worker_with_its_own_image_does_not_get_the_common_digest(chart: Chart
     assert spec["containers"][0]["image"] == "registry.example/web:0.1.0"
 
 
-def test_a_patch_for_one_object_wins_over_the_patch_for_its_kind(chart: Chart) -> None:
-    patches = {
-        "StatefulSet": {"spec": {"minReadySeconds": 1}},
-        f"StatefulSet/{WORKERS}": {"spec": {"minReadySeconds": 2}},
+def test_the_servers_are_placed_like_the_voters_unless_they_have_their_own_values(chart: Chart) -> None:
+    rack = {"matchExpressions": [{"key": "rack", "operator": "Exists"}]}
+    on_racks = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [rack]}}
+    spread = [{"maxSkew": 2, "topologyKey": "rack", "whenUnsatisfiable": "DoNotSchedule"}]
+    values = {
+        "voters": {
+            "nodeSelector": {"pool": "control"},
+            "priorityClassName": "high",
+            "affinity": {"nodeAffinity": on_racks},
+        },
+        "nats": {
+            "nodeSelector": {"disk": "ssd"},
+            "affinity": {"podAntiAffinity": {}},
+            "topologySpreadConstraints": spread,
+        },
     }
-    objects = chart.render({**FULL, "merge": patches})
-    assert objects["StatefulSet", WORKERS]["spec"]["minReadySeconds"] == 2
-    assert objects["StatefulSet", VOTERS]["spec"]["minReadySeconds"] == 1
+    objects = chart.render(merged(BUNDLED, values))
+    check(objects)
+    voters = pods(objects)["StatefulSet", VOTERS]
+    servers = pods(objects)["StatefulSet", f"{RELEASE}-meshfold-nats"]
+    assert voters["affinity"].keys() == {"nodeAffinity", "podAntiAffinity"}
+    assert servers["affinity"] == {"podAntiAffinity": {}}
+    assert servers["nodeSelector"] == {"disk": "ssd"}
+    assert servers["priorityClassName"] == "high"
+    assert servers["topologySpreadConstraints"] == spread
 
 
 @pytest.mark.parametrize(

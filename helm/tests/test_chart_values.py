@@ -89,7 +89,6 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"fullnameOverride": "a" * 36, "workers": [{"name": "b" * 16}]}, "has more than 52 characters"),
     ({"workers": [{"name": "a", "updateStrategy": {"type": "Recreate"}}]}, "workers: a is a StatefulSet"),
     ({"workers": [{"app": "reader"}]}, "missing property 'name'"),
-    ({"merge": {"Service/typo": {}}}, "merge: the release has no object Service/typo"),
     (
         {"broker": {"auth": {"method": "token", "existingSecret": ""}}},
         "broker.auth.existingSecret: the method token",
@@ -203,7 +202,6 @@ OTHERS: dict[str, Any] = {
     "workerDefaults.service.ports": [],
     "workerDefaults.service.type": "NodePort",
     "otel.jaegerUrl": "http://jaeger:16686",
-    "merge": {"Service": {"spec": {"ipFamilyPolicy": "PreferDualStack"}}},
     "voters.replicas": 5,
     "voters.persistence.accessModes": ["ReadWriteOncePod"],
     "voters.persistence.size": "2Gi",
@@ -253,6 +251,8 @@ def other(path: str, default: Any) -> Any:
         return default + 1
     if last in ("tolerations",):
         return [{"key": "a", "operator": "Exists"}]
+    if last == "topologySpreadConstraints":
+        return [{"maxSkew": 2, "topologyKey": "rack", "whenUnsatisfiable": "DoNotSchedule"}]
     if isinstance(default, list):
         return ["edge/host/memory"]
     if last == "resources":

@@ -118,3 +118,29 @@ spec:
 {{- define "meshfold.votersName" -}}
 {{- printf "%s-voters" (include "meshfold.fullname" .) -}}
 {{- end -}}
+
+{{/* The configuration of the NATS servers. Argument: $. */}}
+{{- define "meshfold.natsConfig" -}}
+{{- $clustered := gt (int .Values.voters.replicas) 1 -}}
+listen: 4222
+http: 8222
+max_control_line: 65536
+max_payload: 1048576
+authorization { timeout: 40 }
+lame_duck_grace_period: 10s
+lame_duck_duration: 30s
+jetstream { store_dir: /var/lib/meshfold, sync_interval: {{ .Values.nats.syncInterval | default (ternary "1s" "always" $clustered) | quote }} }
+include accounts.conf
+{{- if $clustered }}
+cluster {
+  name: meshfold
+  port: 6222
+  no_advertise: true
+  ping_interval: "2s"
+  ping_max: 3
+  authorization { user: route, password: $ROUTE_PASSWORD }
+  routes: [$ROUTE_0, $ROUTE_1, $ROUTE_2]
+}
+{{- end }}
+{{ .Values.nats.extraConfig }}
+{{- end -}}

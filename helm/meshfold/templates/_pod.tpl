@@ -198,6 +198,23 @@
     - {name: join, mountPath: /etc/meshfold/join, readOnly: true}
 {{- end -}}
 
+{{/* A container of the controller. Only these containers have an API token. Argument: (list $ role). */}}
+{{- define "meshfold.controllerContainer" -}}
+{{- $ := index . 0 -}}
+- name: {{ index . 1 }}
+  {{- include "meshfold.image" (list $ dict) | nindent 2 }}
+  # -I: never import from the volume, to which the node and its app can write.
+  command: [env, --block-signal=TERM, python, -I, -m, meshfold_ops.deploy.kubernetes, {{ index . 1 }}, "{{ include "meshfold.fullname" $ }}-mesh"]
+  workingDir: /
+  env: {{- include "meshfold.env" (list $ dict) | nindent 4 }}
+  resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 512Mi}}
+  securityContext: {{- toYaml $.Values.securityContext | nindent 4 }}
+  volumeMounts:
+    {{- include "meshfold.mounts" $ | nindent 4 }}
+    - {name: join, mountPath: /etc/meshfold/join}
+    - {name: api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
+{{- end -}}
+
 {{/* The settings that all pods share. Argument: (list $ component). */}}
 {{- define "meshfold.podBasics" -}}
 {{- $ := index . 0 -}}
@@ -234,19 +251,29 @@ checksum/config: {{ toToml (dict "node" $.Values.config) | sha256sum }}
 {{- end }}
 {{- end -}}
 
-{{/* Keeps the pods of voters or NATS servers on different Kubernetes nodes and zones. Argument: (list $ name). */}}
+{{/* Keeps the pods of voters or NATS servers on different Kubernetes nodes and zones. Argument: (list $ name component). */}}
 {{- define "meshfold.spread" -}}
+{{- $part := index . 2 -}}
 {{- $pods := dict "matchLabels" (include "meshfold.componentSelector" . | fromYaml) -}}
 {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $pods -}}
 affinity:
+  {{- with $part.affinity }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+  {{- if not (hasKey $part.affinity "podAntiAffinity") }}
   podAntiAffinity:
     {{- if eq (index . 0).Values.voters.antiAffinity "hard" }}
     requiredDuringSchedulingIgnoredDuringExecution: [{{ toJson $term }}]
     {{- else }}
     preferredDuringSchedulingIgnoredDuringExecution: [{weight: 100, podAffinityTerm: {{ toJson $term }}}]
     {{- end }}
+  {{- end }}
 topologySpreadConstraints:
+  {{- with $part.topologySpreadConstraints }}
+  {{- toYaml . | nindent 2 }}
+  {{- else }}
   - {maxSkew: 1, topologyKey: topology.kubernetes.io/zone, whenUnsatisfiable: ScheduleAnyway, labelSelector: {{ toJson $pods }}}
+  {{- end }}
 {{- end -}}
 
 {{/* The volume `state` of a pod. It follows the list of the pod's other volumes. Argument: (list persistence size). */}}

@@ -1,7 +1,10 @@
-{{- define "meshfold.objects.nats" }}
 {{- if not .Values.broker.url }}
 {{- $component := list $ "nats" }}
 {{- $full := include "meshfold.fullname" . }}
+{{- $nats := deepCopy .Values.nats }}
+{{- range list "nodeSelector" "tolerations" "priorityClassName" }}
+{{- $_ := set $nats . (get $nats . | default (get $.Values.voters .)) }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "meshfold.metadata" $component | nindent 2 }}
@@ -42,11 +45,17 @@ spec:
       labels:
         {{- include "meshfold.labels" . | nindent 8 }}
         app.kubernetes.io/component: nats
+        {{- with $nats.podLabels }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
       annotations:
         checksum/config: {{ include "meshfold.natsConfig" . | sha256sum }}
+        {{- with $nats.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
     spec:
-      {{- include "meshfold.podBasics" (list $ (merge (dict "image" .Values.nats.image) .Values.voters)) | nindent 6 }}
-      {{- include "meshfold.spread" $component | nindent 6 }}
+      {{- include "meshfold.podBasics" (list $ $nats) | nindent 6 }}
+      {{- include "meshfold.spread" (list $ "nats" $nats) | nindent 6 }}
       containers:
         - name: nats
           {{- include "meshfold.natsImage" . | nindent 10 }}
@@ -101,29 +110,3 @@ spec:
             matchLabels: {{- include "meshfold.componentSelector" $component | nindent 14 }}
 {{- end }}
 {{- end }}
-{{- end }}
-
-{{- define "meshfold.natsConfig" -}}
-{{- $clustered := gt (int .Values.voters.replicas) 1 -}}
-listen: 4222
-http: 8222
-max_control_line: 65536
-max_payload: 1048576
-authorization { timeout: 40 }
-lame_duck_grace_period: 10s
-lame_duck_duration: 30s
-jetstream { store_dir: /var/lib/meshfold, sync_interval: {{ .Values.nats.syncInterval | default (ternary "1s" "always" $clustered) | quote }} }
-include accounts.conf
-{{- if $clustered }}
-cluster {
-  name: meshfold
-  port: 6222
-  no_advertise: true
-  ping_interval: "2s"
-  ping_max: 3
-  authorization { user: route, password: $ROUTE_PASSWORD }
-  routes: [$ROUTE_0, $ROUTE_1, $ROUTE_2]
-}
-{{- end }}
-{{ .Values.nats.extraConfig }}
-{{- end -}}

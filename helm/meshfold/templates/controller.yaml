@@ -1,4 +1,3 @@
-{{- define "meshfold.objects.controller" }}
 {{- $full := include "meshfold.fullname" . }}
 {{- $workers := list }}
 {{- range .Values.workers }}{{ $workers = append $workers .name }}{{ end }}
@@ -38,21 +37,3 @@ kind: RoleBinding
 metadata: {{- include "meshfold.metadata" (list $ "voters") | nindent 2 }}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: "{{ $full }}-voters"}
 subjects: [{kind: ServiceAccount, name: "{{ $full }}-voters", namespace: {{ .Release.Namespace | quote }}}]
-{{- end }}
-
-{{/* A container of the controller. Only these containers have an API token. Argument: (list $ role). */}}
-{{- define "meshfold.controllerContainer" -}}
-{{- $ := index . 0 -}}
-- name: {{ index . 1 }}
-  {{- include "meshfold.image" (list $ dict) | nindent 2 }}
-  # -I: never import from the volume, to which the node and its app can write.
-  command: [env, --block-signal=TERM, python, -I, -m, meshfold_ops.deploy.kubernetes, {{ index . 1 }}, "{{ include "meshfold.fullname" $ }}-mesh"]
-  workingDir: /
-  env: {{- include "meshfold.env" (list $ dict) | nindent 4 }}
-  resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 512Mi}}
-  securityContext: {{- toYaml $.Values.securityContext | nindent 4 }}
-  volumeMounts:
-    {{- include "meshfold.mounts" $ | nindent 4 }}
-    - {name: join, mountPath: /etc/meshfold/join}
-    - {name: api, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
-{{- end -}}

@@ -1,4 +1,3 @@
-{{- define "meshfold.objects.serviceaccount" }}
 {{- if .Values.serviceAccount.create }}
 apiVersion: v1
 kind: ServiceAccount
@@ -9,5 +8,4 @@ metadata:
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 automountServiceAccountToken: false
-{{- end }}
 {{- end }}

@@ -1,4 +1,3 @@
-{{- define "meshfold.objects.networkpolicy" }}
 {{- if .Values.networkPolicy.enabled }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -38,5 +37,4 @@ spec:
     {{- toYaml . | nindent 4 }}
     {{- end }}
   {{- end }}
-{{- end }}
 {{- end }}

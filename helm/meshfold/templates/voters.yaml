@@ -1,4 +1,3 @@
-{{- define "meshfold.objects.voters" }}
 {{- $voters := .Values.voters -}}
 {{- $name := include "meshfold.votersName" . -}}
 apiVersion: apps/v1
@@ -30,7 +29,7 @@ spec:
       annotations: {{- include "meshfold.podAnnotations" (list $ $voters) | nindent 8 }}
     spec:
       {{- include "meshfold.podBasics" (list $ $voters) | nindent 6 }}
-      {{- include "meshfold.spread" (list $ "voters") | nindent 6 }}
+      {{- include "meshfold.spread" (list $ "voters" $voters) | nindent 6 }}
       serviceAccountName: "{{ $name }}"
       initContainers:
         {{- include "meshfold.controllerContainer" (list $ "prepare") | nindent 8 }}
@@ -52,4 +51,3 @@ spec:
               - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
         {{- include "meshfold.stateVolume" (list $voters.persistence $voters.persistence.size) }}
 {{- include "meshfold.disruptionBudget" (list $ "voters") }}
-{{- end }}

@@ -1,4 +1,3 @@
-{{- define "meshfold.objects.workers" }}
 {{- range $workers := include "meshfold.workers" . | fromJsonArray }}
 {{- $component := list $ .name }}
 {{- $kind := ternary "StatefulSet" "Deployment" .persistence.enabled }}
@@ -36,11 +35,15 @@ spec:
       serviceAccountName: "{{ include "meshfold.serviceAccount" $ }}"
       affinity: {{ toJson .affinity }}
       topologySpreadConstraints:
+        {{- with .topologySpreadConstraints }}
+        {{- toYaml . | nindent 8 }}
+        {{- else }}
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {{- include "meshfold.componentSelector" $component | nindent 14 }}
+        {{- end }}
       initContainers:
         {{- include "meshfold.joinContainer" $ | nindent 8 }}
         {{- with $.Values.extraInitContainers }}
@@ -112,7 +115,6 @@ spec:
         {{- range .service.ports }}
         - {port: {{ default .port .targetPort }}, protocol: {{ default "TCP" .protocol }}}
         {{- end }}
-{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -1,4 +1,3 @@
-{{- define "meshfold.objects.services" }}
 # Gives the voters stable host names. The names also resolve before the pods are ready, because voters need each other to start.
 apiVersion: v1
 kind: Service
@@ -31,4 +30,3 @@ spec:
     meshfold/node: "true"
   ports:
     - {name: http, port: {{ .Values.health.port }}, targetPort: http, protocol: TCP}
-{{- end }}

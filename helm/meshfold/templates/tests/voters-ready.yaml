@@ -1,4 +1,3 @@
-{{- define "meshfold.objects.test" }}
 # For `helm test`: checks that every voter is ready and takes part in the control log.
 apiVersion: v1
 kind: Pod
@@ -27,4 +26,3 @@ spec:
       env: [{name: MESHFOLD_HEALTH_LISTEN, value: "0.0.0.0:{{ .Values.health.port }}"}]
       resources: {requests: {cpu: 50m, memory: 64Mi}, limits: {memory: 256Mi}}
       securityContext: {{- toYaml .Values.securityContext | nindent 8 }}
-{{- end }}

@@ -1,4 +1,3 @@
-{{- define "meshfold.objects.configmap" }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -7,4 +6,3 @@ metadata:
 data:
   meshfold.toml: |
     {{- toToml (dict "node" .Values.config) | nindent 4 }}
-{{- end }}

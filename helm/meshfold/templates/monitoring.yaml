@@ -1,4 +1,3 @@
-{{- define "meshfold.objects.monitoring" }}
 {{- with .Values.metrics.serviceMonitor }}
 {{- if .enabled }}
 apiVersion: monitoring.coreos.com/v1
@@ -51,5 +50,4 @@ metadata:
   {{- end }}
 data:
   meshfold.json: {{ toJson $board | quote }}
-{{- end }}
 {{- end }}
