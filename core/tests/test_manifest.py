@@ -9,7 +9,6 @@ import json
 import random
 from collections.abc import Callable
 from typing import Any
-from xml.etree import ElementTree
 
 import numpy as np
 import pytest
@@ -304,20 +303,9 @@ def test_mermaid_names_every_route_and_operator_once() -> None:
 
 
 @pytest.mark.covers("M100")
-def test_svg_is_whole_loads_nothing_and_escapes() -> None:
+def test_a_notebook_gets_the_diagram_as_mermaid() -> None:
     graph = wired()
-    graph.name = '<script>&"'
-    picture = graph.diagram("svg")
-    tree = ElementTree.fromstring(picture)
-    assert tree.tag == "{http://www.w3.org/2000/svg}svg"
-    assert "<script" not in picture
-    assert "href" not in picture
-    assert picture.count("http") == 1
-    bundle = graph._repr_mimebundle_()
-    assert bundle["image/svg+xml"] == picture
-    assert graph.diagram() in bundle["text/markdown"]
-    with pytest.raises(WiringError, match="unknown kind"):
-        graph.diagram("png")  # type: ignore[arg-type]
+    assert graph._repr_mimebundle_()["text/markdown"] == f"```mermaid\n{graph.diagram()}```\n"
 
 
 def test_a_large_graph_is_drawn_in_part_and_says_so() -> None:
@@ -325,7 +313,6 @@ def test_a_large_graph_is_drawn_in_part_and_says_so() -> None:
     for number in range(600):
         graph.flow.declare(route("o", "f", f"s{number}", schema=Schema.int()))
     assert "and 100 more" in graph.diagram()
-    assert "and 100 more" in graph.diagram("svg")
 
 
 def test_the_manifest_is_typed() -> None:

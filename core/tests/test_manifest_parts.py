@@ -211,11 +211,8 @@ def test_topology_and_diagrams_show_mailboxes_and_loops() -> None:
         ("loop:tank", f"route:{VALVE.text}"),
     }
     assert any(target == "mailbox:jobs" for _, target in links)
-    mermaid = graph.diagram()
-    svg = graph.diagram("svg")
-    for text in (mermaid, svg):
-        assert text.count("mailbox: jobs") >= 1
-        assert text.count("control loop: tank") >= 1
+    assert "mailbox: jobs" in graph.diagram()
+    assert "control loop: tank" in graph.diagram()
     writers = {(row.name, row.kind) for row in graph.query("writers", route=VALVE.text).rows}  # type: ignore[union-attr]
     assert ("tank", "control loop") in writers
     graph.flow.remove_mailbox("jobs")

@@ -6,7 +6,6 @@ import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
-from xml.etree import ElementTree
 
 import pytest
 from hypothesis import given, settings
@@ -15,7 +14,6 @@ from hypothesis import strategies as st
 from meshfold.core import Graph, Schema
 from meshfold.core.actors import Actor, DeadLetter, In, Network, Out, Retry, Tick, template
 from meshfold.core.errors import MeshfoldError, WiringError
-from meshfold_core.actors.diagram.layout import arrange
 from meshfold_core.actors.files.document import read_network, write_network
 from meshfold_core.actors.spec import ActorSpec, NetworkSpec
 from meshfold_core.model.policy import FlowPolicy
@@ -182,27 +180,16 @@ def test_check_finds_orphans_unbounded_state_and_half_placed_connections() -> No
 
 @pytest.mark.covers("R35")
 def test_diagrams_show_ports_and_can_collapse_subgraphs() -> None:
-    def texts(svg: str) -> set[str | None]:
-        return {text.text for text in ElementTree.fromstring(svg).iterfind(".//{*}text")}
-
     net = desk()
-    assert net.svg() == desk().svg()
-    assert {"orders", "Price, thread", "on hub", "in money", "tax", "In", "log <1>"} <= texts(net.svg())
-    assert "tax.times" in texts(net.svg(expand=True)) - texts(net.svg())
-    assert "<script" not in net.svg() + net.diagram()
+    mermaid = net.diagram()
+    assert mermaid == desk().diagram()
+    for label in ("orders", "Price, thread", "on hub", "in money", '-.->|"Out → in"|', "log #60;1#62;"):
+        assert label in mermaid
+    assert "tax.times" in net.diagram(expand=True) and "tax.times" not in mermaid
+    assert "<script" not in mermaid
+    assert mermaid in net._repr_mimebundle_()["text/markdown"]
     assert "tax.Out -> log <1>.in (float, lossy)" in net.diagram("text")
-    assert texts(Network(Graph(), "empty").svg()) == set()
-
-
-@settings(max_examples=50, deadline=None, derandomize=True)
-@given(st.lists(st.tuples(st.sampled_from("abcdefg"), st.sampled_from("abcdefg"))))
-@pytest.mark.covers("R35")
-def test_boxes_never_overlap(pairs: list[tuple[str, str]]) -> None:
-    layout = arrange(dict.fromkeys("abcdefg", 50), [(source, 10, sink, 30) for source, sink in pairs])
-    for box, column in layout.column.items():
-        assert column >= 0 and 0 <= layout.top[box] <= layout.height - 50
-        beside = [other for other, at in layout.column.items() if at == column and other != box]
-        assert all(abs(layout.top[box] - layout.top[other]) > 50 for other in beside)
+    assert Network(Graph(), "empty").diagram() == "flowchart LR\n"
 
 
 @pytest.mark.covers("R35")

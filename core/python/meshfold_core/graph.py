@@ -579,19 +579,15 @@ class Graph(Kernel):
         graph.plan(document, functions=functions).apply()
         return graph
 
-    def diagram(self, kind: Literal["mermaid", "svg"] = "mermaid") -> str:
-        """Return a diagram of the graph: Mermaid text, or an SVG document without external references.
-
-        :raises WiringError: for an unknown `kind`
-        """
+    def diagram(self) -> str:
+        """Return a diagram of the graph as Mermaid text. Of a large graph, it has the first 500 boxes."""
         from meshfold_core.manifest.diagram import draw
 
-        return draw(self._features(), kind)
+        return draw(self._features())
 
     def _repr_mimebundle_(self, include: Any = None, exclude: Any = None) -> dict[str, str]:
         """Return the formats that notebooks can display."""
-        mermaid = f"```mermaid\n{self.diagram()}```\n"
-        return {"image/svg+xml": self.diagram("svg"), "text/markdown": mermaid, "text/plain": repr(self)}
+        return {"text/markdown": f"```mermaid\n{self.diagram()}```\n", "text/plain": repr(self)}
 
     def _state_of(self, kind: type[T]) -> T:
         """Return the state of a feature. It is created on first use, once for all threads."""

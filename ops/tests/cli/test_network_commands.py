@@ -69,7 +69,7 @@ def test_the_file_of_the_guide_runs_and_is_drawn_as_shown(meshfold: Command) -> 
     page = from_guide("network-files.md")
     for line in ("network check kiln.toml", "network run kiln.toml --once"):
         assert f"$ meshfold {line}\n{meshfold(line)}$" in page
-    assert meshfold("network show kiln.toml --as svg") == (DOCS / "images" / "kiln.svg").read_text()
+    assert f"```mermaid\n{meshfold('network show kiln.toml --as mermaid')}```" in page
     assert json.loads(meshfold("network run kiln.toml --once --store kiln.db --json"))["value"] == 910.0
     assert "alarm" not in meshfold("network run kiln.toml --once --store kiln.db")
 

@@ -101,10 +101,10 @@ def _twice(
 def _use(net: Network, folder: Path) -> None:
     """What was accepted can be drawn, and stays the same when it is saved and loaded."""
     net.check()
-    drawn = net.svg(expand=True)
+    drawn = net.diagram(expand=True)
     net.save(folder / "saved.toml")
     try:
-        assert Network.load(folder / "saved.toml").svg(expand=True) == drawn
+        assert Network.load(folder / "saved.toml").diagram(expand=True) == drawn
     except MeshfoldError as error:
         raise AssertionError("a saved network cannot be loaded") from error
 

@@ -315,7 +315,7 @@ class Network(Closing):
         self._declare(Design.parameter, name, settings)
 
     def group(self, name: str, actors: Iterable[str]) -> None:
-        """Give actors a common colour and label in diagrams. A group without actors is removed.
+        """Give actors a common label in diagrams. A group without actors is removed.
 
         :raises WiringError: if there is no such actor
         """
@@ -584,8 +584,8 @@ class Network(Closing):
         self._design.topology.schemas()
         return list(warnings(self._design.topology))
 
-    def diagram(self, kind: Literal["mermaid", "svg", "text"] = "mermaid", *, expand: bool = False) -> str:
-        """Draw the actors with their ports, connections, nodes, groups and notes.
+    def diagram(self, kind: Literal["mermaid", "text"] = "mermaid", *, expand: bool = False) -> str:
+        """Return the actors with their connections, nodes, groups and notes, as Mermaid or plain text.
 
         Of a large network, the first 500.
 
@@ -594,21 +594,17 @@ class Network(Closing):
         :raises SchemaMismatch: as `actors` does
         """
         from meshfold_core.actors.diagram.picture import picture_of
-        from meshfold_core.actors.diagram.svg import svg
         from meshfold_core.actors.diagram.text import mermaid, text
 
-        kinds = {"mermaid": mermaid, "svg": svg, "text": text}
+        kinds = {"mermaid": mermaid, "text": text}
         if kind not in kinds:
             raise unknown("kind of diagram", kind, kinds)
         aliases = self._design.topology.aliases
         return kinds[kind](picture_of(self.describe(), self.actors(), self.connections(), aliases, expand))
 
-    def svg(self, *, expand: bool = False) -> str:
-        """Return the `diagram` as an SVG document without scripts or external references."""
-        return self.diagram("svg", expand=expand)
-
-    def _repr_svg_(self) -> str:
-        return self.svg()
+    def _repr_mimebundle_(self, include: Any = None, exclude: Any = None) -> dict[str, str]:
+        """Return the formats that notebooks can display."""
+        return {"text/markdown": f"```mermaid\n{self.diagram()}```\n", "text/plain": self.diagram("text")}
 
     @property
     def graph(self) -> Graph:

@@ -171,16 +171,14 @@ def probe(
 def show(
     file: File,
     actors: Actors = None,
-    kind: Annotated[
-        Literal["text", "mermaid", "svg"], typer.Option("--as", help="text, mermaid or svg")
-    ] = "text",
+    kind: Annotated[Literal["text", "mermaid"], typer.Option("--as", help="text or mermaid")] = "text",
     expand: Annotated[bool, typer.Option("--expand", help="show the actors inside subgraphs")] = False,
     config: Config = None,
     as_json: AsJson = False,
 ) -> None:
     """Draw a network. Starts no actor.
 
-    Example: meshfold network show desk.toml --as svg
+    Example: meshfold network show desk.toml --as mermaid
     """
     from meshfold_connectors.gateway.document import is_gateway
     from meshfold_ops.cli.network_files import load

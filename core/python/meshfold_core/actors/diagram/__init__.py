@@ -1,3 +1,3 @@
-"""Draws networks. See `Network.svg`."""
+"""Describes networks as plain text or Mermaid. See `Network.diagram`."""
 
 __all__ = ()

@@ -25,7 +25,6 @@ class Box:
 
     title: str
     details: tuple[str, ...] = ()
-    group: str = ""
     inputs: dict[str, str] = field(default_factory=dict[str, str])
     outputs: dict[str, str] = field(default_factory=dict[str, str])
 
@@ -120,15 +119,13 @@ def _boxes(spec: NetworkSpec, actors: Sequence[ActorInfo], expand: bool) -> dict
         declared = spec.actors[top]
         group = groups.get(top, "")
         if inside and not expand:
-            boxes[top] = Box(top, _details(declared.use or "network", declared.on, group), group)
+            boxes[top] = Box(top, _details(declared.use or "network", declared.on, group))
             continue
         what = info.use if info.run in ("inline", "native") else f"{info.use}, {info.run}"
         inputs, outputs = (
             {own: schema.name for own, schema in side.items()} for side in (info.inputs, info.outputs)
         )
-        boxes[info.name] = Box(
-            info.name, _details(what, info.on, group), group or (inside and top), inputs, outputs
-        )
+        boxes[info.name] = Box(info.name, _details(what, info.on, group), inputs, outputs)
     return boxes
 
 
