@@ -1,11 +1,10 @@
-"""Packs of all three kinds: built, signed, loaded, used, and attacked."""
+"""Packs of both kinds: built, signed, loaded, used, and attacked."""
 
 from __future__ import annotations
 
 import errno
 import io
 import os
-import sys
 import zipfile
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -18,12 +17,12 @@ from meshfold.core import Graph
 from meshfold.core.actors import Network
 from meshfold.core.errors import ConfigError, EffectDenied, PackRefused, WiringError
 from meshfold.ops.packs import Pack, PackKey, Packs, build_pack
+from meshfold_core.actors.catalog import extensions
 from meshfold_ops.packs.archive import write_archive
 from meshfold_security import read_audit
-from meshfold_security.pack_key import pack_digest
-from ops.tests.support.packing import network_source, python_source, source, wasm_source
+from ops.tests.support.packing import NETWORK, network_source, source, wasm_source
 
-KINDS = pytest.mark.parametrize("make", [network_source, python_source, wasm_source])
+KINDS = pytest.mark.parametrize("make", [network_source, wasm_source])
 
 
 @pytest.fixture
@@ -85,32 +84,53 @@ def test_a_pack_is_built_signed_loaded_and_used(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("make", [python_source, wasm_source])
 @pytest.mark.covers("R43")
-def test_a_template_of_a_pack_runs_in_a_process(
-    make: Callable[[Path], Path], tmp_path: Path, key: PackKey, packs: Packs
-) -> None:
-    packs.load(built(make(tmp_path), key))
+def test_a_template_of_a_pack_runs_in_a_process(tmp_path: Path, key: PackKey, packs: Packs) -> None:
+    packs.load(built(wasm_source(tmp_path), key))
     assert results(packs.template("units/scale", factor=3.0), 1.5, run="process") == [4.5]
 
 
+INSTALLED_MODULE = """
+import msgspec
+from meshfold.core.actors import Actor, In, Out
+
+class Times(Actor):
+    a = In(float)
+    out = Out(float)
+
+    class Config(msgspec.Struct):
+        b: float
+
+    def run(self, tick):
+        tick.done(out=tick[self.a] * self.config.b)
+"""
+
+
 @pytest.mark.covers("R43")
-def test_inspecting_and_loading_run_no_code(tmp_path: Path, key: PackKey, packs: Packs) -> None:
-    data = built(python_source(tmp_path), key)
-    (tmp_path / "imported").unlink()
-    assert Pack.inspect(data).signers == packs.load(data).signers == (key.public,)
-    assert not (tmp_path / "imported").exists()
-    packs.template("units/scale")
-    assert (tmp_path / "imported").exists()
+def test_a_pack_uses_a_python_template_only_if_its_package_is_installed(
+    tmp_path: Path, key: PackKey, packs: Packs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = source(tmp_path / "source", "network", NETWORK.replace("multiply", "weighing.times").encode())
+    with pytest.raises(WiringError, match="weighing.times"):
+        built(folder, key)
+    metadata = tmp_path / "weighing-1.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Name: weighing\nVersion: 1\n")
+    (metadata / "entry_points.txt").write_text("[meshfold.templates]\nweighing.times = weighing:Times\n")
+    (tmp_path / "weighing.py").write_text(INSTALLED_MODULE)
+    monkeypatch.syspath_prepend(tmp_path)
+    # A process looks for entry points only once.
+    monkeypatch.setattr(extensions, "_points", extensions._points.__wrapped__)
+    packs.load(built(folder, key))
+    assert results(packs.template("units/scale", factor=3.0), 1.5) == [4.5]
 
 
 @pytest.mark.covers("R43")
 def test_versions_are_used_side_by_side(tmp_path: Path, key: PackKey, packs: Packs) -> None:
     for major in (10, 1, 2):
-        packs.load(built(python_source(tmp_path, major), key))
+        packs.load(built(network_source(tmp_path, major), key))
     found = [packs.template(f"{name}/scale") for name in ("units@1", "units@2.0.0", "units")]
     assert [results(one, 1.0) for one in found] == [[1.0], [2.0], [10.0]]
-    assert "units" not in sys.modules
     with pytest.raises(WiringError, match="did you mean units@2/scale"):
         packs.template("units@2/scael")
 
@@ -120,7 +140,7 @@ def test_loading_is_idempotent_and_a_version_has_one_content(
     tmp_path: Path, key: PackKey, packs: Packs
 ) -> None:
     with ThreadPoolExecutor(4) as threads:
-        list(threads.map(packs.load, [built(python_source(tmp_path), key)] * 4))
+        list(threads.map(packs.load, [built(network_source(tmp_path), key)] * 4))
     assert audited(packs) == [f"signed by {key.public}"]
     other = built(wasm_source(tmp_path), key)
     with pytest.raises(PackRefused, match="another content"):
@@ -132,7 +152,7 @@ def test_loading_is_idempotent_and_a_version_has_one_content(
 @pytest.mark.covers("R43")
 def test_only_trusted_packs_load_and_an_exception_is_recorded(tmp_path: Path, packs: Packs) -> None:
     for keys in ([], [PackKey.create(tmp_path / "other.key")]):
-        data = built(python_source(tmp_path), *keys)
+        data = built(network_source(tmp_path), *keys)
         with pytest.raises(PackRefused) as refused:
             packs.load(data)
         assert refused.value.reason == "key" and not packs.folder.exists()
@@ -143,10 +163,11 @@ def test_only_trusted_packs_load_and_an_exception_is_recorded(tmp_path: Path, pa
 
 @pytest.mark.covers("R43")
 def test_a_pack_is_verified_again_when_it_is_used(tmp_path: Path, key: PackKey, packs: Packs) -> None:
-    packs.load(built(python_source(tmp_path), key))
+    pack = packs.load(built(network_source(tmp_path), key))
     with pytest.raises(PackRefused, match="no trusted key"):
         Packs(packs.folder).template("units/scale")
-    next(packs.folder.rglob("table.py")).write_text("FACTOR = 0.0")
+    changed = {**pack.files, "scale.toml": NETWORK.replace("2.0", "0.0").encode()}
+    (packs.folder / pack.id / "pack.mfpack").write_bytes(write_archive(changed))
     with pytest.raises(PackRefused, match="was changed"):
         packs.template("units/scale")
 
@@ -155,7 +176,7 @@ def test_a_pack_is_verified_again_when_it_is_used(tmp_path: Path, key: PackKey, 
 def test_a_pack_that_is_signed_with_a_new_key_can_be_loaded_again(
     tmp_path: Path, key: PackKey, packs: Packs
 ) -> None:
-    packs.load(built(python_source(tmp_path), key))
+    packs.load(built(network_source(tmp_path), key))
     new = PackKey.create(tmp_path / "new.key")
     later = Packs(packs.folder, trust=[new.public])
     later.load(built(tmp_path, new))
@@ -173,7 +194,7 @@ def with_entry(files: dict[str, bytes], name: str, data: bytes = b"", mode: int 
 
 @pytest.mark.covers("R43")
 def test_a_hostile_pack_is_refused_and_leaves_nothing(tmp_path: Path, key: PackKey, packs: Packs) -> None:
-    data = built(python_source(tmp_path), key)
+    data = built(network_source(tmp_path), key)
     files = dict(Pack.inspect(data).files)
 
     def changed(old: str, new: str, **others: bytes) -> bytes:
@@ -181,28 +202,20 @@ def test_a_hostile_pack_is_refused_and_leaves_nothing(tmp_path: Path, key: PackK
             files | {"pack.json": files["pack.json"].replace(old.encode(), new.encode())} | others
         )
 
-    def with_wheel(wheel: bytes) -> bytes:
-        return changed(
-            pack_digest(files["units.whl"]),
-            pack_digest(wheel),
-            **{"units.whl": wheel, "signatures.json": b"{}"},
-        )
-
     attacks = [
         ("format", data[:-30]),
         ("format", changed('"units"', '"../units"')),
+        ("format", changed('"network"', '"python"', **{"signatures.json": b"{}"})),
         ("abi", changed('"abi": 1', '"abi": 2')),
         ("signature", changed("2.0.0", "2.0.1")),
-        ("digest", write_archive(files | {"units.whl": b""})),
+        ("digest", write_archive(files | {"scale.toml": b""})),
         ("digest", with_entry(files, "more.py")),
         *(
             ("path", with_entry(files, path))
-            for path in ("../x", "/x", "a\\..\\x", "PACK.JSON", "units.whl/x")
+            for path in ("../x", "/x", "a\\..\\x", "PACK.JSON", "scale.toml/x")
         ),
         ("path", with_entry(files, "link", b"..", 0o120777)),
-        ("path", with_wheel(with_entry({}, "../../../x"))),
         ("size", with_entry(files, "bomb", bytes(4_000_000))),
-        ("size", with_wheel(with_entry({}, "bomb", bytes(4_000_000)))),
     ]
     before = {*tmp_path.rglob("*"), packs.folder}
     for reason, hostile in attacks:
@@ -219,7 +232,7 @@ def test_a_hostile_pack_is_refused_and_leaves_nothing(tmp_path: Path, key: PackK
 def test_a_disk_that_fails_at_any_step_leaves_no_half_pack(
     tmp_path: Path, key: PackKey, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    data = built(python_source(tmp_path), key)
+    data = built(network_source(tmp_path), key)
     left = 0
 
     def fsync(_: int) -> None:
@@ -229,7 +242,11 @@ def test_a_disk_that_fails_at_any_step_leaves_no_half_pack(
             raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", fsync)
-    for step in range(1, 16):
+    Packs(tmp_path / "counted", trust=[key.public]).load(data)
+    # The last one syncs the folder after the pack has appeared in it.
+    steps = range(1, -left)
+    assert len(steps) >= 8
+    for step in steps:
         packs = Packs(tmp_path / str(step), trust=[key.public])
         left = step
         with pytest.raises(ConfigError, match="No space"):

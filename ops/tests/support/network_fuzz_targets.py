@@ -24,7 +24,7 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.ops.packs import Pack, PackKey, Packs, build_pack
 from meshfold_ops.packs.archive import write_archive
 from meshfold_security.pack_key import pack_digest
-from ops.tests.support.packing import network_source, python_source, wasm_source
+from ops.tests.support.packing import network_source, wasm_source
 
 __all__ = ("NETWORK_TARGETS",)
 
@@ -141,7 +141,7 @@ def _exports() -> Parts:
 def _packs() -> Parts:
     with tempfile.TemporaryDirectory() as name:
         key = PackKey.create(Path(name) / "key")
-        sources: list[Callable[[Path], Path]] = [network_source, python_source, wasm_source]
+        sources: list[Callable[[Path], Path]] = [network_source, wasm_source]
         seeds = tuple(build_pack(source(Path(name)), name, keys=[key]).read_bytes() for source in sources)
 
     def attempt(data: bytes, folder: Path) -> None:
@@ -151,8 +151,7 @@ def _packs() -> Parts:
         except MeshfoldError:
             assert {*folder.rglob("*")} <= {packs.folder}
             raise
-        # Changed Python code could do anything.
-        for template in () if manifest.kind == "python" else manifest.templates:
+        for template in manifest.templates:
             Network(Graph(), "n").add("a", packs.template(f"{manifest.name}/{template}"))
 
     def other(rng: random.Random) -> bytes:

@@ -6,35 +6,12 @@ from pathlib import Path
 
 import wasmtime
 
-from meshfold_ops.packs.archive import write_archive
-
 NETWORK = """
 format = "meshfold-network/1"
 name = "scale"
 exposed = { x = "times.a", out = "times.out" }
 parameters = { factor = ["times.b"] }
 actors.times = { use = "multiply", config = { b = 2.0 } }
-"""
-MODULE = """
-from __future__ import annotations
-import dataclasses, pathlib
-import units.table
-from units.table import FACTOR
-from meshfold.core.actors import Actor, In, Out
-
-pathlib.Path({mark!r}).touch()
-
-class Scale(Actor):
-    x, out = In(float), Out(float)
-
-    @dataclasses.dataclass
-    class Config:
-        factor: float = FACTOR
-
-    def run(self, tick):
-        from units import table
-        assert table is units.table and table.FACTOR == FACTOR
-        tick.done(out=tick[self.x] * self.config.factor)
 """
 #: Multiplies each row by the parameter.
 SCALE = """
@@ -50,7 +27,7 @@ SCALE = """
 
 def source(folder: Path, kind: str, data: bytes, version: str = "2.0.0", more: str = "") -> Path:
     """Write the sources of the pack `units`, with the template `scale`."""
-    file = {"network": "scale.toml", "python": "units.whl", "wasm": "units.wasm"}[kind]
+    file = {"network": "scale.toml", "wasm": "units.wasm"}[kind]
     folder.mkdir(exist_ok=True)
     (folder / file).write_bytes(data)
     (folder / "pack.toml").write_text(
@@ -59,18 +36,9 @@ def source(folder: Path, kind: str, data: bytes, version: str = "2.0.0", more: s
     return folder
 
 
-def network_source(folder: Path) -> Path:
-    return source(folder, "network", NETWORK.encode())
-
-
-def python_source(folder: Path, major: int = 2) -> Path:
-    """The default factor is the major version. Importing the module creates the file `imported`."""
-    files = {
-        "units/__init__.py": MODULE.format(mark=str(folder / "imported")).encode(),
-        "units/table.py": f"FACTOR = {major}.0".encode(),
-        "units-1.dist-info/entry_points.txt": b"[meshfold.templates]\nscale = units:Scale\n",
-    }
-    return source(folder, "python", write_archive(files), f"{major}.0.0")
+def network_source(folder: Path, major: int = 2) -> Path:
+    """The default factor is the major version."""
+    return source(folder, "network", NETWORK.replace("2.0", f"{major}.0").encode(), f"{major}.0.0")
 
 
 def wasm_source(

@@ -1,4 +1,4 @@
-"""Loads and checks network files for the commands. Only `--actors` and packs bring code, never the file."""
+"""Loads and checks network files for the commands. A file itself contains no code."""
 
 from __future__ import annotations
 

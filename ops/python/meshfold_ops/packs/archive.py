@@ -43,7 +43,7 @@ def read_archive(data: bytes) -> dict[str, bytes]:
     :raises PackRefused: with reason `format`, `path` or `size`
     """
     # `zipfile` makes an object for each entry before they can be counted.
-    # Twice the limit, because a pack contains a wheel.
+    # Twice the limit, because the marker can also occur inside of files.
     if len(data) > PACK_BYTES_MAX or data.count(_DIRECTORY_ENTRY) > 2 * FILES_MAX:
         raise PackRefused(
             f"the archive has more than {PACK_BYTES_MAX} bytes or {FILES_MAX} files", reason="size"

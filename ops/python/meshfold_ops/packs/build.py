@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
@@ -16,7 +15,7 @@ from meshfold_mesh.base.files import leads_outside, read_named
 from meshfold_ops.packs.archive import PACK_BYTES_MAX, check_paths, write_archive
 from meshfold_ops.packs.manifest import MANIFEST, PackManifest
 from meshfold_ops.packs.pack import SIGNATURES, Pack
-from meshfold_ops.packs.templates import describe, install, make
+from meshfold_ops.packs.templates import describe, make
 from meshfold_security.pack_key import PackKey, pack_digest
 
 __all__ = ("build_pack",)
@@ -29,7 +28,6 @@ def build_pack(folder: str | Path, out: str | Path = ".", *, keys: Iterable[Pack
     """Build a pack, and return the path of its file. The same input gives the same bytes.
 
     Each template is made once, to check it and to find its ports and parameters.
-    So this imports the wheel of a Python pack.
 
     :param folder: has `pack.toml` and the files that it names.
         No symbolic link may lead from them out of the folder.
@@ -48,9 +46,7 @@ def build_pack(folder: str | Path, out: str | Path = ".", *, keys: Iterable[Pack
     files = {name: _read_source(Path(folder), name, PACK_BYTES_MAX) for name in paths}
     recipe = msgspec.structs.replace(recipe, files={name: pack_digest(data) for name, data in files.items()})
     draft = Pack.inspect(_archive(recipe, files, ()))
-    with tempfile.TemporaryDirectory(prefix="meshfold-pack-") as site:
-        install(draft, Path(site))
-        templates = {name: describe(draft, name, make(draft, name, Path(site))) for name in recipe.templates}
+    templates = {name: describe(draft, name, make(draft, name)) for name in recipe.templates}
     data = _archive(msgspec.structs.replace(recipe, templates=templates), files, keys)
     Pack.inspect(data)
     named_by_user = not Path(out).is_dir()

@@ -21,7 +21,7 @@ JSON_BYTES_MAX: Final = 4 * 1024 * 1024
 NAME: Final = r"[a-z][a-z0-9_-]{0,63}"
 _NUMBER: Final = r"(0|[1-9][0-9]{0,8})"
 
-Kind: TypeAlias = Literal["network", "python", "wasm"]
+Kind: TypeAlias = Literal["network", "wasm"]
 Name: TypeAlias = Annotated[str, msgspec.Meta(pattern=rf"\A{NAME}\Z")]
 Version: TypeAlias = Annotated[str, msgspec.Meta(pattern=rf"\A{_NUMBER}\.{_NUMBER}\.{_NUMBER}\Z")]
 
@@ -29,7 +29,7 @@ Version: TypeAlias = Annotated[str, msgspec.Meta(pattern=rf"\A{_NUMBER}\.{_NUMBE
 class PackTemplate(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A template of a pack.
 
-    :param file: the network file, wheel or WebAssembly module that contains it
+    :param file: the network file or WebAssembly module that contains it
     :param inputs: the name of the type of each input; `outputs` likewise
     :param parameters: the default of each parameter, or None
     :param effects: what it uses outside the graph

@@ -29,15 +29,14 @@ from meshfold_mesh.member.config.settings import load_pack_settings
 from meshfold_ops.packs.archive import write_archive
 from meshfold_ops.packs.manifest import NAME
 from meshfold_ops.packs.pack import Pack
-from meshfold_ops.packs.templates import check_declaration, install, make
+from meshfold_ops.packs.templates import check_declaration, make
 from meshfold_security import NodeKeys
 from meshfold_security.pack_key import is_pack_key
 
 __all__ = ("Packs",)
 
-#: In the folder of one pack: the pack itself, its wheels, and the mark that it needs no trusted signature.
+#: In the folder of one pack: the pack itself, and the mark that it needs no trusted signature.
 ARCHIVE = "pack.mfpack"
-SITE = "site"
 UNSIGNED = "unsigned"
 _ID: Final = re.compile(rf"({NAME})@([0-9]+)\.([0-9]+)\.([0-9]+)")
 
@@ -109,7 +108,6 @@ class Packs:
             if not home.exists():
                 fresh = scratch / "pack"
                 fresh.mkdir()
-                install(pack, fresh / SITE)
                 self._admit(pack, fresh, scratch)
                 fresh.rename(home)
             elif (known := self.get(pack.id)).digest != pack.digest:
@@ -157,7 +155,7 @@ class Packs:
         return pack
 
     def template(self, name: str, /, **parameters: Any) -> Blueprint | NetworkTemplate:
-        """Return a template of a loaded pack, for `Network.add`. This imports the code of a Python pack.
+        """Return a template of a loaded pack, for `Network.add`.
 
         :param name: such as `vision@2/resize`. The newest version that begins with the given numbers is used
         :raises WiringError: if there is no such pack or template
@@ -181,7 +179,7 @@ class Packs:
         if not self.trusts(pack):
             self.used_unsigned.add(pack.id)
         if (pack.digest, own) not in self._made:
-            made = make(pack, own, self.folder / pack.id / SITE)
+            made = make(pack, own)
             check_declaration(pack, own, made)
             self._made[pack.digest, own] = made
         return dataclasses.replace(self._made[pack.digest, own], use=name, config=parameters)

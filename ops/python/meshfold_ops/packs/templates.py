@@ -1,46 +1,27 @@
-"""Makes the templates of packs of all kinds, and compares them with the manifest."""
+"""Makes the templates of packs of both kinds, and compares them with the manifest."""
 
 from __future__ import annotations
 
-import dataclasses
 import functools
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from meshfold_core.actors.actor import Actor, Blueprint, FunctionActor
+from meshfold_core.actors.actor import Actor, Blueprint
 from meshfold_core.actors.catalog import effects_of
 from meshfold_core.actors.files.document import read_network
 from meshfold_core.actors.files.syntax import syntax_of
 from meshfold_core.actors.network import Network
-from meshfold_core.actors.ports import In, Out, ports_of
 from meshfold_core.actors.spec import NetworkTemplate
 from meshfold_core.errors import ConfigError, PackRefused
 from meshfold_core.graph import Graph
 from meshfold_ops.packs.manifest import PackTemplate
 from meshfold_ops.packs.pack import Pack
-from meshfold_ops.packs.wheels import Wheel
 
-__all__ = ("check_declaration", "describe", "install", "make")
-
-
-def install(pack: Pack, site: Path) -> None:
-    """Unpack the wheel of a Python pack. Runs no code.
-
-    :raises PackRefused: if the pack has several wheels, or its wheel is not intact or lacks a template
-    """
-    if pack.manifest.kind == "python":
-        files = {template.file for template in pack.manifest.templates.values()}
-        if len(files) != 1:
-            raise PackRefused(f"{pack.id} must have exactly one wheel", reason="format")
-        wheel = Wheel(pack.files[files.pop()], site)
-        for name in pack.manifest.templates:
-            wheel.entry_point(name)
-        wheel.install()
+__all__ = ("check_declaration", "describe", "make")
 
 
-def make(pack: Pack, name: str, site: Path) -> Blueprint | NetworkTemplate:
+def make(pack: Pack, name: str) -> Blueprint | NetworkTemplate:
     """Return a template. Raises the errors of `Packs.template`."""
     declared = pack.manifest.templates[name]
     data = pack.files[declared.file]
@@ -48,18 +29,18 @@ def make(pack: Pack, name: str, site: Path) -> Blueprint | NetworkTemplate:
         return NetworkTemplate(
             read_network(data, syntax_of(declared.file), f"{pack.id}/{declared.file}"), name
         )
-    return Blueprint(_actor_class(pack.manifest.kind, name, declared, data, site), name)
+    return Blueprint(_actor_class(name, declared, data), name)
 
 
-def _actor_class(kind: str, name: str, declared: PackTemplate, data: bytes, site: Path) -> type[Actor]:
-    base = _from_wheel(name, data, site) if kind == "python" else _from_wasm(name, declared, data)
+def _actor_class(name: str, declared: PackTemplate, data: bytes) -> type[Actor]:
+    base = _from_wasm(name, declared, data)
 
     # A worker process cannot import the class by its name, so it makes the class again.
     def reduce(self: Actor) -> tuple[Any, ...]:
         state = dict(vars(self))
         config = state.pop("config", None)
         settings = None if config is None else msgspec.to_builtins(config)
-        return functools.partial(_instance, settings), (kind, name, declared, data, site), state
+        return functools.partial(_instance, settings), (name, declared, data), state
 
     return type(base.__name__, (base,), {"__reduce__": reduce, "__module__": base.__module__})
 
@@ -69,15 +50,6 @@ def _instance(settings: object, *source: Any) -> Actor:
     made.config = None if settings is None else msgspec.convert(settings, made.Config)
     actor: Actor = made
     return actor
-
-
-def _from_wheel(name: str, data: bytes, site: Path) -> type[Actor]:
-    loaded = Wheel(data, site).load(name)
-    if isinstance(loaded, FunctionActor):
-        return loaded.kind
-    if isinstance(loaded, type) and issubclass(loaded, Actor):
-        return loaded
-    raise PackRefused(f"the entry point {name} is not an Actor class or an @actor function", reason="code")
 
 
 def _from_wasm(name: str, declared: PackTemplate, data: bytes) -> type[Actor]:
@@ -93,18 +65,7 @@ def describe(pack: Pack, name: str, made: Blueprint | NetworkTemplate) -> PackTe
     declared = pack.manifest.templates[name]
     if isinstance(made, NetworkTemplate):
         return _describe_network(declared, made)
-    if pack.manifest.kind == "wasm":
-        return declared
-    config = getattr(made.kind, "Config", None)
-    return msgspec.structs.replace(
-        declared,
-        inputs={own: port.schema.name for own, port in ports_of(made.kind, In).items()},
-        outputs={own: port.schema.name for own, port in ports_of(made.kind, Out).items()},
-        parameters={
-            field.name: field.default if type(field.default) in (bool, int, float, str) else None
-            for field in (() if config is None else dataclasses.fields(config))
-        },
-    )
+    return declared
 
 
 def _describe_network(declared: PackTemplate, made: NetworkTemplate) -> PackTemplate:
