@@ -12,19 +12,16 @@ import sys
 import threading
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime
-from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from core.tests.certificates import write_certificate
 from core.tests.template_rig import PATIENCE, Rig
 from meshfold.core import EffectDenied, EncodeError, Event, Graph, WiringError
 from meshfold.core.actors import Effects, Network, template
+from meshfold.core.errors import ConfigError
 from meshfold_core.actors.catalog.draft import Draft
 from meshfold_core.actors.streams.frames import DATA, END, ERROR, FRAMES, Frame
 from meshfold_core.folder import open_to_read
@@ -51,6 +48,19 @@ def test_a_network_does_not_start_with_an_effect_that_is_not_listed(
             net.start()
         assert (caught.value.effect, graph.operators()) == (effect, [])
         assert not [r for r in graph.routes() if r.addr.family == "it"]
+
+
+@pytest.mark.parametrize(
+    ("name", "parameters", "module"), [("http_request", {"url": "http://127.0.0.1:1/"}, "httpx")]
+)
+def test_a_network_does_not_start_without_the_extra_of_a_template(
+    name: str, parameters: dict[str, Any], module: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, module, None)
+    with Graph() as graph, Network(graph, "desk", effects=LOOPBACK) as net:
+        net.add("it", template(name, **parameters))
+        with pytest.raises(ConfigError, match=r"pip install 'meshfold\[web\]'"):
+            net.start()
 
 
 def test_effects_compare_whole_names() -> None:
@@ -248,7 +258,7 @@ def test_a_request_goes_from_http_request_to_http_listen_and_its_answer_back() -
     with hooked() as hook:
         url = f"http://127.0.0.1:{hook.port}/ä?a=1&b="
         with requesting(url=url, method="PUT") as rig:
-            rig.send("headers", {"X-Token": "t"}, {"x": "a\r\nb: c"}, [1])
+            rig.send("headers", {"X-Token": " té "}, {"x": "a\r\nb: c"}, [1])
             assert len(rig.failures()) == 2
             rig.restart()
             rig.net.publish("body", {"n": 1})
@@ -263,7 +273,7 @@ def test_a_request_goes_from_http_request_to_http_listen_and_its_answer_back() -
             {"a": "1", "b": ""},
             {"n": 1},
         ]
-        assert asked["headers"]["x-token"] == "t" and asked["headers"]["idempotency-key"]
+        assert asked["headers"]["x-token"] == "té" and asked["headers"]["idempotency-key"]
         assert (port, answer["status"], answer["headers"]["x-tea"], answer["body"]) == (
             "out",
             418,
@@ -365,6 +375,8 @@ def serving(answers: list[bytes], tls: ssl.SSLContext | None = None) -> Generato
         thread.start()
         yield f"{'https' if tls else 'http'}://127.0.0.1:{server.getsockname()[1]}"
         over.set()
+        # A request that timed out may never have connected.
+        server.shutdown(socket.SHUT_RDWR)
         thread.join()
 
 
@@ -377,8 +389,8 @@ OK = b"HTTP/1.1 200 OK\r\n"
         ({}, [OK + b"content-type: text/plain\r\n\r\n[1]"], "'body': '[1]'"),
         ({}, [OK + b"content-type: application/json\r\n\r\n[1"], "'body': '[1'"),
         ({}, [b"HTTP/1.1 302 Found\r\nlocation: http://127.0.0.2/\r\n\r\n"], "'status': 302"),
-        ({}, [b"nonsense\r\n"], "('error', 'BadStatusLine"),
-        ({}, [OK + b"content-length: 9\r\n\r\nshort"], "('error', 'HTTPException: the response ended early"),
+        ({}, [b"nonsense\r\n"], "('error', 'RemoteProtocolError"),
+        ({}, [OK + b"content-length: 9\r\n\r\nshort"], "('error', 'RemoteProtocolError: peer closed"),
         ({"retries": 1}, [b"", OK + b"\r\n"], "'body': ''"),
         ({"bytes_max": 5}, [OK + b"\r\n..."], "more than 5 bytes"),
         ({"timeout": 0.1}, [OK + b"\r\n..."], "('error', 'TimeoutError"),
@@ -394,7 +406,8 @@ def test_http_request_tells_a_response_from_none(
 
 
 @pytest.mark.parametrize(
-    ("answer", "wanted"), [(b"nonsense\r\n", "BadStatusLine"), (b"HTTP/1.1 500 Oops\r\n\r\n", "status 500")]
+    ("answer", "wanted"),
+    [(b"nonsense\r\n", "RemoteProtocolError"), (b"HTTP/1.1 500 Oops\r\n\r\n", "status 500")],
 )
 def test_a_failed_request_that_no_output_reports_fails_its_tick(answer: bytes, wanted: str) -> None:
     with serving([answer]) as url, Rig("http_request", {"url": url}, effects=LOOPBACK) as rig:
@@ -406,15 +419,7 @@ def test_a_failed_request_that_no_output_reports_fails_its_tick(answer: bytes, w
 def test_https_needs_a_certificate_that_this_machine_trusts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    key = Ed25519PrivateKey.generate()
-    name = x509.Name.from_rfc4514_string("CN=test")
-    pem = tmp_path / "server.pem"
-    made = x509.CertificateBuilder(
-        name, name, key.public_key(), 1, datetime(2000, 1, 1, tzinfo=UTC), datetime(2999, 1, 1, tzinfo=UTC)
-    )
-    made = made.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))]), False)
-    secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    pem.write_bytes(made.sign(key, None).public_bytes(Encoding.PEM) + secret)
+    pem = write_certificate(tmp_path / "server.pem")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(pem)
     for wanted in ("CERTIFICATE_VERIFY_FAILED", "'body': 'hi'"):

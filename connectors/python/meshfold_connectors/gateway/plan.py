@@ -335,7 +335,10 @@ class Plan:
             *self.document.sources.values(),
             *self.document.sinks.values(),
         ]
-        return sorted({extra for entry in entries if (extra := extra_of(entry.use))})
+        extras = {extra for entry in entries if (extra := extra_of(entry.use))}
+        if any(actor.use in ("http_request", "http_listen") for actor in self.network.actors.values()):
+            extras.add("web")
+        return sorted(extras)
 
     @property
     def failover(self) -> bool:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-import contextlib
 import functools
 import math
 import ssl
@@ -16,6 +14,8 @@ import httpx
 import msgspec
 
 from meshfold_core.actors.actor import Actor
+from meshfold_core.actors.catalog.bodies import read_body
+from meshfold_core.actors.catalog.http_client import NO_RESPONSE, HttpClient
 from meshfold_core.actors.ports import In, Out, Var
 from meshfold_core.actors.tick import Tick
 from meshfold_core.errors import WiringError
@@ -112,11 +112,12 @@ class OpenApi(Actor):
 
     async def start(self, tick: Tick[None]) -> None:
         """Make the client. It uses no proxy, and keeps no cookies."""
-        self._transport = httpx.AsyncHTTPTransport(verify=ssl.create_default_context(), trust_env=False)
+        tls = ssl.create_default_context()
+        self._client = HttpClient(effects_of(self), tls, self.config.timeout, self.config.bytes_max)
 
     async def stop(self) -> None:
         """Close its connections."""
-        await self._transport.aclose()
+        await self._client.aclose()
 
     async def run(self, tick: Tick[None]) -> None:
         """Call the operation."""
@@ -132,9 +133,8 @@ class OpenApi(Actor):
             is_last = attempt == self.config.retries or tick.stopping
             pause_s = _PAUSE_S * 2**attempt
             try:
-                async with asyncio.timeout(self.config.timeout):
-                    response = await self._exchange(request, secret)
-            except (httpx.TransportError, TimeoutError) as error:
+                response = await self._exchange(request, secret)
+            except NO_RESPONSE as error:
                 if is_last or not (is_repeatable or isinstance(error, httpx.ConnectError)):
                     reason = without_secret(f"{type(error).__name__}: {error}".encode(), secret).decode()
                     return tick.done(error=reason) if "error" in wired else tick.fail(reason)
@@ -156,35 +156,16 @@ class OpenApi(Actor):
 
     async def _exchange(self, request: Request, secret: str | None) -> dict[str, Any]:
         url = self._server + request.path + (f"?{urlencode(request.query)}" if request.query else "")
-        # A compressed body could be far larger than `bytes_max`.
         headers = {"accept": "application/json, */*", "user-agent": "meshfold", **request.headers}
         headers["accept-encoding"] = "identity"
-        sent = httpx.Request(self._operation.method, url, headers=headers, content=request.body)
-        response = await self._transport.handle_async_request(sent)
-        data = bytearray()
-        async with contextlib.aclosing(response):
-            async for chunk in response.aiter_raw():
-                data += chunk
-                if len(data) > self.config.bytes_max:
-                    raise ValueError(
-                        f"the response has more than {self.config.bytes_max} bytes; raise bytes_max"
-                    )
+        response, data = await self._client.request(self._operation.method, url, headers, request.body)
+        # Without the charset: the secret is only recognized in UTF-8.
+        media_type = response.headers.get("content-type", "").partition(";")[0]
         return {
             "status": response.status_code,
             "headers": {
                 name: without_secret(value.encode(), secret).decode()
                 for name, value in response.headers.items()
             },
-            "body": _body(without_secret(bytes(data), secret), response),
+            "body": read_body(without_secret(data, secret), media_type, strict=False),
         }
-
-
-def _body(data: bytes, response: httpx.Response) -> Any:
-    """Return a body as JSON if its content type says so, or as a text, or else as `{"base64": ...}`."""
-    if response.headers.get("content-type", "").partition(";")[0].strip().endswith(("/json", "+json")):
-        with contextlib.suppress(msgspec.DecodeError, RecursionError):
-            return msgspec.json.decode(data)
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        return {"base64": base64.b64encode(data).decode()}

@@ -1,4 +1,7 @@
-"""`meshfold node health`: the health check of a container. It asks the health endpoint of the local node."""
+"""`meshfold node health`: the health check of a container. It asks the health endpoint of the local node.
+
+Like that endpoint it uses the standard library: it needs no extra, and starts every few seconds.
+"""
 
 from __future__ import annotations
 

@@ -5,13 +5,13 @@ open protocols and feature flags, which clients cannot see.
 from __future__ import annotations
 
 import json
-import urllib.error
-import urllib.request
+import ssl
 from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 from meshfold_core.errors import ConfigError
+from meshfold_core.extras import require_extra
 from meshfold_ops.cli.check import CheckResult, check
 
 __all__ = ("monitor_check", "server_info")
@@ -25,7 +25,8 @@ def server_info(url: str) -> dict[str, Any]:
     """Request `/varz` from the monitoring address of a nats-server.
 
     :param url: such as `http://127.0.0.1:8222`
-    :raises ConfigError: if the address is invalid, or no nats-server answers there
+    :raises ConfigError: if the address is invalid, no nats-server answers there,
+        or the extra `web` is missing
     """
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.username or parts.password:
@@ -34,11 +35,26 @@ def server_info(url: str) -> dict[str, Any]:
             fix="use one such as http://127.0.0.1:8222",
             item="--monitor",
         )
+    require_extra("--monitor", "web", "httpx")
+    import httpx
+
+    page = b""
     try:
-        with urllib.request.urlopen(url.rstrip("/") + "/varz", timeout=ANSWER_S) as answer:
-            page = answer.read(PAGE_BYTES_MAX + 1)
+        with httpx.stream(
+            "GET",
+            url.rstrip("/") + "/varz",
+            headers={"accept-encoding": "identity"},
+            timeout=ANSWER_S,
+            verify=ssl.create_default_context(),
+        ) as response:
+            if not response.is_success:
+                raise httpx.HTTPError(f"{response.status_code} {response.reason_phrase}")
+            for chunk in response.iter_raw():
+                page += chunk
+                if len(page) > PAGE_BYTES_MAX:
+                    break
         document = json.loads(page) if len(page) <= PAGE_BYTES_MAX else None
-    except (OSError, ValueError, urllib.error.URLError) as error:
+    except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
         raise ConfigError(
             f"no nats-server answers at {url}: {error}",
             fix="start the server with -m 8222, or leave --monitor out",

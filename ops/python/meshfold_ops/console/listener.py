@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import ipaddress
 import socket
-from importlib.util import find_spec
 
 from meshfold_core.errors import ConfigError
+from meshfold_core.extras import require_extra
 
 __all__ = ("listen_on",)
 
@@ -17,8 +17,7 @@ def listen_on(address: str) -> socket.socket:
     :raises ConfigError: if the address cannot be used or is not on loopback,
         or the web server is not installed
     """
-    if not (find_spec("starlette") and find_spec("uvicorn")):
-        raise ConfigError("the console needs the extra `ui`", fix="pip install starlette uvicorn", item="ui")
+    require_extra("the console", "ui", "starlette", "uvicorn")
     host, _, port = address.rpartition(":")
     try:
         family, *_, socket_address = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)[0]

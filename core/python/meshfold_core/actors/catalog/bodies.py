@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import re
+from email.message import Message
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote
 
@@ -13,8 +14,7 @@ import msgspec
 from meshfold_native import check_json
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from email.message import Message
+    from collections.abc import Callable, Iterable
 
     from meshfold_core.model.event import Event
 
@@ -61,11 +61,13 @@ def fill_url(url: str, event: Callable[[], Event[Any]]) -> str:
     return re.sub(r"{(\w+)}", filled, url)
 
 
-def read_body(data: bytes, headers: Message, *, strict: bool) -> Any:
+def read_body(data: bytes, content_type: str, *, strict: bool) -> Any:
     """Return a body as JSON if its content type says so, or as a text, or else as `{"base64": ...}`.
 
     :raises ValueError: with `strict`, if it should be JSON and is not
     """
+    headers = Message()
+    headers["content-type"] = content_type.partition(",")[0]
     if data and headers.get_content_type().endswith(("/json", "+json")):
         with contextlib.suppress(*(() if strict else (ValueError,))):
             # As a field of an event, the body is one level deeper.
@@ -78,9 +80,12 @@ def read_body(data: bytes, headers: Message, *, strict: bool) -> Any:
         return {"base64": base64.b64encode(data).decode()}
 
 
-def read_headers(headers: Message) -> dict[str, str]:
+def read_headers(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
     """Return headers by their names in lower case. Repeated ones are joined by commas."""
-    return {name.lower(): ", ".join(headers.get_all(name, ())) for name in headers}
+    values: dict[str, list[str]] = {}
+    for name, value in pairs:
+        values.setdefault(name.lower(), []).append(value)
+    return {name: ", ".join(repeated) for name, repeated in values.items()}
 
 
 def headers_to_send(given: object) -> dict[str, str]:
@@ -92,4 +97,5 @@ def headers_to_send(given: object) -> dict[str, str]:
     for name, value in headers.items():
         if not _NAME.fullmatch(name) or not _VALUE.fullmatch(value):
             raise ValueError(f"the header {name!r:.100} has a character that HTTP does not allow")
-    return {name.lower(): value for name, value in headers.items() if name.lower() not in _OWN}
+    # h11 refuses spaces around a value, with an error that would show a login.
+    return {name.lower(): value.strip(" \t") for name, value in headers.items() if name.lower() not in _OWN}

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import ssl
-import threading
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
-from urllib.parse import quote, urlsplit
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -19,11 +18,12 @@ from meshfold_core.actors.actor import Actor
 from meshfold_core.actors.catalog.bodies import body_of, fill_url, headers_to_send, read_body, read_headers
 from meshfold_core.actors.catalog.certificate import Certificate
 from meshfold_core.actors.catalog.entry import Entry, Seconds, Size
-from meshfold_core.actors.catalog.http_server import Exchanges, Listening, Method, Response, Server, cut
+from meshfold_core.actors.catalog.http_server import Exchanges, Listening, Method, Response, Server
 from meshfold_core.actors.catalog.port_types import port_type
 from meshfold_core.actors.effects import Effects, split_url
 from meshfold_core.actors.ports import In, Out
 from meshfold_core.errors import WiringError
+from meshfold_core.extras import require_extra
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -44,7 +44,7 @@ _PARTLY_MAX: Final = 1024
 
 class HttpRequest(Actor):
     """Sends a request for each event on `body`, and emits the response `{status, headers, body, url}`,
-    whatever its status.
+    whatever its status. Needs the extra `web`.
 
     `error` gets the reason if there was no complete response within `timeout`, also after `retries`. A
     response above `bytes_max` is a failure. Redirects are not followed, and no proxy is used. The last object
@@ -103,11 +103,14 @@ class HttpRequest(Actor):
         return ports
 
     def check_effects(self) -> None:
-        """Refuse to start if the server is not allowed."""
+        """Refuse to start if the server is not allowed, or the extra is missing."""
         (self.effects or Effects()).check_url(self.config.url)
+        require_extra("http_request", "web", "httpx")
 
     def run(self, tick: Tick[State]) -> None:
         """Keep headers, or send a request."""
+        from meshfold_core.actors.catalog.http_client import NO_RESPONSE
+
         if tick.port == "headers":
             tick.state.headers = headers_to_send(tick[self.headers])
             return tick.done()
@@ -121,8 +124,8 @@ class HttpRequest(Actor):
         attempt = 0
         while True:
             try:
-                response = self._exchange(url, body, headers)
-            except (OSError, HTTPException) as error:
+                response = asyncio.run(self._exchange(url, body, headers))
+            except NO_RESPONSE as error:
                 if attempt == self.config.retries or tick.stopping:
                     reason = f"{type(error).__name__}: {error}"
                     return tick.done(error=reason) if "error" in wired else tick.fail(reason)
@@ -138,38 +141,21 @@ class HttpRequest(Actor):
     def _tls(self) -> ssl.SSLContext:
         return ssl.create_default_context()
 
-    def _exchange(self, address: str, body: bytes | None, headers: dict[str, str]) -> dict[str, Any]:
+    async def _exchange(self, url: str, body: bytes | None, headers: dict[str, str]) -> dict[str, Any]:
+        from meshfold_core.actors.catalog.http_client import HttpClient
+
         config = self.config
-        end = time.monotonic() + self.config.timeout
-        (host, port) = (self.effects or Effects()).check_url(address)
-        url = urlsplit(address)
-        target = quote((url.path or "/") + (url.query and f"?{url.query}"), safe="%/?:@!$&'()*+,;=[]")
-        connect = (
-            functools.partial(HTTPSConnection, context=self._tls) if url.scheme == "https" else HTTPConnection
+        client = HttpClient(self.effects or Effects(), self._tls, config.timeout, config.bytes_max)
+        async with contextlib.aclosing(client):
+            response, data = await client.request(config.method, url, headers, body)
+        received = read_headers(
+            (name.decode(), value.decode("latin-1")) for name, value in response.headers.raw
         )
-        with contextlib.closing(connect(host, port, timeout=config.timeout)) as connection:
-            connection.connect()
-            # The timeout of a socket is for each read,
-            # so a server that sends byte by byte would never reach it.
-            watch = threading.Timer(end - time.monotonic(), cut, [connection.sock])
-            watch.start()
-            try:
-                connection.request(config.method, target, body, headers)
-                with connection.getresponse() as response:
-                    data = response.read(config.bytes_max + 1)
-            finally:
-                watch.cancel()
-                if time.monotonic() >= end:
-                    raise TimeoutError(f"no response within {config.timeout} s")
-        if len(data) > config.bytes_max:
-            raise ValueError(f"the response has more than {config.bytes_max} bytes; raise bytes_max")
-        if response.length:
-            raise HTTPException("the response ended early")
         return {
-            "status": response.status,
-            "headers": read_headers(response.headers),
-            "body": read_body(data, response.headers, strict=False),
-            "url": address,
+            "status": response.status_code,
+            "headers": received,
+            "body": read_body(data, received.get("content-type", ""), strict=False),
+            "url": url,
         }
 
 

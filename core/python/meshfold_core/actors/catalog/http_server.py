@@ -236,7 +236,7 @@ class _Handler(BaseHTTPRequestHandler):
         config = self._server.config
         target = urlsplit(self.path)
         path = unquote(target.path)
-        headers = read_headers(self.headers)
+        headers = read_headers(self.headers.items())
         if config.path not in (None, path):
             return Response(HTTPStatus.NOT_FOUND)
         if config.methods is not None and self.command not in config.methods:
@@ -248,7 +248,7 @@ class _Handler(BaseHTTPRequestHandler):
         if self._server.deadlines[self.request] < time.monotonic():
             return Response(HTTPStatus.REQUEST_TIMEOUT)
         query = dict(parse_qsl(target.query, keep_blank_values=True))
-        body = read_body(data, self.headers, strict=True)
+        body = read_body(data, headers.get("content-type", ""), strict=True)
         request = {"method": self.command, "path": path, "query": query, "headers": headers, "body": body}
         if config.raw:
             request["raw"] = {"body": base64.b64encode(data).decode(), "query": target.query}

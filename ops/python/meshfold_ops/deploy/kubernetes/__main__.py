@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from meshfold_core.errors import MeshfoldError
+from meshfold_core.logs import get_logger
 from meshfold_ops.deploy.kubernetes.controller import Controller
 from meshfold_ops.deploy.kubernetes.pod import VoterPod, log
 from meshfold_ops.deploy.kubernetes.prepare import prepare
@@ -52,6 +53,8 @@ def _main(role: str, *arguments: str) -> None:
     # The chart blocks SIGTERM while Python starts, so that it is kept until now.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     logging.basicConfig(level=logging.INFO, format="%(levelname)s %(message)s")
+    # It would log each request.
+    get_logger("httpx").setLevel(logging.WARNING)
     port = int(os.environ["MESHFOLD_HEALTH_LISTEN"].rpartition(":")[2])
     if role == "test":
         for host in arguments:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import json
 import os
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from http import HTTPStatus
-from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlencode
+
+import httpx
 
 from meshfold_core.errors import ConfigError
 
@@ -81,24 +81,22 @@ def _request(
         # Kubernetes replaces the token before it expires, so it is read each time.
         namespace, token = ((ACCOUNT / name).read_text().strip() for name in ("namespace", "token"))
         headers = {"authorization": f"Bearer {token}", "content-type": f"application/{patch}"}
-        connection = HTTPSConnection(
-            os.environ["KUBERNETES_SERVICE_HOST"],
-            int(os.environ["KUBERNETES_SERVICE_PORT"]),
-            timeout=TIMEOUT_S,
-            context=ssl.create_default_context(cafile=ACCOUNT / "ca.crt"),
+        url = httpx.URL(
+            scheme="https",
+            host=os.environ["KUBERNETES_SERVICE_HOST"],
+            port=int(os.environ["KUBERNETES_SERVICE_PORT"]),
+            raw_path=f"/api/v1/namespaces/{namespace}/{path}".encode(),
         )
-        try:
-            text = None if body is None else json.dumps(body)
-            connection.request(method, f"/api/v1/namespaces/{namespace}/{path}", text, headers)
-            answer = connection.getresponse()
-            if missing_ok and answer.status == HTTPStatus.NOT_FOUND:
-                return {}
-            if answer.status not in (HTTPStatus.OK, HTTPStatus.CREATED):
-                raise HTTPException(f"{answer.status} {answer.reason}")
-            return json.load(answer)
-        finally:
-            connection.close()
-    except (OSError, HTTPException, KeyError, ValueError) as error:
+        tls = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
+        response = httpx.request(
+            method, url, json=body, headers=headers, timeout=TIMEOUT_S, verify=tls, trust_env=False
+        )
+        if missing_ok and response.status_code == HTTPStatus.NOT_FOUND:
+            return {}
+        if response.status_code not in (HTTPStatus.OK, HTTPStatus.CREATED):
+            raise httpx.HTTPError(f"{response.status_code} {response.reason_phrase}")
+        return response.json()
+    except (OSError, httpx.HTTPError, httpx.InvalidURL, KeyError, ValueError) as error:
         raise ConfigError(
             f"{method} {path} failed at the Kubernetes API: {error}",
             fix="run this in a voter's pod, and check its Role and the network policy",

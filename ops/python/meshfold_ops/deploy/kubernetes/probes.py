@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import re
-from contextlib import closing
-from http.client import HTTPConnection, HTTPException
 from typing import Final
+
+import httpx
 
 from meshfold_core.errors import ConfigError
 
@@ -32,11 +33,15 @@ def require_voter(host: str, port: int) -> None:
         raise ConfigError(f"{host} is not a ready voter: {'; '.join(page.splitlines())}", item=host)
 
 
+@functools.cache
+def _client() -> httpx.Client:
+    """Return a client without a proxy. Each request has a new connection, because pods are replaced."""
+    return httpx.Client(timeout=TIMEOUT_S, limits=httpx.Limits(max_keepalive_connections=0), trust_env=False)
+
+
 def _get(host: str, port: int, path: str) -> str:
     """Return a page, or the text of the error."""
     try:
-        with closing(HTTPConnection(host, port, timeout=TIMEOUT_S)) as connection:
-            connection.request("GET", path)
-            return connection.getresponse().read().decode(errors="replace")
-    except (OSError, HTTPException) as error:
+        return _client().get(httpx.URL(scheme="http", host=host, port=port, raw_path=path.encode())).text
+    except httpx.HTTPError as error:
         return str(error)

@@ -1,0 +1,23 @@
+"""Checks that an optional dependency is installed."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+
+from meshfold_core.errors import ConfigError
+
+__all__ = ("require_extra",)
+
+
+def require_extra(feature: str, extra: str, *modules: str) -> None:
+    """Check that the modules that a feature needs are installed. Imports none of them.
+
+    :raises ConfigError: with the command that installs the extra, if one is missing
+    """
+    for module in modules:
+        if find_spec(module) is None:
+            raise ConfigError(
+                f"{feature} needs {module}, which is not installed",
+                fix=f"run: pip install 'meshfold[{extra}]'",
+                item=extra,
+            )
