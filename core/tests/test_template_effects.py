@@ -12,6 +12,7 @@ import sys
 import threading
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPResponse
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from core.tests.template_rig import PATIENCE, Rig
 from meshfold.core import EffectDenied, EncodeError, Event, Graph, WiringError
 from meshfold.core.actors import Effects, Network, template
 from meshfold.core.errors import ConfigError
+from meshfold_core.actors.catalog import http_listener, http_server
 from meshfold_core.actors.catalog.draft import Draft
 from meshfold_core.actors.streams.frames import DATA, END, ERROR, FRAMES, Frame
 from meshfold_core.folder import open_to_read
@@ -51,7 +53,8 @@ def test_a_network_does_not_start_with_an_effect_that_is_not_listed(
 
 
 @pytest.mark.parametrize(
-    ("name", "parameters", "module"), [("http_request", {"url": "http://127.0.0.1:1/"}, "httpx")]
+    ("name", "parameters", "module"),
+    [("http_request", {"url": "http://127.0.0.1:1/"}, "httpx"), ("http_listen", {}, "uvicorn")],
 )
 def test_a_network_does_not_start_without_the_extra_of_a_template(
     name: str, parameters: dict[str, Any], module: str, monkeypatch: pytest.MonkeyPatch
@@ -214,7 +217,7 @@ class Hook:
 
     def ask(self, head: str = "GET /", headers: str = "", body: str = "") -> socket.socket:
         client = self.stack.enter_context(socket.create_connection(("127.0.0.1", self.port), PATIENCE))
-        client.sendall(f"{head} HTTP/1.1\r\n{headers}\r\n{body}".encode("latin-1"))
+        client.sendall(f"{head} HTTP/1.1\r\nhost: hook\r\n{headers}\r\n{body}".encode("latin-1"))
         return client
 
     def answer(self, request: Event[Any], /, **parts: Any) -> None:
@@ -232,9 +235,9 @@ def hooked(**parameters: Any) -> Generator[Hook]:
 
 
 def response(client: socket.socket) -> tuple[int, bytes]:
-    with client.makefile("rb") as file:
-        head, _, body = file.read().partition(b"\r\n\r\n")
-    return int(head.split()[1]), body
+    with HTTPResponse(client) as received:
+        received.begin()
+        return received.status, received.read()
 
 
 def requesting(**parameters: Any) -> Rig:
@@ -316,6 +319,8 @@ def test_a_listener_refuses_what_it_does_not_take() -> None:
         for status, *request in (
             ("404", "POST /out"),
             ("405", "GET /in"),
+            ("501", "TRACE /in"),
+            ("413", "POST /in", "content-length: 8000000\r\n", "x" * 8_000_000),
             ("413", "POST /in", "content-length: 1000000\r\n", "x" * 10_000),
             ("413", "POST /in", chunked, "3\r\nabc\r\n3\r\nabc\r\n0\r\n\r\n"),
             ("400", "POST /in", "content-length: -1\r\n"),
@@ -348,11 +353,27 @@ def test_a_request_gets_503_without_credit_and_when_the_network_stops() -> None:
         assert response(client) == (201, b"back")
 
 
-@pytest.mark.slow
-def test_a_client_that_never_finishes_is_cut_off() -> None:
+def test_a_client_that_never_finishes_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_server, "_LINGER_S", 0.5)
     with hooked(timeout=0.05) as hook:
-        assert hook.ask(headers="x: y").recv(1) == b""
+        clients = (hook.ask(headers="x: y"), hook.ask("POST /", "content-length: 2\r\n", "x"))
+        assert [client.recv(1) for client in clients] == [b"", b""]
         assert list(hook.outputs["listen.request"].blocking(0)) == []
+
+
+def test_clients_that_send_nothing_count_for_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http_listener, "CONNECTIONS_MAX", 2)
+    with hooked(timeout=PATIENCE) as hook:
+        silent, _, refused = (
+            hook.stack.enter_context(socket.create_connection(("127.0.0.1", hook.port), PATIENCE))
+            for _ in range(3)
+        )
+        assert response(refused)[0] == 503
+        silent.shutdown(socket.SHUT_WR)
+        assert silent.recv(1) == b""
+        client = hook.ask()
+        hook.answer(hook.next(), body="room")
+        assert response(client) == (201, b"room")
 
 
 @contextlib.contextmanager

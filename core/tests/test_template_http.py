@@ -99,7 +99,7 @@ def test_a_server_speaks_tls_and_takes_a_renewed_certificate(tmp_path: Path) -> 
             with context.wrap_socket(
                 socket.create_connection(address, PATIENCE), server_hostname="hook"
             ) as tls:
-                tls.sendall(b"GET / HTTP/1.1\r\n\r\n")
+                tls.sendall(b"GET / HTTP/1.1\r\nhost: hook\r\n\r\n")
                 return tls.recv(12)
 
         with socket.create_connection(address):

@@ -10,7 +10,6 @@ import ssl
 from collections.abc import AsyncIterator, Generator, Sequence
 from typing import Any, Final
 
-import uvicorn
 import websockets
 from starlette.applications import Starlette
 from starlette.requests import HTTPConnection, Request
@@ -24,6 +23,7 @@ from meshfold_connectors.messages import envelope_of
 from meshfold_connectors.tls import Tls
 from meshfold_connectors.web_pages import Pages
 from meshfold_core.actors.effects import split_address
+from meshfold_core.asgi import serve_asgi
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import first_of, wait_for_event
 from meshfold_core.errors import ConfigError
@@ -70,13 +70,6 @@ class _Visitor:
         self._waiting = []
         self._chars = 0
         return messages
-
-
-class _Server(uvicorn.Server):
-    @contextlib.contextmanager
-    def capture_signals(self) -> Generator[None]:
-        """The signals belong to the node."""
-        yield
 
 
 class WebFeed:
@@ -140,34 +133,20 @@ class WebFeed:
         routes: list[BaseRoute] = [Route("/events", self._events), WebSocketRoute("/ws", self._socket)]
         if self._pages is not None:
             routes.append(Mount("/", Pages(self._pages)))
-        options: dict[str, Any] = {
-            "log_config": None,
-            "access_log": False,
-            "lifespan": "off",
-            "ws_max_size": 4096,
-        }
+        options: dict[str, Any] = {"ws": "websockets-sansio", "ws_max_size": 4096}
         if (tls := self._tls) is not None:
             ca, cert, key = tls.file_names()
             options |= {"ssl_certfile": cert, "ssl_keyfile": key, "ssl_ca_certs": ca}
             options["ssl_cert_reqs"] = ssl.CERT_NONE if tls.ca is None else ssl.CERT_REQUIRED
-        config = uvicorn.Config(
-            Starlette(routes=routes), ws="websockets-sansio", timeout_graceful_shutdown=1, **options
-        )
-        config.load()
         family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
         listener = socket.create_server((self._host, self._port), family=family)
-        scope.defer(listener.close)
-        server = _Server(config)
-        serving = self._serving = scope.spawn("serving", server.serve([listener]))
+        self._serving = serve_asgi(scope, Starlette(routes=routes), listener, grace_s=1, **options)
+        scope.defer(self._end_visits)
 
-        async def stop() -> None:
-            server.should_exit = True
-            for visitor in self._visitors:
-                visitor.is_over = True
-                visitor.add([])
-            await asyncio.wait([serving])
-
-        scope.defer(stop)
+    def _end_visits(self) -> None:
+        for visitor in self._visitors:
+            visitor.is_over = True
+            visitor.add([])
 
     def _refusal(self, visit: HTTPConnection) -> str:
         headers = visit.headers

@@ -1,4 +1,4 @@
-"""A webhook that responds, made only of templates: it prices an order or refuses it. Needs: nothing."""
+"""A webhook made only of templates: it prices an order or refuses it. Needs: the extra `web`."""
 
 import json
 from contextlib import closing

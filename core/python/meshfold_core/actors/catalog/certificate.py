@@ -36,11 +36,16 @@ class Certificate:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             # Without a password, OpenSSL would ask for one on the terminal.
             context.load_cert_chain(versions[0][0], versions[1][0], password="")
+            context.sni_callback = self._select
             self._context = context
             self._versions = versions
 
     def context(self) -> ssl.SSLContext:
-        """Return the context for a new connection."""
+        """Return a context for a server. Each handshake on it uses the newest certificate."""
+        return self._context
+
+    def _select(self, connection: ssl.SSLSocket | ssl.SSLObject, name: str | None, context: object) -> None:
+        """OpenSSL calls this in each handshake, also if the client names no server."""
         try:
             self._load()
         except (OSError, EffectDenied) as error:
@@ -50,4 +55,4 @@ class Certificate:
             )
         else:
             self._problems.clear("certificate")
-        return self._context
+        connection.context = self._context

@@ -18,7 +18,7 @@ from meshfold_core.actors.actor import Actor
 from meshfold_core.actors.catalog.bodies import body_of, fill_url, headers_to_send, read_body, read_headers
 from meshfold_core.actors.catalog.certificate import Certificate
 from meshfold_core.actors.catalog.entry import Entry, Seconds, Size
-from meshfold_core.actors.catalog.http_server import Exchanges, Listening, Method, Response, Server
+from meshfold_core.actors.catalog.http_exchanges import Exchanges, Listening, Method, Response
 from meshfold_core.actors.catalog.port_types import port_type
 from meshfold_core.actors.effects import Effects, split_url
 from meshfold_core.actors.ports import In, Out
@@ -28,6 +28,7 @@ from meshfold_core.extras import require_extra
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from meshfold_core.actors.catalog.http_server import Server
     from meshfold_core.actors.tick import Tick
 
 __all__ = ("HttpListen", "HttpReply", "HttpRequest")
@@ -166,7 +167,7 @@ def _exchanges(actor: Actor) -> Exchanges:
 
 class HttpListen(Actor):
     """Listens for HTTP requests, and emits each as `{id, method, path, query, headers, body}`,
-    with its id as the key.
+    with its id as the key. Needs the extra `web`.
 
     An `http_reply` of the same network and process answers it. Without credit the client gets the status 503,
     and without an answer in `timeout` 504. Another path gets 404, another method 405, a larger body 413, and
@@ -188,9 +189,10 @@ class HttpListen(Actor):
     _server: Server | None = None
 
     def check_effects(self) -> None:
-        """Refuse to start if the address is not allowed."""
+        """Refuse to start if the address is not allowed, or the extra is missing."""
         (self.effects or Effects()).check_listen(self.config.listen)
         self._tls_files()
+        require_extra("http_listen", "web", "starlette", "uvicorn")
 
     def _tls_files(self) -> list[Path]:
         paths = (self.config.certificate, self.config.key)
@@ -198,6 +200,8 @@ class HttpListen(Actor):
 
     def start(self, tick: Tick[None]) -> None:
         """Begin to listen."""
+        from meshfold_core.actors.catalog.http_server import Server
+
         address = (self.effects or Effects()).check_listen(self.config.listen)
         sender = tick.sender(self.request)
         try:
@@ -214,7 +218,7 @@ class HttpListen(Actor):
                 fix="use a free port and an address of this machine",
                 item=self.added_as,
             ) from None
-        tick.emit(self.address, f"{self.config.listen.rpartition(':')[0]}:{self._server.server_address[1]}")
+        tick.emit(self.address, f"{self.config.listen.rpartition(':')[0]}:{self._server.port}")
 
     def stop(self) -> None:
         """Stop listening."""
