@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from core.tests.sample_actors import until
 from meshfold.core import Graph, Retry, Schema, route
 from meshfold.core.errors import WiringError
 from meshfold.core.sensors import ManagedRunLoop
@@ -90,11 +91,11 @@ async def test_a_function_that_returns_a_coroutine_has_failed(how: str) -> None:
         "middleware": lambda graph: Layer(graph, Middleware()).observe(AMOUNTS, forgets),
     }
     with Graph() as graph:
-        failures = graph.stream(graph.flow.failures_route())
         attach[how](graph)
         graph.publish(AMOUNTS, 7)
-        failure = await asyncio.wait_for(anext(failures), WAIT_S)
-        assert "returned a coroutine" in failure.value.error
+        await asyncio.to_thread(until, lambda: graph.failures()[0])
+        _, ((_, error),) = graph.failures()
+        assert "returned a coroutine" in error
 
 
 class AsyncHook(Middleware):

@@ -107,12 +107,6 @@ def test_failures_of_what_waited_are_there_when_somebody_asks() -> None:
     count, texts = graph.failures()
     assert (count, len(texts)) == (2, 2)
     assert graph.flow.published(OUT) == 2
-    # Whoever listens to failures is told at once.
-    told: list[int] = []
-    graph.observe(graph.flow.failures_route(), lambda event: told.append(event.value.number))
-    for number, known in ((1.0, 0), (0.0, 1), (2.0, 1), (0.0, 2), (0.0, 3)):
-        graph.publish(IN, number)
-        assert len(told) == known
 
 
 def test_numbers_go_on_over_routes_and_threads() -> None:

@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 
 from meshfold.core import Event, Graph, Schema, SchemaMismatch, WiringError, route
 from meshfold_core.model.clocks import ManualClock, SystemClock
-from meshfold_core.operators.elements import RateMatchedSensor
 
 SOURCE = route("pump-1", "flow", "rate", schema=Schema.int())
 SINK = route("pump-1", "flow", "rate-out", schema=Schema.int())
@@ -362,8 +361,7 @@ def test_only_the_newest_of_a_window_passes_and_the_rest_is_counted() -> None:
 def test_the_reader_sets_the_pace() -> None:
     graph = Graph()
     seen = collect(graph)
-    sensor = RateMatchedSensor(SOURCE, SINK, DEMAND)
-    with sensor.install(graph):
+    with graph.capacitor(SOURCE, SINK, demand=DEMAND):
         graph.publish_many(SOURCE, [1, 2, 3, 4])
         graph.publish(DEMAND, True)
     assert values(seen) == [4]

@@ -54,7 +54,6 @@ def timed(app: Any) -> None:
 
 
 def told(app: Any) -> None:
-    app.graph.flow.failures_route()
     on_failure(app.graph, lambda *_: app.take(None))
 
 

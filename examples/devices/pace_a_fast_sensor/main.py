@@ -1,14 +1,13 @@
 """Let a slow reader set the pace of a fast sensor, and count the readings that it misses. Needs: nothing."""
 
 import meshfold as mf
-from meshfold_core.operators.elements import RateMatchedSensor
 
 raw = mf.route("imu-1/motion/raw", int)
 paced = mf.route("imu-1/motion/paced", int)
 demand = mf.route("imu-1/motion/demand", bool)
 
 graph = mf.Graph()
-with RateMatchedSensor(raw, paced, demand).install(graph) as sensor:
+with graph.capacitor(raw, paced, demand=demand) as sensor:
     graph.observe(paced, lambda event: print("took", event.value, *event.taints))
     for value in range(1, 10):
         graph.publish(raw, value)

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.flow import credit
 from meshfold_core.flow.connections import policy_between
-from meshfold_core.flow.failures_route import failures_route
 from meshfold_core.flow.mailbox import installed_mailboxes, mailbox_note, remove_mailbox, snapshot_of
 from meshfold_core.kernel.edge import Edge
 from meshfold_core.kernel.ephemeral import make_ephemeral
@@ -27,7 +26,6 @@ from meshfold_native import (
 
 if TYPE_CHECKING:
     from meshfold_core.flow.credit import CreditInfo, EdgeDescription, FlowSnapshot
-    from meshfold_core.flow.failures_route import Failure
     from meshfold_core.flow.mailbox import Mailbox, MailboxSnapshot
     from meshfold_core.flow.settings import FlowSettings
     from meshfold_core.kernel.ephemeral import Ephemeral
@@ -215,12 +213,3 @@ class Flow:
         """
         ttl = to_seconds(ttl, "ttl")
         return make_ephemeral(self._graph, owner, family, stream, schema, ttl, seed)
-
-    def failures_route(self) -> Route[Failure]:
-        """Return a debug route on which the failures of observers and operators are published,
-        beginning with the first call.
-
-        Failures of observers of this route are counted but not published.
-        The same holds for failures that occur while the route has no room.
-        """
-        return failures_route(self._graph, self._graph.name)

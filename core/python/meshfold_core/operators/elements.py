@@ -6,27 +6,23 @@ They run in the engine. `graph.operators()` lists each with its counters. Closin
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from meshfold_core.durations import Duration, event_ns, positive_ns
 from meshfold_core.model.arguments import check_choice
 from meshfold_core.model.policy import overflow_rule
 from meshfold_core.model.registry import Overflow
-from meshfold_core.model.route import Route, require_same_schema
-from meshfold_core.operators.operator import Operator
-from meshfold_core.operators.pipeline import Pipeline
+from meshfold_core.model.route import Route
 from meshfold_core.operators.stage import Port, Stage, computed
 from meshfold_native import now_ns
 
 if TYPE_CHECKING:
     from meshfold_core.kernel.kernel import Kernel
 
-__all__ = ("RateMatchedSensor", "RateMode", "capacitor", "resistor", "watchdog")
+__all__ = ("capacitor", "resistor", "watchdog")
 
 T = TypeVar("T")
-RateMode = Literal["latest", "drop_oldest", "reject"]
 #: The overflow rules of a capacitor. `block` is missing, because a capacitor never makes publishers wait.
 _OVERFLOW: Final = (Overflow.LATEST, Overflow.DROP_OLDEST, Overflow.DROP_NEWEST, Overflow.REJECT)
 _PROGRESS: Final = ("auto", "epoch", "seq", "time", "value")
@@ -82,26 +78,3 @@ def watchdog(
     }
     ports = () if clock is None else (Port(1, clock, replay=True),)
     return Stage("watchdog", config, ports)
-
-
-@dataclass(frozen=True, slots=True)
-class RateMatchedSensor(Generic[T]):
-    """A source whose reader sets the rate: a capacitor that releases a value for each event of `demand`.
-
-    :param capacity: the number of values held
-    :param mode: the overflow rule for values without demand. Lost values are counted and taint the next one
-    """
-
-    source: Route[T]
-    sink: Route[T]
-    demand: Route[Any]
-    capacity: int = 1
-    mode: RateMode = "latest"
-
-    def install(self, graph: Kernel) -> Operator:
-        """Install it in a graph. Raises the same errors as `Graph.capacitor`."""
-        require_same_schema(self.source, self.sink, "use one schema on both sides")
-        stage = capacitor(self.capacity, self.mode, self.demand, immediate=False)
-        return Pipeline[T, Operator](graph, self.source, (stage,), replay=True, label="capacitor").into(
-            self.sink
-        )
