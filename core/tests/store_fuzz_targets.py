@@ -34,10 +34,6 @@ def _scratch() -> Path:
     return Path(tempfile.mkdtemp(prefix="fuzz-", dir=shared if shared.is_dir() else None))
 
 
-def _segments(folder: Path) -> list[Path]:
-    return sorted(path for path in folder.iterdir() if path.suffix not in (".lock",) and path.stat().st_size)
-
-
 def event_log_files() -> Parts:
     """The newest file of a log."""
     scratch = _scratch()

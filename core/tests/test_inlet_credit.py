@@ -37,15 +37,15 @@ def test_a_batch_waits_for_the_credit_of_a_reader_that_holds_producers_up() -> N
     stream = graph.stream(IN, capacity=4, overflow="block")
     inlet = graph.links.inlet(IN)
     first, second, third = batches(IN, list(range(9)), 3)
-    assert inlet.credit == 4
+    assert graph.flow.room(IN) == 4
     assert push(inlet, first).held == 0
     receipt = push(inlet, second)
-    assert (receipt.delivered, receipt.held, inlet.credit) == (1, 2, 0)
+    assert (receipt.delivered, receipt.held, graph.flow.room(IN)) == (1, 2, 0)
     assert push(inlet, third).held == 3
     assert inlet.held == 5
     seen = [event.value for event in stream.blocking(timeout=0)]
     assert seen == list(range(9))
-    assert (inlet.held, inlet.credit) == (0, 4)
+    assert (inlet.held, graph.flow.room(IN)) == (0, 4)
     counters = stream.counters
     assert (counters.offered, counters.delivered, counters.dropped, counters.unexplained) == (9, 9, {}, 0)
     (producer_info,) = inlet.producers()
@@ -68,7 +68,7 @@ def test_without_credit_the_inlet_refuses_by_name_and_keeps_nothing_of_it() -> N
     # A proof of what waits here, or was refused, makes nothing of it lost.
     assert inlet.expect(many[0].producer, many[0].incarnation, len(many)) == 0
     told: list[int] = []
-    inlet.on_credit(lambda: told.append(inlet.credit))
+    inlet.on_credit(lambda: told.append(inlet.held))
     seen = [event.value for event in stream.blocking(timeout=0)]
     assert seen == list(range(HELD_BATCHES_MAX + 1))
     assert told

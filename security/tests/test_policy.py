@@ -92,7 +92,7 @@ def test_any_flipped_bit_of_a_record_is_refused(voters: Voters) -> None:
 
 
 @pytest.mark.covers("HG13")
-def test_an_older_policy_changes_nothing_and_is_counted(voters: Voters) -> None:
+def test_an_older_policy_is_refused_and_changes_nothing(voters: Voters) -> None:
     saved: list[bytes] = []
     keeper = keeper_of(voters, saved)
     old = [voters.record(epoch, index) for epoch in range(1, 11) for index in range(10)]
@@ -100,7 +100,7 @@ def test_an_older_policy_changes_nothing_and_is_counted(voters: Voters) -> None:
     held = keeper.record
     for raw in old:
         assert refused_as(lambda raw=raw: keeper.take(raw, 1)) == "policy"  # type: ignore[misc]
-    assert (keeper.record, keeper.rollbacks, len(saved)) == (held, VARIANTS, 1)
+    assert (keeper.record, len(saved)) == (held, 1)
     # Over a restart, too.
     again = keeper_of(voters)
     again.restore(saved[-1], 0)

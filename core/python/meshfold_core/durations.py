@@ -21,7 +21,6 @@ __all__ = (
     "DurationField",
     "EventDuration",
     "Instant",
-    "as_text",
     "event_ns",
     "fields_to_seconds",
     "instant_ns",
@@ -84,15 +83,6 @@ def to_seconds(duration: Duration, name: str) -> float:
     if (ns := _exact_ns(duration)) is None:
         raise _refusal(duration, name, 'use a text such as "5s", a timedelta, or a number of seconds')
     return ns / 1e9
-
-
-def as_text(duration: Duration, name: str) -> str:
-    """Return a duration as a text. A text is not checked."""
-    return (
-        duration
-        if isinstance(duration, str)
-        else f"{to_seconds(duration, name):.9f}".rstrip("0").rstrip(".") + "s"
-    )
 
 
 def fields_to_seconds(options: object, *names: str) -> None:

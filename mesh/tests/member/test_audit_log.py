@@ -130,7 +130,7 @@ async def test_a_log_that_was_altered_is_put_aside_and_said_so(mesh: LocalMesh) 
     path = mesh.state_dir / "nodes" / "hub" / "audit.log"
     path.write_bytes(path.read_bytes().replace(b'"start"', b'"stare"', 1))
     async with mesh.node("hub") as hub:
-        assert parts_of(hub).records.audit.broken
+        assert list(path.parent.glob("audit.broken-*"))
         await parts_of(hub).records.audit.flush()
         entries = [json.loads(line) for line in path.read_bytes().splitlines() if b'"head"' not in line]
         assert any("does not hold" in entry["because"] for entry in entries)

@@ -105,7 +105,7 @@ def test_a_slow_path_causes_no_repairs() -> None:
 
 def test_the_budget_survives_a_restart_and_keeps_room_for_priority() -> None:
     with closing(
-        Simulation(0, Rules(priority=("orders.>",), budget=Budget.parse("1MB/hour"), interval_s=10))
+        Simulation(0, Rules(priority=("orders.>",), budget=Budget(10**6, 3600), interval_s=10))
     ) as sim:
         for _ in range(120):
             sim.a.publish("bulk", 10_000)
@@ -238,7 +238,7 @@ def test_newest_first_on_a_path_that_is_too_slow_delivers_each_once_or_counts_it
 
 
 def test_metadata_goes_on_when_payloads_have_used_their_part_of_the_budget() -> None:
-    with closing(Simulation(0, Rules(metadata_first=(">",), budget=Budget.parse("1MB/day")))) as sim:
+    with closing(Simulation(0, Rules(metadata_first=(">",), budget=Budget(10**6, 86_400)))) as sim:
         for _ in range(50):
             sim.a.publish("x", 50_000)
             sim.a.publish("x" + METADATA, 200)
@@ -249,7 +249,7 @@ def test_metadata_goes_on_when_payloads_have_used_their_part_of_the_budget() -> 
 
 def test_the_budget_and_priority_of_the_receiver_hold_for_a_sender_without_any() -> None:
     with closing(Simulation(0, Rules())) as sim:
-        sim.b.rules = Rules(priority=("orders.>",), budget=Budget.parse("1MB/day"))
+        sim.b.rules = Rules(priority=("orders.>",), budget=Budget(10**6, 86_400))
         sim.b.restart()
         for route in ("bulk", "orders.new") * 30:
             sim.a.publish(route, 50_000)

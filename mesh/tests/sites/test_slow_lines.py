@@ -111,7 +111,7 @@ def test_an_end_that_is_alone_calls_rarely_and_forgets_its_keys() -> None:
 
 
 def test_control_messages_take_a_fifth_of_a_budget_at_most_and_events_the_rest() -> None:
-    budget = Budget.parse("14kB/minute")
+    budget = Budget(14_000, 60)
     with closing(TimedLine(Rules(), bytes_per_s=10**6)) as line:
         line.edge.rules = Rules(budget=budget)
         line.edge.restart()
@@ -129,7 +129,7 @@ def test_control_messages_take_a_fifth_of_a_budget_at_most_and_events_the_rest()
 
 def test_small_events_of_many_routes_arrive_one_by_one_on_a_small_budget() -> None:
     with closing(TimedLine(Rules())) as line:
-        line.edge.rules = Rules(budget=Budget.parse("232B/s"))
+        line.edge.rules = Rules(budget=Budget(232, 1))
         line.edge.restart()
         line.edge.publish("pictures", PICTURE_BYTES)
         for route in range(24):

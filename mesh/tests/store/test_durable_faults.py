@@ -355,7 +355,8 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
         own = victim.replace(".edge.", ".liar.")
         delete = f"$JS.API.STREAM.DELETE.{info['config']['name']}"
         entries = parts_of(liar).store.routes.log.entries([COUNTS])
-        original = await entries.next()
+        while (original := await entries.poll()) is None:
+            pass
         # A request to itself would open the reply subject for a login with `allow_responses`.
         await liar.transport.publish(
             parts.connection.subjects.node("q", parts.me.identity.tag), b"", reply=delete
@@ -391,7 +392,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
             await liar.query(DURABLE_PURGE, Purge(COUNTS.address), node="hub")
         async with mesh.node("outsider") as outsider:
             with pytest.raises(GrantDenied):
-                await parts_of(outsider).store.routes.log.entries([COUNTS]).next()
+                await parts_of(outsider).store.routes.log.entries([COUNTS]).poll()
 
 
 @pytest.mark.slow

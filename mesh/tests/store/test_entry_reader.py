@@ -39,5 +39,6 @@ async def test_a_message_for_a_consumer_that_was_given_up_is_read_from_the_next_
 
     await reader.open()
     inboxes[1](FIRST_ENTRY)
-    assert (await reader.next()).seq == 1
+    entry = await reader.poll()
+    assert entry is not None and entry.seq == 1
     assert anchors == [Anchor(), Anchor()]

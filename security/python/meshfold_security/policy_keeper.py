@@ -48,8 +48,6 @@ class PolicyKeeper:
         self._heard_ms: int | None = None
         #: whether a voter has confirmed the policy in this run
         self.was_confirmed = False
-        #: how many records were refused because they are older, for example because a broker repeats old ones
-        self.rollbacks = 0
 
     def restore(self, raw: bytes, now_ms: int) -> None:
         """Load the record that the last run saved. It does not count as fresh.
@@ -75,7 +73,6 @@ class PolicyKeeper:
         record = PolicyRecord.parse(raw)
         record.verify(self._cluster, self._voters())
         if record.rank < self.record.rank:
-            self.rollbacks += 1
             raise FrameRejected(
                 "policy",
                 (

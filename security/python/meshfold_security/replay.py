@@ -40,10 +40,10 @@ class _Window:
 
     __slots__ = ("bits", "seq", "top")
 
-    def __init__(self, top: int = -1, bits: int = 0, seq: int = 0) -> None:
-        self.top = top
-        self.bits = bits
-        self.seq = seq
+    def __init__(self) -> None:
+        self.top = -1
+        self.bits = 0
+        self.seq = 0
 
 
 def _sender(key: Key) -> bytes:

@@ -238,10 +238,10 @@ class Scope:
         return None
 
     def retrying(
-        self, name: str, step: Step, backoff: Backoff = BACKOFF, *, problem: str = "", quiet: Errors = ()
+        self, name: str, step: Step, backoff: Backoff = BACKOFF, *, problem: str = ""
     ) -> asyncio.Task[object]:
         """Run a task that repeats an `attempt` until it succeeds."""
-        return self.spawn(name, self._retry(name, step, backoff, problem, quiet))
+        return self.spawn(name, self._retry(name, step, backoff, problem, quiet=()))
 
     async def _retry(self, name: str, step: Step, backoff: Backoff, problem: str, quiet: Errors) -> None:
         for pause_s in backoff.pauses():

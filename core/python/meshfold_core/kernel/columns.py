@@ -107,7 +107,7 @@ def check_columnar(r: Route[Any]) -> None:
         )
 
 
-def take_columns(queue: Queue, r: Route[Any], most: int = COLUMN_EVENTS_MAX) -> Columns | None:
+def take_columns(queue: Queue, r: Route[Any]) -> Columns | None:
     """Take the next columns from a queue. None if no event waits."""
-    row = queue.take_columns(most)
+    row = queue.take_columns(COLUMN_EVENTS_MAX)
     return None if row is None else Columns(r, row)

@@ -194,14 +194,6 @@ class Inlet:
         with self._lock:
             return sum(held.batch.waiting for held in self._held)
 
-    @property
-    def credit(self) -> int:
-        """The number of events that can be pushed now without waiting here.
-
-        A bridge reports it to the sending node.
-        """
-        return max(0, room_for(self._graph, self._route) - self.held)
-
     def window(self) -> tuple[int, int | None] | None:
         """Return how many further (events, payload bytes) a producer may send without waiting here.
 

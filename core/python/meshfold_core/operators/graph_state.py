@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -51,22 +51,18 @@ _PARTS: Final = msgspec.msgpack.Decoder(list[memoryview])
 _SHAPES: Final = msgspec.msgpack.Decoder(list[str] | ActorShape)
 
 
-def capture_state(graph: GraphBase, meanwhile: Callable[[], object] = int) -> GraphState:
+def capture_state(graph: GraphBase) -> GraphState:
     """Return the state of all operators, as of one moment.
 
-    :param meanwhile: called once at that moment, when no thread can make an operator emit
     :raises WiringError: if the state of an operator cannot be saved, or inside an observer
     """
-    once = functools.cache(meanwhile)
     installed = functools.cache(lambda: notes(graph))
 
     def functions(number: int) -> list[bytes]:
-        once()
         folds = [fold.save() for fold in folds_of(graph, number)]
         return [*folds, *wiring_of(graph, number, installed().get(number), is_final=True)]
 
     rows = checkpoint_rows(graph, functions, set())
-    once()
     named = zip(numbered(row[1] for row in rows), rows, strict=True)
     return {name: whole_layer(parts[:-2], parts[-2:]) for name, (_, _, parts) in named if any(parts[:-2])}
 

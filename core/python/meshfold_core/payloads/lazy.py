@@ -55,7 +55,6 @@ class LazyPayloadSource:
     open: Callable[[], bytes]
     logical_length_bytes: int | None = None
     digest: bytes | None = None
-    codec_id: str = ""
 
     def __post_init__(self) -> None:
         require_plain("a lazy payload", self.open)

@@ -56,7 +56,6 @@ class SchedulerSnapshot:
     epoch: int
     pending: tuple[tuple[int, str, tuple[str, ...], int, int], ...]
     ended: dict[Outcome, int]
-    pending_max: int = PENDING_MAX
 
 
 class Scheduler:

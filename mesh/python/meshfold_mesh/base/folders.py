@@ -29,7 +29,7 @@ IGNORED: Final = frozenset({"lost+found"})
 CONTEXTS: Final = "contexts"
 
 
-def state_folder(path: Path, option: str = "--dir") -> Path:
+def state_folder(path: Path) -> Path:
     """Return the absolute path of a state folder:
     one that does not exist yet, is empty, or has state already.
 
@@ -42,29 +42,29 @@ def state_folder(path: Path, option: str = "--dir") -> Path:
     text = str(path)
     if text.startswith("~") or "$" in text or "\0" in text:
         raise ConfigError(
-            f"{option} {text!r} cannot be a folder's name here: nothing replaces ~ and $ any more",
+            f"--dir {text!r} cannot be a folder's name here: nothing replaces ~ and $ any more",
             fix="write the path out",
-            item=option,
+            item="--dir",
         )
     absolute = Path(os.path.abspath(path))
     Format.STATE_FOLDER.check_folder(absolute)
     try:
         entries = [entry for entry in os.scandir(absolute) if entry.name not in IGNORED]
-        _check_owners(absolute, entries, option)
+        _check_owners(absolute, entries)
     except FileNotFoundError:
         return absolute
     except OSError as error:
         raise ConfigError(
             f"cannot use the state directory {path}: {error.strerror}",
             fix="choose a folder you may write, or leave --dir out",
-            item=option,
+            item="--dir",
         ) from error
     names = {entry.name for entry in entries}
     if names and not names & OURS:
         raise ConfigError(
             f"{path} holds files that are not Meshfold's, such as {min(names)}",
             fix="choose a folder that is empty or new",
-            item=option,
+            item="--dir",
         )
     check_links(absolute)
     return absolute
@@ -127,7 +127,7 @@ def is_trusted(status: os.stat_result) -> bool:
     return status.st_uid in (os.geteuid(), 0)
 
 
-def _check_owners(folder: Path, entries: list[os.DirEntry[str]], option: str) -> None:
+def _check_owners(folder: Path, entries: list[os.DirEntry[str]]) -> None:
     """Return if the folder and its entries belong to this user or root.
 
     Remove write permission for everybody.
@@ -143,7 +143,7 @@ def _check_owners(folder: Path, entries: list[os.DirEntry[str]], option: str) ->
             raise ConfigError(
                 f"{path} belongs to {_name_of(status.st_uid)}, who could change whom this mesh trusts",
                 fix="choose a folder of your own, or make this one yours with chown",
-                item=option,
+                item="--dir",
             )
     if here.st_uid == os.geteuid() and here.st_mode & stat.S_IWOTH:
         folder.chmod(stat.S_IMODE(here.st_mode) & ~stat.S_IWOTH)

@@ -73,8 +73,6 @@ class AuditLog:
         #: entries beyond the bounds, by principal: only counted
         self._overflow: Counter[str] = Counter()
         self._writing = asyncio.Lock()
-        #: why the log of earlier runs does not verify; it was renamed then
-        self.broken = ""
 
     def open(self, folder: Path) -> None:
         """Continue the log in `folder`.
@@ -86,7 +84,6 @@ class AuditLog:
             return
         report = self._read_whole()
         if report.broken:
-            self.broken = report.broken
             self._path.rename(self._path.with_name(f"audit.broken-{self._clock.now_ms()}"))
             self._chain = AuditChain()
             self.note("", "audit", "", False, f"the log of earlier runs does not hold: {report.broken}")

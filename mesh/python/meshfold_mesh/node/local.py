@@ -58,10 +58,9 @@ class LocalMesh:
         self.server: EmbeddedServer | None = None
         self.context: Context | None = None
 
-    def start(self, via: str | None = None) -> Context:
+    def start(self) -> Context:
         """Create or open the mesh, start the server, and write the context.
 
-        :param via: URL for the nodes, instead of the server's
         :raises ConfigError: if the folder cannot be used or is in use, the sync interval is invalid, or the
             server is not installed or does not start
         """
@@ -71,7 +70,7 @@ class LocalMesh:
         self._voters_raw = local_voters(self._authority, self.state_dir, self.voters, now_ms)
         self._start_server(self._port)
         assert self.server is not None
-        self.announce(via or self.server.url)
+        self.announce(self.server.url)
         assert self.context is not None
         return self.context
 

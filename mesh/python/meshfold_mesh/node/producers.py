@@ -93,14 +93,14 @@ class Producers:
         # A producer that no longer retains the event still knows its route.
         return answer if answer.known or answer.route else None
 
-    async def complete(self, tree: Cause, depth: int = DEPTH_MAX) -> Cause:
+    async def complete(self, tree: Cause) -> Cause:
         """Return a tree with what other sites know of its unknown events.
 
         Only the node that began a query waits for them.
 
         Also mark the events whose producer is silent.
         """
-        waiting = deque(_unknown_in(tree, depth))
+        waiting = deque(_unknown_in(tree, DEPTH_MAX))
         if not waiting:
             return tree
         # By the identity of the leaf: an answer may name the same event again.

@@ -18,7 +18,6 @@ async def run_node(
     app: Callable[[N, asyncio.Event], Awaitable[None]] | None,
     *,
     on_ready: Callable[[N], Awaitable[None]] | None = None,
-    stop: asyncio.Event | None = None,
 ) -> None:
     """Run a node and its app until SIGTERM, SIGINT or SIGHUP. Then flush the bridges and stop.
 
@@ -27,7 +26,7 @@ async def run_node(
     :param on_ready: called when the node is connected
     :raises MeshfoldError: as entering the node does, or as the app does
     """
-    stop = stop or asyncio.Event()
+    stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     starting = asyncio.current_task()
 

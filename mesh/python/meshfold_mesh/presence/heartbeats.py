@@ -140,9 +140,9 @@ class Heartbeats:
                 del self._streams[subjects]
                 self.beat_soon()
 
-    async def beat(self, *, closing: bool = False) -> None:
+    async def beat(self) -> None:
         """Send a heartbeat now."""
-        self._beat(closing=closing)
+        self._beat(closing=False)
 
     def _beat(self, *, closing: bool) -> None:
         self._counter += 1

@@ -31,19 +31,19 @@ def carrying_rights(table: LinkTable) -> Iterator[Capability]:
     """
     forwarding = Action.REPLAY_READ | Action.META_READ | Action.PAYLOAD_OPEN
     sending = Action.REPLAY_READ if table.blind else Action.REPLAY_READ | Action.META_READ
-    for pattern in _for_all(table, table.leaving):
+    for pattern in _for_all(table.leaving):
         yield Capability(forwarding if is_mirror(pattern) else sending, pattern)
 
 
 def serving_rights(table: LinkTable) -> Iterator[Capability]:
     """What a node needs to make calls and to fetch payloads for other sites."""
-    for pattern in _for_all(table, table.serves):
+    for pattern in _for_all(table.serves):
         yield Capability(Action.WRITE_REQUEST, pattern)
-    for pattern in _for_all(table, table.payloads):
+    for pattern in _for_all(table.payloads):
         yield Capability(Action.META_READ | Action.PAYLOAD_OPEN, pattern)
 
 
-def _for_all(table: LinkTable, patterns: tuple[str, ...]) -> Iterator[str]:
+def _for_all(patterns: tuple[str, ...]) -> Iterator[str]:
     """A part that has the name of a site may be any part."""
     for pattern in patterns:
         yield ".".join("*" if SITE in token else token for token in pattern.split("."))

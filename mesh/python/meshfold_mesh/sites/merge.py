@@ -70,9 +70,7 @@ class _SiteValues(LatestRead):
         super()._fail(error)
         self._wake()
 
-    async def _deliver(
-        self, batch: Batch, skip: int = 0, taints: Sequence[Taint] = (), *, keep: bool = True
-    ) -> None:
+    async def _deliver(self, batch: Batch, skip: int = 0, *, keep: bool = True) -> None:
         values = Values(Position())
         reject = self._refusals.reject
         values.apply(batch)

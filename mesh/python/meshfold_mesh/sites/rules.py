@@ -8,14 +8,12 @@ from typing import Annotated, Final
 import msgspec
 
 from meshfold_core.errors import ConfigError, FrameRejected
-from meshfold_mesh.base.sizes import parse_size
 from meshfold_mesh.protocol.site_names import address_of
 from meshfold_mesh.protocol.store import SIZE_BYTES, SIZE_BYTES_MIN
 from meshfold_security.capability import check_pattern, pattern_covers
 
 __all__ = ("ORDINARY", "Budget", "Rules", "covered")
 
-_PERIODS_S: Final = {"s": 1, "minute": 60, "hour": 3600, "day": 86_400, "week": 604_800}
 #: The rank of routes without priority, if others have priority.
 ORDINARY: Final = 65_535
 INTERVAL_S_MIN: Final = 0.05
@@ -35,19 +33,6 @@ class Budget(msgspec.Struct, frozen=True):
 
     size_bytes: Annotated[int, msgspec.Meta(ge=1)]
     period_s: Annotated[int, msgspec.Meta(ge=1)]
-
-    @classmethod
-    def parse(cls, text: str) -> Budget:
-        """Return the budget of a text such as `2GB/day`.
-
-        :raises ConfigError: if it is none
-        """
-        size, _, period = text.partition("/")
-        if period not in _PERIODS_S:
-            raise ConfigError(
-                f"{text!r} is not a budget", fix=f"write SIZE/{'|'.join(_PERIODS_S)}", item=text
-            )
-        return cls(parse_size(size), _PERIODS_S[period])
 
 
 class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

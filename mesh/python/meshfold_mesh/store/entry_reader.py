@@ -403,12 +403,6 @@ class EntryReader:
         self._heard_at = self._loop.time()
         consumer.receive(message, self._heard_at)
 
-    async def next(self) -> StreamMessage:
-        """Return the next message. Cancelling the call loses none. Raises as `open`."""
-        while (delivery := await self.poll()) is None:
-            pass
-        return delivery
-
     @property
     def is_ready(self) -> bool:
         """Whether `poll` has something to work on without waiting."""

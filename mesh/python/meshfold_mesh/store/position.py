@@ -5,7 +5,6 @@ The event numbers decide what is new; the place in the stream only saves time.
 
 from __future__ import annotations
 
-import hashlib
 from bisect import bisect_right
 from collections.abc import Sequence
 from operator import itemgetter
@@ -280,10 +279,6 @@ class Position(msgspec.Struct, array_like=True):
     def encode(self) -> bytes:
         """Return the position as bytes."""
         return msgspec.msgpack.encode(self)
-
-    def digest(self) -> bytes:
-        """Return a few bytes that tell it from other positions."""
-        return hashlib.sha256(self.encode()).digest()[:16]
 
     @classmethod
     def decode(cls, data: bytes) -> Position:

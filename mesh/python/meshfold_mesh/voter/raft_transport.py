@@ -79,8 +79,6 @@ class RaftTransport:
         self._wake = asyncio.Event()
         self._log: RaftLog | None = None
         self._scope = scope
-        #: messages that were sent
-        self.sent = 0
         #: messages that could not be sent, by reason
         self.lost = Counter[str]()
 
@@ -153,7 +151,6 @@ class RaftTransport:
             try:
                 frame = self._channels.seal(message.to, message.data, subject)
                 await self._connection.transport.publish(subject, frame)
-                self.sent += 1
             except TransportClosed:
                 self.lost["closed"] += 1
             except MeshfoldError as error:

@@ -173,12 +173,11 @@ class BrokerStore:
     """The disk of a broker, in memory.
 
     Give it to the next `Broker` for a restart, or make a new one for a lost disk.
-
-    :param capacity_bytes: what all streams together may reserve and hold (`max_file_store`)
     """
 
-    def __init__(self, capacity_bytes: int = CAPACITY_BYTES) -> None:
-        self.capacity_bytes = capacity_bytes
+    def __init__(self) -> None:
+        #: what all streams together may reserve and hold (`max_file_store`)
+        self.capacity_bytes = CAPACITY_BYTES
         #: while it is set, nothing can be written.
         #: A stream that has tried stays frozen until the broker restarts
         self.full = False

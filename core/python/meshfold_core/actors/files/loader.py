@@ -20,7 +20,7 @@ from meshfold_core.errors import MeshfoldError, WiringError
 
 if TYPE_CHECKING:
     from meshfold_core.actors.actor import Blueprint
-    from meshfold_core.actors.spec import ActorInfo, ActorSpec, NetworkSpec, NetworkTemplate
+    from meshfold_core.actors.spec import ActorSpec, NetworkSpec, NetworkTemplate
     from meshfold_core.model.policy import FlowPolicy
     from meshfold_core.model.route import Route
 
@@ -59,8 +59,6 @@ class Declaring(Protocol):
     def publish(self, port: str, value: Any) -> None: ...
 
     def route(self, port: str) -> Route[Any]: ...
-
-    def actors(self) -> list[ActorInfo]: ...
 
 
 @dataclass(frozen=True, slots=True)

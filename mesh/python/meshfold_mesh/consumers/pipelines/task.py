@@ -108,9 +108,9 @@ class Task(ABC):
         :raises WiringError: if this kind of task cannot
         """
 
-    def bury(self, event: Event[Any], description: bytes, reason: str, attempts: int = 0) -> None:
+    def bury(self, event: Event[Any], description: bytes, reason: str) -> None:
         """Make a dead letter of an event whose value has the described schema."""
-        self._context.dead.add(event, description, reason, attempts=attempts)
+        self._context.dead.add(event, description, reason)
 
     def late_events(self) -> int:
         """Return how many events its operators have dropped as late since it was made."""

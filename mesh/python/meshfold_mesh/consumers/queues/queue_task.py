@@ -253,7 +253,7 @@ class QueueTask(Task):
             self._counters["expired"] += expired - self._expired
             self._expired = expired
 
-    def bury(self, event: Event[Any], description: bytes, reason: str, attempts: int = 0) -> None:
+    def bury(self, event: Event[Any], description: bytes, reason: str) -> None:
         """Make a dead letter of a job that cannot be read."""
         self._bury(event, "", reason, description or self.settings.jobs.schema.description)
 

@@ -290,15 +290,13 @@ def _enrol(context: Context, name: str, now_ms: int) -> Enrolment:
     return Enrolment(keys, identity, read_grants(folder), authority.issuer.trust, context.voters, store)
 
 
-def grant_locally(
-    context: Context, name: str, capabilities: Sequence[Capability], now_ms: int, valid_ms: int = GRANT_MS
-) -> Grant:
+def grant_locally(context: Context, name: str, capabilities: Sequence[Capability], now_ms: int) -> Grant:
     """Issue a further grant to `name`, and put it into its folder. The node has it from its next start."""
     assert context.authority_dir is not None
     grant = AuthorityFolder.open(context.authority_dir).issuer.issue_grant(
         enrol_locally(context, name, now_ms).identity.node_pub,
         tuple(capabilities),
-        not_after_ms=now_ms + valid_ms,
+        not_after_ms=now_ms + GRANT_MS,
     )
     save_grants(context.state_dir / "nodes" / escape_token(name), [grant])
     return grant
