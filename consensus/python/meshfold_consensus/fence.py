@@ -18,7 +18,7 @@ import msgspec
 
 from meshfold_consensus.token import Token
 from meshfold_core.errors import ConfigError, Fenced, QueueFull, StoreDamaged
-from meshfold_core.files import sync_path
+from meshfold_core.files import replace_file
 from meshfold_core.formats import Format
 
 __all__ = ("Fence", "FencedSink")
@@ -111,15 +111,9 @@ class Fence:
         return content.highest
 
     def _write(self, highest: dict[str, int]) -> None:
-        fresh = self._path.with_suffix(self._path.suffix + ".new")
+        content = _File(highest, _crc(highest), version=Format.FENCE.version)
         try:
-            # What has this name may be a link.
-            fresh.unlink(missing_ok=True)
-            with fresh.open("xb") as file:
-                file.write(msgspec.json.encode(_File(highest, _crc(highest), version=Format.FENCE.version)))
-            sync_path(fresh)
-            fresh.replace(self._path)
-            sync_path(self._path.parent)
+            replace_file(self._path, msgspec.json.encode(content))
         except OSError as error:
             raise ConfigError(
                 f"cannot write the fence {self._path}: {error.strerror}; the token was not accepted",

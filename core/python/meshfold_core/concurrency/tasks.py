@@ -20,6 +20,7 @@ __all__ = (
     "all_of",
     "end_jobs",
     "first_of",
+    "settle",
     "uninterrupted",
     "wait_despite_cancellation",
     "wait_for_event",
@@ -188,3 +189,13 @@ async def wait_despite_cancellation(task: asyncio.Task[Any]) -> None:
     except asyncio.CancelledError:
         await asyncio.wait((task,))
         raise
+
+
+def settle(future: asyncio.Future[T], result: T, failure: Exception | None) -> None:
+    """Give a future its failure, or else its result, unless it was cancelled. Call it in its event loop."""
+    if future.cancelled():
+        return
+    if failure is None:
+        future.set_result(result)
+    else:
+        future.set_exception(failure)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from meshfold_core.errors import ConfigError
-from meshfold_core.files import sync_path
+from meshfold_core.files import replace_file
 
 __all__ = ("FileWriter", "as_config_error", "leads_outside", "read_named", "read_named_text", "write_private")
 
@@ -76,24 +76,8 @@ def read_named_text(path: Path, bytes_max: int, item: str) -> str:
 
 
 def write_private(path: Path, data: bytes) -> None:
-    """Replace a file atomically and durably, with mode 0600. A symbolic link is replaced, not followed.
-
-    :raises OSError: with the name of the file, which the system leaves out if the disk is full
-    """
-    fresh = path.with_name(path.name + ".new")
-    try:
-        # What has this name may be a link, or readable by others.
-        fresh.unlink(missing_ok=True)
-        descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        fresh.replace(path)
-    except OSError as error:
-        error.filename = error.filename or str(path)
-        raise
-    sync_path(path.parent)
+    """Call `replace_file` with the mode 0600."""
+    replace_file(path, data, 0o600)
 
 
 class FileWriter:

@@ -14,6 +14,8 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any
 
+from meshfold_core.concurrency.tasks import settle
+
 __all__ = ("CallThreads",)
 
 
@@ -62,12 +64,7 @@ class CallThreads:
 
     def _settle(self, done: asyncio.Future[object], result: object, failure: Exception | None) -> None:
         self._running -= 1
-        if done.cancelled():
-            return
-        if failure is None:
-            done.set_result(result)
-        else:
-            done.set_exception(failure)
+        settle(done, result, failure)
 
     def close(self) -> None:
         """Let each thread end after its call."""

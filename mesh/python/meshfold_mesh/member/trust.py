@@ -152,6 +152,17 @@ class MeshTrust:
             self._refusals.denied_to_us(route.text, action.name or "", str(error))
             raise
 
+    def admit_request(self, sender: Identity, route: Route[Any], size_bytes: int) -> None:
+        """Check that a node may send a call or a write request, and count it against its rate limits.
+
+        :raises GrantDenied: if its grants do not allow it
+        :raises FrameRejected: with reason `limit` if it exceeds a limit of its grant
+        """
+        if not self._me.is_ours(sender):
+            decision = self.book.require(sender.tag, Action.WRITE_REQUEST, route.addr)
+            if decision.limits:
+                self.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=self._me.clock.mono_ns())
+
     def add_grants(self, holder: Identity, grants: Iterable[bytes]) -> None:
         """Add the grants that another node shows. Invalid ones are rejected, and counted."""
         for raw in list(grants)[:GRANTS_SHOWN_MAX]:

@@ -20,7 +20,6 @@ from typing import Any, Final, Literal, Self
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.logs import get_logger
-from meshfold_core.model.registry import Action
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.live.call_threads import CallThreads
@@ -107,7 +106,7 @@ class CallServer(Bridge):
         :raises SchemaMismatch, DecodeError: if the request does not fit
         """
         size_bytes = len(invocation.request.data)
-        self._check_grant(caller, size_bytes)
+        self._trust.admit_request(caller, self.route, size_bytes)
         load = max(size_bytes, OPEN_BYTES_MAX // OPEN_CALLS_MAX)
         loads = self._loads
         if self._me.clock.now_ms() >= invocation.deadline_ms:
@@ -122,13 +121,6 @@ class CallServer(Bridge):
             loads[caller.tag] -= load
             if not loads[caller.tag]:
                 del loads[caller.tag]
-
-    def _check_grant(self, caller: Identity, size_bytes: int) -> None:
-        if not self._me.is_ours(caller):
-            decision = self._trust.book.require(caller.tag, Action.WRITE_REQUEST, self.route.addr)
-            if decision.limits:
-                now_ns = self._me.clock.mono_ns()
-                self._trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
 
     def _decline(self, state: Literal["not_served", "busy", "late"]) -> InvocationOutcome:
         self._tally["declined"] += 1

@@ -33,7 +33,7 @@ from meshfold_core.errors import (
     WiringError,
 )
 from meshfold_core.model.event import Event
-from meshfold_core.model.registry import Action, FrameKind
+from meshfold_core.model.registry import FrameKind
 from meshfold_core.model.route import Route
 from meshfold_core.ports.transport import Message
 from meshfold_mesh.base.converters import Converters
@@ -177,7 +177,7 @@ class WriteServer:
             device.queued += 1
             return self._take_in_turn(writer, write)
         try:
-            self._check_grant(writer, write)
+            self._trust.admit_request(writer, self._route, len(write.value))
             device.expect()
             event = self._publish(write).id
         except MeshfoldError as error:
@@ -190,7 +190,7 @@ class WriteServer:
         device = self._device
         try:
             async with self._publishing:
-                self._check_grant(writer, write)
+                self._trust.admit_request(writer, self._route, len(write.value))
                 self._check_leadership(writer, write)
                 device.expect()
                 if self._quick >= QUICK_MIN and self._fence is None:
@@ -205,14 +205,6 @@ class WriteServer:
             device.queued -= 1
         self._taken += 1
         return device.outcome(event) or await device.wait(event, min(write.wait_s, WAIT_S_MAX))
-
-    def _check_grant(self, writer: Identity, write: Write) -> None:
-        if not self._me.is_ours(writer):
-            decision = self._trust.book.require(writer.tag, Action.WRITE_REQUEST, self._route.addr)
-            if decision.limits:
-                size_bytes = len(write.value)
-                now_ns = self._me.clock.mono_ns()
-                self._trust.budgets.spend(decision, events=1, size_bytes=size_bytes, now_ns=now_ns)
 
     def _check_leadership(self, writer: Identity, write: Write) -> None:
         """Return if the request has no token, or the writer won it."""

@@ -9,25 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
-from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import DecodeError, SchemaMismatch
-from meshfold_core.graph import Graph
 from meshfold_core.kernel.queue_note import QueueNote
-from meshfold_core.model.route import Route
-from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.store.follower import Follower
 from meshfold_mesh.store.incoming import DurableRead
-from meshfold_mesh.store.log import DurableLog
-from meshfold_mesh.store.options import ReadOptions
 from meshfold_mesh.store.position import Position
 from meshfold_mesh.store.seeking import Seeking
 
@@ -48,26 +41,15 @@ UNREAD_S: Final = 10.0
 class GraphReader(DurableRead):
     """It is ready when it has delivered the first batch, or found that there is none."""
 
-    def __init__(
-        self,
-        graph: Graph,
-        clock: HybridClock,
-        refusals: Refusals,
-        scope: Scope,
-        log: DurableLog,
-        route: Route[Any],
-        options: ReadOptions,
-    ) -> None:
-        super().__init__(graph, clock, refusals, scope, log, route, options)
-        self._seeking = Seeking.of(options)
-        self._step_events = 1
-        self._worked_s = 0.0
-        #: it has delivered all that was stored before this time of the event loop.
-        #: None until it has caught up
-        self.read_until_s: float | None = None
+    #: it has delivered all that was stored before this time of the event loop. None until it has caught up
+    read_until_s: float | None = None
+    _seeking: Seeking | None = None
+    _step_events = 1
+    _worked_s = 0.0
 
     async def _read(self) -> None:
         if self._follower is None:
+            self._seeking = Seeking.of(self.options)
             self._follower = self._log.follow(
                 [self.route], Position(since_ns=self.options.since_ns), own=True
             )

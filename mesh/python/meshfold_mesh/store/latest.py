@@ -3,20 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final
+from functools import cached_property
+from typing import Final
 
-from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import FrameRejected, GrantDenied
-from meshfold_core.graph import Graph
-from meshfold_core.model.route import Route
-from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.store.entry import SNAPSHOT_SCHEMA
 from meshfold_mesh.store.follower import Follower
 from meshfold_mesh.store.incoming import DurableRead
-from meshfold_mesh.store.log import DurableLog
-from meshfold_mesh.store.options import ReadOptions
 from meshfold_mesh.store.position import Position
 from meshfold_mesh.store.snapshots import check_token, load_values
 from meshfold_mesh.store.values import SnapshotPart
@@ -36,20 +30,12 @@ class LatestRead(DurableRead):
     If it has missed events, it loads all values again, and delivers those that it does not have.
     """
 
-    def __init__(
-        self,
-        graph: Graph,
-        clock: HybridClock,
-        refusals: Refusals,
-        scope: Scope,
-        log: DurableLog,
-        route: Route[Any],
-        options: ReadOptions,
-    ) -> None:
-        super().__init__(graph, clock, refusals, scope, log, route, options)
-        #: the events whose effect the graph has
-        self._applied = Position()
-        self._token = 0
+    _token = 0
+
+    @cached_property
+    def _applied(self) -> Position:
+        """The events whose effect the graph has."""
+        return Position()
 
     async def _read(self) -> None:
         for attempt in range(1, LOADS_MAX + 1):

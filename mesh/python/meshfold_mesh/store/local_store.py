@@ -20,6 +20,7 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any, Final, NamedTuple, TypeVar
 
+from meshfold_core.concurrency.tasks import settle
 from meshfold_core.errors import StoreUnavailable
 from meshfold_core.formats import Format
 from meshfold_mesh.store.row_log import SALT_BYTES, Row, RowLog
@@ -109,7 +110,7 @@ class LocalStore:
             except Exception as error:  # noqa: BLE001 - the caller raises it
                 failure = error
             with contextlib.suppress(RuntimeError):  # The loop is closed.
-                done.get_loop().call_soon_threadsafe(_settle, done, result, failure)
+                done.get_loop().call_soon_threadsafe(settle, done, result, failure)
             if work is None:
                 return
 
@@ -327,12 +328,3 @@ def _note(db: sqlite3.Connection, key: str) -> bytes | None:
 def _write_notes(db: sqlite3.Connection, notes: Mapping[str, bytes]) -> None:
     db.executemany(_NOTE, (note for note in notes.items() if note[1] != REMOVED))
     db.executemany("DELETE FROM notes WHERE key = ?", ((key,) for key in notes if notes[key] == REMOVED))
-
-
-def _settle(done: asyncio.Future[Any], result: object, failure: Exception | None) -> None:
-    if done.cancelled():
-        return
-    if failure is None:
-        done.set_result(result)
-    else:
-        done.set_exception(failure)

@@ -16,6 +16,7 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar
 import msgspec
 
 from meshfold_core.errors import MeshfoldError, WiringError
+from meshfold_core.files import sync_path
 
 __all__ = ("FILE_BYTES_MAX", "Syntax", "convert", "located", "parse", "read_file", "syntax_of", "write_file")
 
@@ -75,11 +76,7 @@ def write_file(path: str | Path, data: bytes, *, follow_link: bool = False) -> N
             file.flush()
             os.fsync(file.fileno())
         fresh.replace(target)
-        folder = os.open(target.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        sync_path(target.parent)
     except OSError as error:
         with contextlib.suppress(OSError):
             fresh.unlink()
