@@ -19,8 +19,7 @@ __all__ = ("effects",)
 def effects(call: Invocation, event: Annotated[str, typer.Argument(help="an event's id")]) -> None:
     """What an event has caused on all nodes, as far as they retain it; exit code 1 if a node did not answer.
 
-    Example: meshfold effects $(meshfold route latest edge/host/cpu --json | python -c "import json,sys;
-    print(json.load(sys.stdin)['id'])")
+    Example: meshfold effects $(meshfold route latest edge/host/cpu --json | jq -r .id)
     """
     tree = call.run(lambda node: node.effects(event))
     notes = [] if tree.effects else [f"no effect is retained: {RETENTION_HINT}"]

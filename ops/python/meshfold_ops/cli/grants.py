@@ -354,8 +354,7 @@ def revoke(
 ) -> None:
     """Revoke a grant: the policy epoch rises and every node that is here refuses it.
 
-    Example: meshfold grant revoke $(meshfold grant ls --json | python -c "import json,sys;
-    print(json.load(sys.stdin)['grants'][0]['id'])")
+    Example: meshfold grant revoke $(meshfold grant ls --json | jq -r '.grants[0].id')
     """
     call.emit(
         call.run(lambda node: revoke_grant(node, grant_id)),

@@ -45,8 +45,7 @@ def why(
 ) -> None:
     """The causes of an event, across nodes; exit code 1 if it is unknown, or a node did not answer.
 
-    Example: meshfold why $(meshfold route latest hub/host/pressure --json | python -c "import json,sys;
-    print(json.load(sys.stdin)['id'])")
+    Example: meshfold why $(meshfold route latest hub/host/pressure --json | jq -r .id)
     """
     if (event is None) == (route is None and trace is None and correlation is None):
         raise ConfigError(
