@@ -33,7 +33,7 @@ from meshfold_mesh.transport.broker import Permissions
 
 __all__ = ("DURABLE_FIGURES", "durable_cases")
 
-RECORDS: Final = route("edge", "bench", "stored", schema=Schema.bytes(), keep="7d")
+RECORDS: Final = route("edge", "bench", "stored", schema=Schema.bytes(), retention="7d")
 RECORD_BYTES: Final = 128
 WAIT_S: Final = 120.0
 #: Records of one `publish_many`, and such calls that may wait for the broker.
@@ -116,7 +116,7 @@ async def _fill(edge: Node, bridge: Bridge, items: int) -> float:
     begin = perf_counter()
     for start in range(0, items, SLICE):
         edge.graph.publish_many(RECORDS, records[: items - start])
-        waiting.append(bridge.reached("durable", WAIT_S))
+        waiting.append(bridge.reached("broker", WAIT_S))
         await (waiting.pop(0) if len(waiting) > SLICES_WAITING else asyncio.sleep(0))
     await asyncio.gather(*waiting)
     return items / (perf_counter() - begin)
@@ -133,7 +133,7 @@ async def _publish_singly(items: int, sync_interval: str = SYNC_INTERVAL) -> flo
     async with _producer(sync_interval) as (_, edge, _):
         begin = perf_counter()
         for _ in range(items):
-            await edge.publish(RECORDS, record, until="durable")
+            await edge.publish(RECORDS, record, until="broker")
         return items / (perf_counter() - begin)
 
 
@@ -186,7 +186,7 @@ async def _single(rounds: int) -> float:
 
             async def ours() -> None:
                 edge.graph.publish(RECORDS, record)
-                await bridge.reached("durable")
+                await bridge.reached("broker")
 
             async def sync() -> None:
                 file.write(record)

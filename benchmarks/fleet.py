@@ -45,7 +45,10 @@ from meshfold_security.tunnel import LinkKey, Tunnel
 __all__ = ("run_fleet",)
 
 WAIT_S = 300
-ROUTES = (mf.route("sensor/water/level", float, keep="1d"), mf.route("sensor/gate/opening", float, keep="1d"))
+ROUTES = (
+    mf.route("sensor/water/level", float, retention="1d"),
+    mf.route("sensor/gate/opening", float, retention="1d"),
+)
 EDGE_RULES = '[links.centre]\nsends = ["sensor/>"]\n'
 
 

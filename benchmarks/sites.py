@@ -39,10 +39,10 @@ WAIT_S = 300
 #: An idle link calls less and less often for this time. Then its pings repeat after the same time.
 SETTLE_S = 120
 DAY_S = 86_400
-PICTURES = mf.route("sensor/gate/picture", bytes, keep="1d")
-ALARMS = mf.route("sensor/gate/alarm", float, keep="1d")
-LEVELS = mf.route("sensor/water/level", float, keep="1d")
-DELAYED_LEVELS = mf.route("sensor/water/level", float, keep="1d", delay="1m")
+PICTURES = mf.route("sensor/gate/picture", bytes, retention="1d")
+ALARMS = mf.route("sensor/gate/alarm", float, retention="1d")
+LEVELS = mf.route("sensor/water/level", float, retention="1d")
+LINGERING_LEVELS = mf.route("sensor/water/level", float, retention="1d", linger="1m")
 
 
 class Line:
@@ -146,7 +146,7 @@ async def _trickle(edge: Edge, r: mf.Route[float], wanted: int, count: int) -> l
         await asyncio.sleep(1)
     await edge.sensor.publish(r, rng.random(), until="replicated", timeout=WAIT_S)
     payload_bytes, ip_bytes = edge.line.since(before)
-    case = f"1 float/s, delay={r.delay}" if r.delay else "1 float/s"
+    case = f"1 float/s, linger={r.linger}" if r.linger else "1 float/s"
     return [
         Result.at_most(f"{case}: TCP payload", "B/event", [payload_bytes / count], wanted),
         Result.at_most(f"{case}: IP bytes", "B/event", [ip_bytes / count], 2 * wanted),
@@ -182,7 +182,7 @@ async def _measure(folder: Path, *, quick: bool) -> list[Result]:
             results = await asyncio.gather(
                 _backlog(edges[0], centre, quick=quick),
                 _trickle(edges[1], LEVELS, 400, seconds),
-                _trickle(edges[2], DELAYED_LEVELS, 100, 2 * seconds),
+                _trickle(edges[2], LINGERING_LEVELS, 100, 2 * seconds),
                 _idle(edges[3], seconds),
             )
     return [result for part in results for result in part]

@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
 __all__ = ("TAKEOVER_FIGURES", "takeover")
 
-READINGS: Final = route("hub", "bench", "readings", schema=Schema.float(), keep="7d")
-MEANS: Final = route("line", "bench", "means", schema=Schema.float(), keep="7d")
+READINGS: Final = route("hub", "bench", "readings", schema=Schema.float(), retention="7d")
+MEANS: Final = route("line", "bench", "means", schema=Schema.float(), retention="7d")
 KEYS: Final = [str(number) for number in range(1000)]
 WAIT_S: Final = 60.0
 

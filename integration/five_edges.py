@@ -29,7 +29,7 @@ from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, Jo
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.transport.broker.server import find_server, guarded
 
-READINGS = mf.route("sensor/line/readings", bytes, keep="1d")
+READINGS = mf.route("sensor/line/readings", bytes, retention="1d")
 RELAY_HOST = "10.78.100.1"
 SHAPES = {
     "edge-0": Shape(64_000, 0.3, 0.02),

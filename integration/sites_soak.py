@@ -38,7 +38,7 @@ from meshfold_mesh.transport import NatsTransport
 from meshfold_mesh.transport.broker.server import find_server, guarded
 from meshfold_mesh.transport.connect import connect_within
 
-COUNTS = route("edge", "line", "counts", schema=Schema.int(), keep="7d")
+COUNTS = route("edge", "line", "counts", schema=Schema.int(), retention="7d")
 RELAY_HOST = "10.78.100.1"
 RELAY = f"nats://{RELAY_HOST}:4222"
 DELAY_S = 0.04

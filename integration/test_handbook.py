@@ -38,10 +38,10 @@ STORE_ONE = """
 from meshfold.core import Schema, route
 
 async def app(node, stop):
-    counts = route("writer", "line", "counts", schema=Schema.int(), keep="7d")
-    shared = node.share(counts.with_options(keep_bytes=1 << 20))
+    counts = route("writer", "line", "counts", schema=Schema.int(), retention="7d")
+    shared = node.share(counts.with_options(retention_bytes=1 << 20))
     node.graph.publish(counts, 1)
-    await shared.reached("durable", 90)
+    await shared.reached("broker", 90)
     stop.set()
 """
 HARBOUR_RULES = """

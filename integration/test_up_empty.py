@@ -15,7 +15,7 @@ PROGRAM = """
 import meshfold as mf
 
 with mf.Node.open("edge") as node:
-    node.publish(mf.route("edge/line/counts", int, keep="1h"), 7, until="durable").result()
+    node.publish(mf.route("edge/line/counts", int, retention="1h"), 7, until="broker").result()
 """
 
 

@@ -43,7 +43,7 @@ from pathlib import Path
 
 import meshfold as mf
 
-TIMES = mf.route("sensor/clock/time", float, keep="7d")
+TIMES = mf.route("sensor/clock/time", float, retention="7d")
 
 
 async def sensor(node, stop):

@@ -1,4 +1,4 @@
-"""The workload `durable` of `chaos.py`: no acknowledged event is lost, and none is processed twice.
+"""The workload `broker` of `chaos.py`: no acknowledged event is lost, and none is processed twice.
 
 `source` stores numbers at least once. `relay` numbers them in a stateful operator, effectively once.
 The driver reads both routes during the run, and a new node reads them from the beginning afterwards.
@@ -30,8 +30,8 @@ from tools.chaos_workloads import EVENTS_PER_S, Workload
 if TYPE_CHECKING:
     from tools.chaos import Faults
 
-NUMBERS: Final = route("plant", "chaos", "numbers", schema=Schema.int(), keep="7d")
-COUNTED: Final = route("relay", "chaos", "counted", schema=Schema.int(), keep="7d")
+NUMBERS: Final = route("plant", "chaos", "numbers", schema=Schema.int(), retention="7d")
+COUNTED: Final = route("relay", "chaos", "counted", schema=Schema.int(), retention="7d")
 #: A number has the run of the source above these bits. The relay puts its count above the number.
 RUN_SHIFT: Final = 24
 COUNT_SHIFT: Final = 36
@@ -62,7 +62,7 @@ async def _share(node: Node) -> Bridge:
 
 async def source(node: Node, stop: asyncio.Event) -> None:
     """Publish while the file `store` exists, and write down how many events have reached the
-    level `queued`.
+    level `local`.
     """
     bridge = await _share(node)
     run = _next_run()
@@ -77,7 +77,7 @@ async def source(node: Node, stop: asyncio.Event) -> None:
             node.graph.publish_many(NUMBERS, list(range(first, first + due)))
             count += due
         with contextlib.suppress(MeshfoldError):
-            await bridge.reached("queued", 1.0)
+            await bridge.reached("local", 1.0)
             _note_acknowledged(run, count)
 
 

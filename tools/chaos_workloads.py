@@ -164,7 +164,7 @@ async def count_numbers(node: Node, stop: asyncio.Event) -> None:
             _write(node.name, report)
             if report["out_of_order"]:
                 # This file outlasts a restart of the reader.
-                _write(f"{node.name}.disorder", report["evidence"])
+                _write(f"{node.name}.reordered", report["evidence"])
             await asyncio.sleep(0.5)
 
 
@@ -204,8 +204,8 @@ class Events(Workload):
                 for text in event_faults(row, sent, only_voters_failed)
             ]
             if not wrong or time.monotonic() > end:
-                disorder = self.mesh.folder.glob("*.disorder.json")
-                return figures, wrong + [f"{path.stem}: {path.read_text()}" for path in disorder]
+                reordered = self.mesh.folder.glob("*.reordered.json")
+                return figures, wrong + [f"{path.stem}: {path.read_text()}" for path in reordered]
 
     def _report(self, name: str) -> dict[str, Any]:
         return dict(json.loads((self.mesh.folder / f"{name}.json").read_text()))

@@ -33,14 +33,14 @@ from meshfold_mesh.node.local import LocalMesh
 
 __all__ = ("main", "run")
 
-ORDERS: Final = route("hub", "in", "orders", schema=Schema.of(dict[str, int], name="row"), keep="7d")
-PRICES: Final = route("hub", "in", "prices", schema=ORDERS.schema, keep="7d")
-CLOCK: Final = route("hub", "in", "clock", schema=Schema.int(), keep="7d")
-JOBS: Final = route("hub", "in", "jobs", schema=Schema.int(), keep="7d")
+ORDERS: Final = route("hub", "in", "orders", schema=Schema.of(dict[str, int], name="row"), retention="7d")
+PRICES: Final = route("hub", "in", "prices", schema=ORDERS.schema, retention="7d")
+CLOCK: Final = route("hub", "in", "clock", schema=Schema.int(), retention="7d")
+JOBS: Final = route("hub", "in", "jobs", schema=Schema.int(), retention="7d")
 TOTALS, BILLS, DONE = (
-    route("line", "out", name, schema=Schema.int(), keep="7d") for name in ("totals", "bills", "done")
+    route("line", "out", name, schema=Schema.int(), retention="7d") for name in ("totals", "bills", "done")
 )
-MEANS: Final = route("line", "out", "means", schema=Schema.float(), keep="7d")
+MEANS: Final = route("line", "out", "means", schema=Schema.float(), retention="7d")
 #: The workers, with the number of their consumers.
 WORKERS: Final = {"a": 4, "b": 3, "c": 3}
 LEASE_S: Final = 1.0
@@ -175,7 +175,7 @@ class Comparison:
         for graph in (self._alone, self._hub.graph):
             graph.publish_many(r, values, times=times, keys=keys)
         # So the order of the routes in the store is that in the local graph.
-        self._bridges[r.address].reached("durable", timeout=STALL_S).result()
+        self._bridges[r.address].reached("broker", timeout=STALL_S).result()
 
     def wait_for(self, count: int) -> bool:
         """Wait until so many outputs have arrived. Return False if none arrives for too long."""

@@ -25,8 +25,15 @@ def python(lists: dict[str, Any]) -> str:
     out = [f'"""Every closed list of Meshfold.\n\n{NOTE}\n"""\n']
     out.append("from __future__ import annotations\n\nfrom enum import IntEnum, IntFlag, StrEnum")
     out.append("from typing import Final, Literal\n")
-    names = ["Action", "ExitCode", "FrameKind", "Taint", "Overflow", "Contract"]
-    constants = ["CONTRACTS", "DROP_REASONS", "LAYERS", "PLANES", "REJECT_REASONS", "VARIANT_PLANES"]
+    names = ["Action", "ExitCode", "FrameKind", "Taint", "Overflow", "DeliveryGuarantee"]
+    constants = [
+        "DELIVERY_GUARANTEES",
+        "DROP_REASONS",
+        "LAYERS",
+        "PLANES",
+        "REJECT_REASONS",
+        "VARIANT_PLANES",
+    ]
     out.append("__all__ = (\n" + "".join(f'    "{name}",\n' for name in sorted(names + constants)) + ")\n")
     out.append('\nclass Action(IntFlag):\n    """What a grant allows, as bits."""\n')
     out += [f"    {name} = {bit}" for name, bit in lists["actions"].items()]
@@ -41,10 +48,10 @@ def python(lists: dict[str, Any]) -> str:
     out.append('\n\nclass Overflow(StrEnum):\n    """What a full queue does with one more event."""\n')
     out += [f'    {value.upper()} = "{value}"' for value in lists["overflow"]]
     out.append("")
-    inner = "".join(f'    "{value}",\n' for value in lists["contracts"])
-    out.append(f"\nContract = Literal[\n{inner}]")
+    inner = "".join(f'    "{value}",\n' for value in lists["delivery_guarantees"])
+    out.append(f"\nDeliveryGuarantee = Literal[\n{inner}]")
     out.append("")
-    for key in ("planes", "layers", "contracts"):
+    for key in ("planes", "layers", "delivery_guarantees"):
         out.append(f"{key.upper()}: Final = {_tuple(lists[key])}")
     out.append(f"DROP_REASONS: Final = {_tuple(lists['drop_reasons'])}")
     out.append(f"REJECT_REASONS: Final = {_tuple(lists['reject_reasons'])}")

@@ -67,11 +67,11 @@ class Part:
     good: bool
 
 
-parts = route("press-1/line/parts", Part, keep="7d")
+parts = route("press-1/line/parts", Part, retention="7d")
 celsius = route("kiln-7", "thermal", "celsius", schema=Schema.float("Celsius"))
 load = route("press-1", "hydraulics", "load", schema=Schema.float("kN"))
 wind = route("weather", "roof", "wind", schema=Schema.float(), secrecy="none")
-rain = route("weather", "roof", "rain", schema=Schema.float("mm"), keep="7d")
+rain = route("weather", "roof", "rain", schema=Schema.float("mm"), retention="7d")
 means = route("monitor", "thermal", "mean", schema=Schema.float("Celsius"))
 alarm = route("panel", "thermal", "too-hot", schema=Schema.bool())
 EARLIER_PARTS = 600
@@ -160,7 +160,7 @@ def wire(nodes: dict[str, Node]) -> None:
     for shared in (celsius, load, wind, means, alarm):
         nodes[shared.addr.owner].share(shared)
         nodes[shared.addr.owner].graph.flow.retain(shared, history=10_000)
-    nodes["weather"].share(rain.with_options(keep_bytes=2**24))
+    nodes["weather"].share(rain.with_options(retention_bytes=2**24))
     for name, routes in READS.items():
         for wired in routes:
             nodes[name].read(wired)
@@ -184,7 +184,7 @@ async def store_earlier_parts(press: Node) -> None:
     now_ns = time.time_ns()
     for number in range(EARLIER_PARTS):
         press.publish(parts, make_part(number), time=now_ns - (EARLIER_PARTS - number) * 60 * 10**9)
-    await press.publish(parts, make_part(EARLIER_PARTS), until="durable")
+    await press.publish(parts, make_part(EARLIER_PARTS), until="broker")
 
 
 def pair_parts(net: Network) -> None:

@@ -21,7 +21,7 @@ class Order:
     cents: int
 
 
-orders = mf.route("shop/sales/orders", Order, keep="7d")
+orders = mf.route("shop/sales/orders", Order, retention="7d")
 
 
 @dataclass
@@ -65,6 +65,6 @@ async def running_shop(mesh: LocalMesh, currencies: Sequence[str]) -> AsyncGener
         office.sink("ledger", Ledger(), of=orders)
         for number, currency in enumerate(currencies):
             await shop.publish(
-                orders, Order(f"customer-{number}", currency, 1250 * (number + 1)), until="durable"
+                orders, Order(f"customer-{number}", currency, 1250 * (number + 1)), until="broker"
             )
         yield billing

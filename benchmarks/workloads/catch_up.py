@@ -19,8 +19,8 @@ from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, Usage,
 
 __all__ = ("measure",)
 
-READINGS: Final = mf.route("plc/tags/all", float, keep="1d")
-MEANS: Final = mf.route("work/tags/means", float, keep="1d")
+READINGS: Final = mf.route("plc/tags/all", float, retention="1d")
+MEANS: Final = mf.route("work/tags/means", float, retention="1d")
 WINDOW: Final = 10
 _SAMPLE: Final = struct.Struct("<qd")
 
@@ -32,11 +32,11 @@ class Sensor(Member):
         names = [f"tag-{number % keys}" for number in range(WINDOW * keys)]
         shared = await self.node.share(READINGS).ready(WAIT_S)
         self.node.graph.publish_many(READINGS, [1.0] * len(names), keys=names)
-        await shared.reached("durable", WAIT_S)
+        await shared.reached("broker", WAIT_S)
 
     async def store_singly(self, events: int, keys: int) -> None:
         for number in range(events):
-            await self.node.publish(READINGS, number * 0.37, key=f"tag-{number % keys}", until="durable")
+            await self.node.publish(READINGS, number * 0.37, key=f"tag-{number % keys}", until="broker")
 
 
 class Reader(Member):

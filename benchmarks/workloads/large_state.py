@@ -26,8 +26,8 @@ from meshfold.core import sum_, value
 
 __all__ = ("measure",)
 
-USE: Final = mf.route("meters/power/use", int, keep="1d")
-TOTALS: Final = mf.route("work/power/totals", int, keep="1d")
+USE: Final = mf.route("meters/power/use", int, retention="1d")
+TOTALS: Final = mf.route("work/power/totals", int, retention="1d")
 HERTZ: Final = 100
 BATCH: Final = 10
 LEASE_S: Final = 2
@@ -54,7 +54,7 @@ class Meters(Member):
         for first in range(0, keys, FILL_BATCH):
             names = [_meter(number) for number in range(first, min(keys, first + FILL_BATCH))]
             self.node.graph.publish_many(USE, [0] * len(names), keys=names)
-            await shared.reached("durable", WAIT_S)
+            await shared.reached("broker", WAIT_S)
 
     async def run(self, keys: int, seconds: float) -> float:
         """Return the median delay of the totals, in seconds."""

@@ -55,7 +55,7 @@ class Ours(Tags, Member):
     def _routes(self, way: Way) -> dict[str, mf.Route[float]]:
         if way == "routes":
             return {tag: mf.route("plc", "tags", tag, float) for tag in self.fast + self.slow}
-        return {"": mf.route("plc/tags/all", float, keep="1d" if way == "durable" else None)}
+        return {"": mf.route("plc/tags/all", float, retention="1d" if way == "durable" else None)}
 
     async def share(self, way: Way) -> None:
         self.routes = self._routes(way)

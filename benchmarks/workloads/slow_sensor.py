@@ -1,8 +1,8 @@
 """What a sensor with one durable event a second writes to its disk, and its reader.
 
-With and without a delay of 10 s.
+With and without a linger of 10 s.
 
-Five of each run side by side, for long enough that the row log of a sensor without a delay is full once.
+Five of each run side by side, for long enough that the row log of a sensor without a linger is full once.
 Before, each log grows to its full size, which otherwise takes the first hour of a sensor's life and costs two
 more blocks for each write.
 """
@@ -17,14 +17,14 @@ from benchmarks.workloads.bench import WAIT_S, Bench, Comparison, Member, on_the
 
 __all__ = ("measure",)
 
-DELAYS: Final = {"prompt": None, "delayed": "10s"}
+LINGERS: Final = {"prompt": None, "delayed": "10s"}
 DAY_S: Final = 86_400
 #: Slow enough that a reader saves its position for each event.
 GROWTH_HZ: Final = 5
 
 
 def _route(sensor: str) -> mf.Route[int]:
-    return mf.route(sensor, "tank", "level", int, keep="7d", delay=DELAYS[sensor.split("-")[0]])
+    return mf.route(sensor, "tank", "level", int, retention="7d", linger=LINGERS[sensor.split("-")[0]])
 
 
 class Sensor(Member):
@@ -36,7 +36,7 @@ class Sensor(Member):
 
     async def grow_log(self, seconds: float) -> None:
         level = _route(self.node.name)
-        await on_the_beat(GROWTH_HZ, seconds, lambda number: self.node.publish(level, number, until="queued"))
+        await on_the_beat(GROWTH_HZ, seconds, lambda number: self.node.publish(level, number, until="local"))
 
 
 class Historian(Member):
@@ -53,7 +53,7 @@ class Historian(Member):
 def measure(*, quick: bool) -> list[Comparison]:
     """Measure the bytes that each process gives to the disk."""
     copies, warm_s, seconds = (1, 1, 1) if quick else (5, 60, 260)
-    names = [f"{kind}-{number}" for kind in DELAYS for number in range(copies)]
+    names = [f"{kind}-{number}" for kind in LINGERS for number in range(copies)]
     with Bench() as bench:
         sensors = [bench.member(name, Sensor) for name in names]
         for name, sensor in zip(names, sensors, strict=True):
@@ -73,6 +73,6 @@ def measure(*, quick: bool) -> list[Comparison]:
     return [
         Comparison("disk writes of a sensor at 1 Hz", "MB/day", daily("prompt")),
         Comparison("disk writes of its reader", "MB/day", daily("reader-of-prompt")),
-        Comparison("disk writes of that sensor with a delay of 10 s", "MB/day", daily("delayed")),
+        Comparison("disk writes of that sensor with a linger of 10 s", "MB/day", daily("delayed")),
         Comparison("disk writes of its reader then", "MB/day", daily("reader-of-delayed")),
     ]

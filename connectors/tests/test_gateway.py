@@ -93,15 +93,21 @@ def test_a_sink_has_the_options_of_a_consumer(tmp_path: Path) -> None:
 
 def test_a_route_has_the_options_that_it_has_in_python(tmp_path: Path) -> None:
     entry = '[routes.%s]\naddress = "gateway/line-7/%s"\nschema = "float"\n%s\n'
-    stored = 'keep_bytes = 2097152\nkeep_events = 9\ndelay = "10s"\ncompress = true'
+    stored = 'retention_bytes = 2097152\nretention_events = 9\nlinger = "10s"\ncompress = true'
     routes = plan_of(
         tmp_path, EXAMPLE + entry % ("a", "a", stored) + entry % ("b", "b", "latest = true")
     ).routes
     a = routes["a"]
-    assert (a.keep, a.keep_bytes, a.keep_events, a.delay, a.compress) == ("7d", 2**21, 9, "10s", True)
-    assert (routes["b"].keep, routes["b"].latest) == (None, True)
-    (error,) = plan_of(tmp_path, EXAMPLE + entry % ("a", "a", "keep_bytes = 5")).errors
-    assert "keep_bytes cannot be 5" in str(error)
+    assert (a.retention, a.retention_bytes, a.retention_events, a.linger, a.compress) == (
+        "7d",
+        2**21,
+        9,
+        "10s",
+        True,
+    )
+    assert (routes["b"].retention, routes["b"].latest) == (None, True)
+    (error,) = plan_of(tmp_path, EXAMPLE + entry % ("a", "a", "retention_bytes = 5")).errors
+    assert "retention_bytes cannot be 5" in str(error)
 
 
 def test_tags_are_not_read_from_the_folder_of_secrets(tmp_path: Path) -> None:
@@ -260,8 +266,8 @@ async def test_changes_are_applied_without_loss_and_those_that_do_not_fit_are_no
         assert (len(nodes), Counter.opened) == (1, [0])
 
         await refuse('sums", schema = "float"', 'sums", schema = "str"', "is not applied")
-        change('sums", schema = "float"', 'sums", schema = "float", keep = "30d"')
-        await until(lambda: gateway.plan.routes["sums"].keep == "30d")
+        change('sums", schema = "float"', 'sums", schema = "float", retention = "30d"')
+        await until(lambda: gateway.plan.routes["sums"].retention == "30d")
         await more_sums("second")
         await more_sums("second")
 
@@ -271,7 +277,7 @@ async def test_changes_are_applied_without_loss_and_those_that_do_not_fit_are_no
     async with running(bench, file) as (gateway, nodes):
         await until(lambda: "`width` has changed" in "".join(nodes[-1].graph.problems.lines()))
         sums = await more_sums("second")
-        assert (len(nodes), gateway.plan.routes["sums"].keep) == (2, "30d")
+        assert (len(nodes), gateway.plan.routes["sums"].retention) == (2, "30d")
     assert sums == [sum(range(5 * place + 1, 5 * place + 6)) for place in range(len(sums))]
 
 
@@ -289,10 +295,10 @@ async def test_a_join_of_routes_of_another_node_continues_after_a_restart(bench:
     actors.both = { use = "join", config.within = "1h" }
     sinks.memory = { use = "memory", of = "pairs", config.name = "first" }
     """)  # noqa: E501 - TOML cannot wrap an inline table
-    await bench.hub.publish(route("hub/line/a", float, keep="7d"), 1.5, key="k")
+    await bench.hub.publish(route("hub/line/a", float, retention="7d"), 1.5, key="k")
     for number in (1, 2):
         async with running(bench, file):
-            await bench.hub.publish(route("hub/line/b", int, keep="7d"), number, key="k")
+            await bench.hub.publish(route("hub/line/b", int, retention="7d"), number, key="k")
             await until(lambda number=number: len(Memory.lists["first"]) >= number)  # type: ignore[misc] # a default
     assert list(Memory.lists["first"].values()) == [{"left": 1.5, "right": 1}, {"left": 1.5, "right": 2}]
     # The saved version of another file is not started in its place.

@@ -173,5 +173,7 @@ async def test_two_gateways_with_a_failover_source_publish_each_result_once(
     await mesh.apply('[roles.gateway]\nleads = ["connectors/count"]\n[nodes]\ngateway = ["first", "second"]')
     first, _ = await mesh.start(("first", gateway), ("second", gateway))
     await mesh.advance(10)
-    results = [event.value for event in await first.history(route("shared/line/results", float, keep="7d"))]
+    results = [
+        event.value for event in await first.history(route("shared/line/results", float, retention="7d"))
+    ]
     assert results[:4] == [1, 2, 3, 4]

@@ -102,11 +102,11 @@ class Plant:
 
     async def start(self) -> None:
         async def panel(node: Node, stop: asyncio.Event) -> None:
-            @node.on(route("gateway/line/sums", float, keep="7d"))
+            @node.on(route("gateway/line/sums", float, retention="7d"))
             async def note_sum(event: Event[float]) -> None:
                 self.sums.append(event.value)
 
-            @node.on(route("gateway/line/alarms", bool, keep="7d"))
+            @node.on(route("gateway/line/alarms", bool, retention="7d"))
             async def note_alarm(event: Event[bool]) -> None:
                 self.alarms.append(event.value)
 

@@ -78,7 +78,9 @@ def keyed(graph: Graph) -> None:
 
 
 def window(graph: Graph) -> None:
-    graph.pipe(IN).window(width="100ns", disorder="30ns", grace="40ns", aggregate=mean(), late=LATE).into(OUT)
+    graph.pipe(IN).window(
+        width="100ns", out_of_orderness="30ns", grace="40ns", aggregate=mean(), late=LATE
+    ).into(OUT)
 
 
 def sliding(graph: Graph) -> None:
@@ -87,7 +89,7 @@ def sliding(graph: Graph) -> None:
 
 
 def window_behind_a_filter(graph: Graph) -> None:
-    graph.pipe(IN).filter(value > 20).window(width="40ns", disorder="7ns", aggregate=mean()).into(OUT)
+    graph.pipe(IN).filter(value > 20).window(width="40ns", out_of_orderness="7ns", aggregate=mean()).into(OUT)
 
 
 def window_behind_a_window(graph: Graph) -> None:
@@ -96,11 +98,13 @@ def window_behind_a_window(graph: Graph) -> None:
 
 
 def window_of_values(graph: Graph) -> None:
-    graph.pipe(IN).window(width="50ns", disorder="10ns", aggregate=lambda items: float(len(items))).into(OUT)
+    graph.pipe(IN).window(
+        width="50ns", out_of_orderness="10ns", aggregate=lambda items: float(len(items))
+    ).into(OUT)
 
 
 def other_windows(graph: Graph) -> None:
-    graph.pipe(IN).window(gap="20ns", disorder="5ns", aggregate=sum_(), late=LATE).into(OUT)
+    graph.pipe(IN).window(gap="20ns", out_of_orderness="5ns", aggregate=sum_(), late=LATE).into(OUT)
     graph.pipe(IN).window(3, aggregate=mean()).into(MID)
 
 

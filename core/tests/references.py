@@ -32,7 +32,7 @@ class Watermark:
     """The least time that the sources have come to, less what may come late. It never goes back."""
 
     #: None: it is told by `tell`
-    disorder: int | None
+    out_of_orderness: int | None
     ports: int = 1
     at: int | None = None
     sources: dict[tuple[int, str], tuple[int, int]] = field(
@@ -43,7 +43,7 @@ class Watermark:
         self.at = time if self.at is None else max(self.at, time)
 
     def advance(self, entry: Entry, port: int = 0) -> None:
-        if self.disorder is None:
+        if self.out_of_orderness is None:
             return
         life, time = self.sources.get((port, entry.source), (entry.life, entry.time))
         # A producer that was started again begins anew.
@@ -52,7 +52,7 @@ class Watermark:
             max(time, entry.time) if life == entry.life else entry.time,
         )
         if len({port for port, _ in self.sources}) == self.ports:
-            self.tell(min(time for _, time in self.sources.values()) - self.disorder - 1)
+            self.tell(min(time for _, time in self.sources.values()) - self.out_of_orderness - 1)
 
     def passed(self, time: int, grace: int = 0) -> bool:
         return self.at is not None and time <= self.at - grace
@@ -62,13 +62,18 @@ class Windows:
     """Windows `width` wide that end at multiples of `slide`."""
 
     def __init__(
-        self, width: int, slide: int, grace: int, disorder: int | None, result: Callable[[list[int]], Any]
+        self,
+        width: int,
+        slide: int,
+        grace: int,
+        out_of_orderness: int | None,
+        result: Callable[[list[int]], Any],
     ) -> None:
         self.width = width
         self.slide = slide
         self.grace = grace
         self.result = result
-        self.watermark = Watermark(disorder)
+        self.watermark = Watermark(out_of_orderness)
         self.entries: list[Entry] = []
         self.fresh: set[tuple[int, str]] = set()
         self.revisions: dict[tuple[int, str], int] = {}
@@ -121,12 +126,12 @@ class Sessions:
     """Entries of a key that are less than `gap` apart."""
 
     def __init__(
-        self, gap: int, grace: int, disorder: int | None, result: Callable[[list[int]], Any]
+        self, gap: int, grace: int, out_of_orderness: int | None, result: Callable[[list[int]], Any]
     ) -> None:
         self.gap = gap
         self.grace = grace
         self.result = result
-        self.watermark = Watermark(disorder)
+        self.watermark = Watermark(out_of_orderness)
         self.sessions: list[Session] = []
         self.results: list[Result] = []
         self.late: list[int] = []
@@ -174,10 +179,10 @@ class Sessions:
 class IntervalJoin:
     """Pairs of one key that are at most `within` apart."""
 
-    def __init__(self, within: int, grace: int, disorder: int) -> None:
+    def __init__(self, within: int, grace: int, out_of_orderness: int) -> None:
         self.within = within
         self.grace = grace
-        self.watermark = Watermark(disorder, ports=2)
+        self.watermark = Watermark(out_of_orderness, ports=2)
         self.entries: tuple[list[Entry], list[Entry]] = ([], [])
         self.results: list[tuple[int, int]] = []
         self.late: list[int] = []

@@ -38,7 +38,7 @@ USES: dict[str, Callable[[Pipeline[int], Any], object]] = {
     "map": lambda pipe, f: pipe.map(f).into(APPROVED),
     "filter": lambda pipe, f: pipe.filter(f).into(APPROVED),
     "flat_map": lambda pipe, f: pipe.flat_map(f).into(APPROVED),
-    "do_action": lambda pipe, f: pipe.do_action(f).into(APPROVED),
+    "peek": lambda pipe, f: pipe.peek(f).into(APPROVED),
     "scan": lambda pipe, f: pipe.scan(f, 0).into(APPROVED),
     "combine": lambda pipe, f: pipe.lookup_join(APPROVED, f).install(),
     "observe": lambda pipe, f: pipe.observe(f),
@@ -69,7 +69,7 @@ def test_middleware_refuses_an_async_observer() -> None:
 
 
 @pytest.mark.parametrize(
-    "how", ["direct", "derived", "pipeline", "queued", "batch", "async", "do_action", "middleware"]
+    "how", ["direct", "derived", "pipeline", "queued", "batch", "async", "peek", "middleware"]
 )
 async def test_a_function_that_returns_a_coroutine_has_failed(how: str) -> None:
     table = Table()
@@ -87,7 +87,7 @@ async def test_a_function_that_returns_a_coroutine_has_failed(how: str) -> None:
         "queued": lambda graph: graph.observe(AMOUNTS, forgets, capacity=4),
         "batch": lambda graph: graph.observe(AMOUNTS, forgets, batch=True),
         "async": lambda graph: graph.observe(AMOUNTS, forgets_too),
-        "do_action": lambda graph: graph.pipe(AMOUNTS).do_action(forgets).into(APPROVED),
+        "peek": lambda graph: graph.pipe(AMOUNTS).peek(forgets).into(APPROVED),
         "middleware": lambda graph: Layer(graph, Middleware()).observe(AMOUNTS, forgets),
     }
     with Graph() as graph:

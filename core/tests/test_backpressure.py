@@ -116,7 +116,7 @@ def _tuple(values: Any) -> tuple[Any, ...]:
 def test_windows_that_close_together_all_arrive() -> None:
     graph = Graph()
     stream = graph.stream(OUT, capacity=2, overflow="block")
-    graph.pipe(IN).window(width="10ns", disorder="1us", aggregate=sum_()).into(OUT)
+    graph.pipe(IN).window(width="10ns", out_of_orderness="1us", aggregate=sum_()).into(OUT)
     for number in range(1, 9):
         graph.publish(IN, float(number), time=10 * number - 5)
     graph.publish(IN, 0.0, time=10_000)
@@ -142,7 +142,9 @@ def test_a_mailbox_keeps_what_the_route_behind_it_has_no_room_for() -> None:
 def test_results_that_begin_a_turn_of_their_own_wait_without_a_number() -> None:
     graph = Graph()
     stream = graph.stream(OUT, capacity=1, overflow="block")
-    box = graph.mailbox("poisoned", MailboxDescriptor(retry=Retry(0, backoff=0)), schema=FLOAT, poison=OUT)
+    box = graph.mailbox(
+        "dead_letters", MailboxDescriptor(retry=Retry(0, backoff=0)), schema=FLOAT, dead_letter_route=OUT
+    )
     consumer = box.consumer()
     for value in range(5):
         box.publish(float(value))

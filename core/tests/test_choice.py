@@ -1,4 +1,4 @@
-"""The operators start_with, take, take_until, switch and do_action."""
+"""The operators start_with, take, take_until, switch and peek."""
 
 from __future__ import annotations
 
@@ -194,7 +194,7 @@ def test_a_switch_of_no_or_too_many_cases_is_refused() -> None:
 
 
 @pytest.mark.covers("M20")
-def test_do_action_acts_and_lets_the_value_pass_or_fails_alone() -> None:
+def test_peek_acts_and_lets_the_value_pass_or_fails_alone() -> None:
     graph = Graph()
     found = gathered(graph)
     done: list[float] = []
@@ -205,7 +205,7 @@ def test_do_action_acts_and_lets_the_value_pass_or_fails_alone() -> None:
         done.append(item)
         return "ignored"
 
-    graph.pipe(IN).do_action(act).taint(Taint.DELIVERY_SAMPLED).into(OUT)
+    graph.pipe(IN).peek(act).taint(Taint.DELIVERY_SAMPLED).into(OUT)
     for number in (1.0, 2.0, 3.0):
         graph.publish(IN, number)
     assert done == values(found) == [1.0, 3.0]

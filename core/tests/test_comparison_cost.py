@@ -15,7 +15,7 @@ import pytest
 from meshfold.core.errors import SchemaMismatch
 from meshfold_core.schema import changes
 from meshfold_core.schema.changes import StepBudget, compare
-from meshfold_core.schema.contract import check_successor
+from meshfold_core.schema.compatibility import check_successor
 
 Shape = dict[str, Any]
 STEPS = 2000

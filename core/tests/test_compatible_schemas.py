@@ -21,7 +21,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from meshfold.core import DecodeError, Schema, SchemaMismatch
-from meshfold_core.schema.contract import check_successor
+from meshfold_core.schema.compatibility import check_successor
 from meshfold_core.schema.json_shape import normal_form
 
 

@@ -200,7 +200,10 @@ def kept(build: Callable[[Graph, App], Any]) -> Callable[[Any], None]:
     [
         lambda g, app: g.pipe(READING).map(lambda _: [app]).window(3).observe(id),
         lambda g, app: (
-            g.pipe(READING).map(lambda _: [app]).window(width="10ns", disorder="1000000000s").observe(id)
+            g.pipe(READING)
+            .map(lambda _: [app])
+            .window(width="10ns", out_of_orderness="1000000000s")
+            .observe(id)
         ),
         lambda g, app: g.pipe(READING).map(lambda _: [app]).window(gap="1000000000s").observe(id),
         lambda g, app: g.pipe(READING).map(lambda _: {"app": app}).distinct().observe(id),

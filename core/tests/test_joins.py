@@ -147,7 +147,9 @@ rows_strategy = st.lists(
 def test_interval_join_finds_each_pair_once_in_any_order(rows: list[Row], within: int) -> None:
     graph = Graph()
     seen: list[Any] = []
-    installed = graph.pipe(LEFT).interval_join(RIGHT, f"{within}ns", disorder="1us").observe(seen.append)
+    installed = (
+        graph.pipe(LEFT).interval_join(RIGHT, f"{within}ns", out_of_orderness="1us").observe(seen.append)
+    )
     for place, (side, time, key) in enumerate(rows):
         graph.publish(LEFT if side == "left" else RIGHT, place, time=time, key=key)
     assert sorted(seen) == pairs(rows, within)
@@ -158,13 +160,17 @@ def test_interval_join_finds_each_pair_once_in_any_order(rows: list[Row], within
 @given(rows_strategy, st.integers(0, 10), st.integers(0, 10), st.integers(0, 10))
 @pytest.mark.covers("M58")
 def test_with_a_watermark_only_late_rows_are_missing_and_they_are_told(
-    rows: list[Row], within: int, disorder: int, grace: int
+    rows: list[Row], within: int, out_of_orderness: int, grace: int
 ) -> None:
     graph = Graph()
     seen: list[Any] = []
     late: list[int] = []
     join = graph.pipe(LEFT).interval_join(
-        RIGHT, f"{within}ns", disorder=f"{disorder}ns", grace=f"{grace}ns", late=(LATE_LEFT, LATE_RIGHT)
+        RIGHT,
+        f"{within}ns",
+        out_of_orderness=f"{out_of_orderness}ns",
+        grace=f"{grace}ns",
+        late=(LATE_LEFT, LATE_RIGHT),
     )
     installed = join.observe(seen.append)
     for r in (LATE_LEFT, LATE_RIGHT):
@@ -172,8 +178,9 @@ def test_with_a_watermark_only_late_rows_are_missing_and_they_are_told(
     newest: dict[str, int] = {}
     expected_late = []
     for place, (side, time, key) in enumerate(rows):
-        # Nothing comes at or before the watermark: it is just before the last that the disorder allows.
-        mark = min(newest.values()) - disorder - 1 if len(newest) == 2 else None
+        # Nothing comes at or before the watermark:
+        # it is just before the last that the out_of_orderness allows.
+        mark = min(newest.values()) - out_of_orderness - 1 if len(newest) == 2 else None
         # While something that it could meet may come in time, a row counts.
         if mark is not None and time + within <= mark - grace:
             expected_late.append(place)

@@ -1,4 +1,4 @@
-"""Links: which contracts they can fulfil, and how events are refused or tainted otherwise."""
+"""Links: which delivery guarantees they can fulfil, and how events are refused or tainted otherwise."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ TUNNEL = Link("tunnel", "tls", LinkCapabilities.of(["ordered", "acknowledged", "
 
 
 @pytest.mark.covers("M114")
-def test_a_link_says_which_contracts_it_keeps() -> None:
-    assert WIRE.contracts() == ("at_most_once",)
-    assert TUNNEL.contracts() == ("at_most_once", "at_least_once")
+def test_a_link_says_which_delivery_guarantees_it_keeps() -> None:
+    assert WIRE.delivery_guarantees() == ("at_most_once",)
+    assert TUNNEL.delivery_guarantees() == ("at_most_once", "at_least_once")
     assert TUNNEL.lacks("effectively_once") == ["deduplicated"]
     whole = Link("whole", "bus", LinkCapabilities(*[True] * 9))
-    assert whole.contracts() == ("at_most_once", "at_least_once", "effectively_once", "latest")
+    assert whole.delivery_guarantees() == ("at_most_once", "at_least_once", "effectively_once", "latest")
     assert whole.taints() == ()
     assert whole.capabilities == LinkCapabilities.of(whole.capabilities.names())
-    with pytest.raises(WiringError, match="unknown contract"):
+    with pytest.raises(WiringError, match="unknown delivery"):
         WIRE.lacks("often")  # type: ignore[arg-type]
     with pytest.raises(WiringError, match="unknown capability 'fast'"):
         LinkCapabilities.of(["fast"])
@@ -69,7 +69,7 @@ def test_a_bridge_that_a_link_cannot_carry_is_refused_and_names_what_lacks() -> 
     with pytest.raises(
         WiringError, match="wire cannot carry .* at_least_once: it is not acknowledged, durable"
     ):
-        graph.links.bridge(HERE, THERE, link="wire", contract="at_least_once")
+        graph.links.bridge(HERE, THERE, link="wire", delivery="at_least_once")
     with pytest.raises(WiringError, match="it is not sealed"):
         graph.links.bridge(SEALED, COPY, link="wire")
     bulk = route("site-a", "line", "scans", schema=Schema.bytes(), layer="bulk")
@@ -80,7 +80,7 @@ def test_a_bridge_that_a_link_cannot_carry_is_refused_and_names_what_lacks() -> 
     with pytest.raises(SchemaMismatch):
         graph.links.bridge(HERE, route("site-b", "line", "text", schema=Schema.str()), link="wire")  # type: ignore[misc]
     assert graph.operators() == []
-    graph.links.bridge(SEALED, COPY, link="tunnel", contract="at_least_once")
+    graph.links.bridge(SEALED, COPY, link="tunnel", delivery="at_least_once")
     assert [info.label for info in graph.operators()] == ["bridge"]
 
 

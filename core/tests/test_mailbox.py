@@ -470,7 +470,7 @@ def test_latest_only_holds_one_and_unordered_says_so() -> None:
     assert delivery.event.taints == ["ORDER_POSSIBLY_OUT_OF_ORDER"]
 
 
-# Payloads; leases, redelivery, poison
+# Payloads; leases, redelivery, dead letters
 
 
 @pytest.mark.covers("M39")
@@ -542,23 +542,23 @@ def test_a_consumer_that_waits_gets_what_runs_out_without_anybody_else_doing_any
 
 
 @pytest.mark.covers("M39")
-def test_after_the_last_attempt_it_goes_to_the_poison_route_with_the_reason() -> None:
+def test_after_the_last_attempt_it_goes_to_the_dead_letter_route_with_the_reason() -> None:
     graph = Graph()
     orders = box(graph, retry=Retry(1, backoff=0))
-    poisoned = collect(graph, orders.poison)
+    dead_letters = collect(graph, orders.dead_letter_route)
     consumer = orders.consumer()
     event = orders.publish(1)
     orders.publish(2)
     for _ in range(2):
         with pytest.raises(ZeroDivisionError), consumer.receive(60) or pytest.fail("nothing"):
             raise ZeroDivisionError("by zero")
-    assert [(e.value, e.parents) for e in poisoned] == [(1, [event.id])]
-    assert "attempt 2: ZeroDivisionError: by zero" in str(poisoned[0].operator)
+    assert [(e.value, e.parents) for e in dead_letters] == [(1, [event.id])]
+    assert "attempt 2: ZeroDivisionError: by zero" in str(dead_letters[0].operator)
     delivery = consumer.receive_nowait()
     assert delivery is not None
     delivery.nack(retryable=False)
-    assert [e.value for e in poisoned] == [1, 2]
-    assert orders.snapshot().groups[0].poisoned == 2
+    assert [e.value for e in dead_letters] == [1, 2]
+    assert orders.snapshot().groups[0].dead_letters == 2
     assert graph.failures()[0] == 2
 
 
@@ -687,9 +687,9 @@ def test_with_unordered_a_pause_holds_up_only_its_own_key() -> None:
 def test_an_error_whose_text_is_not_unicode_gives_the_entry_back() -> None:
     graph = Graph()
     orders = box(graph, retry=Retry(0))
-    poisoned = collect(graph, orders.poison)
+    dead_letters = collect(graph, orders.dead_letter_route)
     consumer = orders.consumer()
     orders.publish(1)
     with pytest.raises(ConnectionError), consumer.receive(60) or pytest.fail("nothing"):
         raise ConnectionError("caf\udce9.csv")
-    assert r"caf\udce9.csv" in str(poisoned[0].operator)
+    assert r"caf\udce9.csv" in str(dead_letters[0].operator)

@@ -56,7 +56,7 @@ def wired(order: int = 0) -> Graph:
         descriptor = MailboxDescriptor(
             capacity=7, delivery_mode="mpmc_unique", ttl=5.0, weights={"b": 2, "a": 1}
         )
-        box = graph.mailbox("jobs", descriptor, schema=Schema.int(), poison=LOST)
+        box = graph.mailbox("jobs", descriptor, schema=Schema.int(), dead_letter_route=LOST)
         graph.connect(JOBS, box)
         box.connect(DONE)
 
@@ -167,7 +167,7 @@ def test_a_change_of_a_mailbox_is_one_off_and_one_on() -> None:
     new = wired().manifest()
     other = Graph.load(new, functions=FUNCTIONS)
     other.flow.remove_mailbox("jobs")
-    box = other.mailbox("jobs", MailboxDescriptor(capacity=9), schema=Schema.int(), poison=LOST)
+    box = other.mailbox("jobs", MailboxDescriptor(capacity=9), schema=Schema.int(), dead_letter_route=LOST)
     box.connect(DONE)
     found = {str(change) for change in diff(old, other.manifest())}
     assert found == {"- mailbox jobs", "+ mailbox jobs"}
@@ -176,7 +176,7 @@ def test_a_change_of_a_mailbox_is_one_off_and_one_on() -> None:
 @pytest.mark.parametrize(
     ("where", "what", "why"),
     [
-        ("mailboxes", {"name": "m", "ingress": "nowhere", "poison": "nowhere"}, "no route"),
+        ("mailboxes", {"name": "m", "ingress": "nowhere", "dead_letter_route": "nowhere"}, "no route"),
         ("mailboxes", {"descriptor": {"capacity": 0}}, "capacity of 0"),
         ("mailboxes", {"descriptor": {"capacity": "many"}}, "mailboxes\\[0\\]"),
         ("mailboxes", {"descriptor": {"colour": 1}}, "mailboxes\\[0\\]"),

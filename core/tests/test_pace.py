@@ -111,7 +111,7 @@ def test_setting_the_wall_clock_changes_no_duration(kind: str, hours: int) -> No
 ON_EVENT_TIME: dict[str, Any] = {
     "windows": lambda graph: graph.pipe(IN).window(width="1s", aggregate=count()).into(OUT),
     "windows that slide": lambda graph: (
-        graph.pipe(IN).window(width="2s", slide="1s", disorder="1s", aggregate=count()).into(OUT)
+        graph.pipe(IN).window(width="2s", slide="1s", out_of_orderness="1s", aggregate=count()).into(OUT)
     ),
     "sessions": lambda graph: graph.pipe(IN).window(gap="1s", aggregate=count()).into(OUT),
     "interval join": lambda graph: (

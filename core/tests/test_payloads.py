@@ -74,7 +74,7 @@ def test_a_function_never_gets_none_for_a_payload_that_is_not_here() -> None:
     graph = Graph()
     got: list[Any] = []
     copy = route("lidar-1", "scan", "copy", schema=Schema.str())
-    graph.pipe(CLOUD).do_action(got.append).into(copy, name="called")
+    graph.pipe(CLOUD).peek(got.append).into(copy, name="called")
     graph.pipe(CLOUD).observe(got.append, name="observed")
     graph.pipe(CLOUD).filter(value != "x").into(copy, name="expression")
     graph.pipe(CLOUD).window(2).observe(got.append, name="window")

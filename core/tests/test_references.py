@@ -176,18 +176,25 @@ def sessions(random: Random) -> None:
 
 def compare(random: Random, extent: dict[str, str], make: Callable[..., Windows | Sessions]) -> None:
     grace = random.choice([0, 0, 5, 40])
-    disorder = random.choice([None, 0, 0, 3, 10])
+    out_of_orderness = random.choice([None, 0, 0, 3, 10])
     aggregate, result, schema = random.choice(CONTENTS)
     options: dict[str, Any] = {"grace": f"{grace}ns", "aggregate": aggregate, "late": LATE[0], **extent}
-    options |= {"watermark": MARKS} if disorder is None else {"disorder": f"{disorder}ns"}
+    options |= (
+        {"watermark": MARKS} if out_of_orderness is None else {"out_of_orderness": f"{out_of_orderness}ns"}
+    )
     reader = Reader(random, results_into(lambda graph: graph.pipe(LEFT).window(**options), schema))
-    reference = make(grace=grace, disorder=disorder, result=result)
+    reference = make(grace=grace, out_of_orderness=out_of_orderness, result=result)
 
     def told(mark: int) -> None:
         reference.watermark.tell(mark)
         reference.fire_due()
 
-    play(random, reader, lambda entry, _: reference.take(entry), told=told if disorder is None else None)
+    play(
+        random,
+        reader,
+        lambda entry, _: reference.take(entry),
+        told=told if out_of_orderness is None else None,
+    )
     assert reader.results == reference.results
     assert reader.late == reference.late
 
@@ -197,10 +204,10 @@ def joins(random: Random) -> None:
     if kind == "interval":
         within = random.randint(0, 10)
         grace = random.choice([0, 5])
-        disorder = random.choice([0, 3])
+        out_of_orderness = random.choice([0, 3])
         options: dict[str, Any] = {
             "grace": f"{grace}ns",
-            "disorder": f"{disorder}ns",
+            "out_of_orderness": f"{out_of_orderness}ns",
             "late": LATE,
             "unsafe_cross": False,
         }
@@ -208,7 +215,7 @@ def joins(random: Random) -> None:
         build = observed(
             lambda graph: graph.pipe(SIDES[0]).interval_join(SIDES[1], f"{within}ns", **options, **keyed)
         )
-        reference: Any = IntervalJoin(within, grace, disorder)
+        reference: Any = IntervalJoin(within, grace, out_of_orderness)
     elif kind == "latest":
         build = observed(lambda graph: graph.pipe(LEFT).join_latest(SIDES[1], partition_by=True))
         reference = Latest()

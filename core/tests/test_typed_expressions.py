@@ -56,7 +56,7 @@ BEFORE: dict[str, Build] = {
     "nothing": lambda pipe: pipe,
     "filter": lambda pipe: pipe.filter(lambda order: order.amount > 0),
     "key_by": lambda pipe: pipe.key_by(lambda _: "all"),
-    "do_action": lambda pipe: pipe.do_action(lambda _: None),
+    "peek": lambda pipe: pipe.peek(lambda _: None),
     "dict": lambda pipe: pipe.map(lambda order: dict(vars(order))),
     "flat_map": lambda pipe: pipe.flat_map(lambda order: [order]),
     "scan": lambda pipe: pipe.scan(lambda _, order: order, FIRST),
@@ -105,7 +105,7 @@ def test_expressions_give_the_results_of_python_behind_any_function(before: str)
 
 @pytest.mark.parametrize("name", WRONG)
 def test_what_would_be_wrong_is_refused_or_fails_where_the_type_is_not_known(name: str) -> None:
-    for before in ("nothing", "filter", "do_action"):
+    for before in ("nothing", "filter", "peek"):
         with pytest.raises(WiringError, match="use a function"):
             WRONG[name](BEFORE[before](Graph().pipe(orders))).install()
     assert results(lambda pipe: WRONG[name](BEFORE["dict"](pipe))) == ([], 2)

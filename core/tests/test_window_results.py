@@ -92,8 +92,8 @@ def test_running_results_are_those_of_the_values_in_the_order_of_their_times(
     running: list[Any] = []
     windows: list[Any] = []
     with Graph() as graph:
-        graph.pipe(IN).window(aggregate=aggregates, disorder="1us", **extent).observe(running.append)
-        graph.pipe(IN).window(disorder="1us", **extent).observe(windows.append)
+        graph.pipe(IN).window(aggregate=aggregates, out_of_orderness="1us", **extent).observe(running.append)
+        graph.pipe(IN).window(out_of_orderness="1us", **extent).observe(windows.append)
         for time, number in rows:
             graph.publish(IN, number, time=time)
         graph.finish()

@@ -117,10 +117,10 @@ def test_a_jump_of_the_watermark_fires_every_end_it_passed_in_order() -> None:
 
 
 @pytest.mark.covers("M53")
-def test_without_a_watermark_route_the_latest_time_less_disorder_counts_and_never_goes_back() -> None:
+def test_without_a_watermark_route_the_latest_time_less_out_of_orderness_counts_and_never_goes_back() -> None:
     graph = Graph()
     seen: list[Any] = []
-    installed = graph.pipe(IN).window(width="10ns", disorder="5ns").observe(seen.append)
+    installed = graph.pipe(IN).window(width="10ns", out_of_orderness="5ns").observe(seen.append)
     for time in (3, 12, 9, 15, 10, 14, 30):
         graph.publish(IN, time, time=time)
     assert seen == [(3, 9, 10), (12, 14, 15)]
@@ -129,7 +129,7 @@ def test_without_a_watermark_route_the_latest_time_less_disorder_counts_and_neve
 
 
 @pytest.mark.parametrize("how", ["one by one", "at once", "keyed"])
-def test_events_of_one_time_are_all_in_time_without_any_disorder(how: str) -> None:
+def test_events_of_one_time_are_all_in_time_without_any_out_of_orderness(how: str) -> None:
     graph = Graph(clock=ManualClock(1_000), seed=1)
     seen: list[int] = []
     installed = graph.pipe(IN).window(width="10ns", aggregate=count()).observe(seen.append)
@@ -464,7 +464,9 @@ def test_windows_that_make_no_sense_are_refused(options: dict[str, Any]) -> None
     assert graph.operators() == []
 
 
-@pytest.mark.parametrize("name", ["width", "slide", "gap", "disorder", "grace", "ahead_max", "within"])
+@pytest.mark.parametrize(
+    "name", ["width", "slide", "gap", "out_of_orderness", "grace", "ahead_max", "within"]
+)
 @pytest.mark.parametrize("wrong", [5, 1e9, True, "1 s", f"{1 << 63}ns", timedelta(seconds=-1)])
 def test_a_duration_of_event_time_needs_a_unit(name: str, wrong: Any) -> None:
     pipe = Graph().pipe(IN)

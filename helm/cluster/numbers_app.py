@@ -54,13 +54,13 @@ async def count(node: Node, stop: asyncio.Event) -> None:
 
 async def bill(node: Node, stop: asyncio.Event) -> None:
     """Publish the number of this start as an order. List the orders that this pod handles in /tmp/handled."""
-    orders = route(f"{node.name}/shop/orders", int, keep="1d")
+    orders = route(f"{node.name}/shop/orders", int, retention="1d")
 
     @node.on(orders, name="bill")
     def handle(order: int) -> None:
         _append(Path("/tmp/handled"), order)
 
-    await node.publish(orders, _append(Path("starts"), 1), until="durable", timeout="120s")
+    await node.publish(orders, _append(Path("starts"), 1), until="broker", timeout="120s")
 
 
 def _append(path: Path, number: int) -> int:

@@ -36,12 +36,12 @@ class Weight:
     article: str = "bolt"
 
 
-weights = mf.route("sensor/scale/weights", Weight, keep="forever")
+weights = mf.route("sensor/scale/weights", Weight, retention="forever")
 limits = mf.route("sensor/scale/limits", float, latest=True)
-jobs = mf.route("sensor/scale/labels", str, keep="forever")
+jobs = mf.route("sensor/scale/labels", str, retention="forever")
 live = mf.route("sensor/scale/live", Weight)
-totals = mf.route("line/scale/totals", float, keep="forever")
-counts = mf.route("panel/scale/counts", int, keep="forever")
+totals = mf.route("line/scale/totals", float, retention="forever")
+counts = mf.route("panel/scale/counts", int, retention="forever")
 tare = mf.call("sensor/scale/tare", int, int)
 
 #: The panel puts this weight aside as a dead letter.

@@ -18,8 +18,8 @@ from meshfold_mesh.protocol.route_rows import FlowRow
 
 pytest_plugins = ("pytester",)
 
-COUNTS = mf.route("sensor", "line", "count", schema=mf.Schema.int(), keep="7d")
-HALVES = mf.route("sensor", "line", "half", schema=mf.Schema.int(), keep="7d")
+COUNTS = mf.route("sensor", "line", "count", schema=mf.Schema.int(), retention="7d")
+HALVES = mf.route("sensor", "line", "half", schema=mf.Schema.int(), retention="7d")
 
 
 def broken(*arguments: object) -> int:

@@ -14,7 +14,7 @@ import meshfold as mf
 from meshfold.core.errors import ConfigError, GrantDenied, WiringError
 from meshfold.testing import CommandFailed, SimulatedMesh
 
-COUNTS = mf.route("sensor", "line", "count", schema=mf.Schema.int(), keep="forever")
+COUNTS = mf.route("sensor", "line", "count", schema=mf.Schema.int(), retention="forever")
 DAY_S = 86_400
 
 

@@ -17,11 +17,11 @@ from meshfold_core.actors.network import ActorOptions
 from tools import api_pages
 
 TIMES = re.compile(
-    r"(\w+_)?(timeout|seconds|period|lease|grace|deadline|delay|within|ttl|age|wait|idle|linger|keep|lasts|duration|"
-    r"backoff|backoff_max|width|slide|gap|disorder|expire|time|times|wall_ns|not_before|s)"
+    r"(\w+_)?(timeout|seconds|period|lease|grace|deadline|delay|within|ttl|age|wait|idle|linger|retention|lasts|duration|"
+    r"backoff|backoff_max|width|slide|gap|out_of_orderness|expire|time|times|wall_ns|not_before|s)"
 )
 CHOICES = re.compile(
-    r"contract|overflow(_policy)?|backpressure|async_boundary|credit_class|level|secrecy|severity"
+    r"delivery|overflow(_policy)?|backpressure|async_boundary|credit_class|level|secrecy|severity"
 )
 #: Numbers with such a name that are no times, fields of records that are in ns like `Event.time`, and what
 #: only Meshfold calls.
@@ -31,8 +31,8 @@ OTHERS = {
     "Node wait_s",
     "Restart times",
     "Retry times",
-    "Route delay",
-    "Route keep",
+    "Route linger",
+    "Route retention",
     "Signal time",
     "SimulatedMesh.bandwidth bytes_per_s",
     "Tracing.start records_per_s",

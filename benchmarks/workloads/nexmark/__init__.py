@@ -101,7 +101,7 @@ class Site(Member):
             self.node.graph.publish_many(route, values, times=times)
             if route == self.bridges[-1].route:
                 for bridge in self.bridges:
-                    await bridge.reached("durable", WAIT_S)
+                    await bridge.reached("broker", WAIT_S)
 
     async def work(self, number: int, events: int) -> None:
         query = QUERIES[number]

@@ -24,7 +24,8 @@ from meshfold.core import (
 __all__ = ("INPUTS", "QUERIES", "Query")
 
 INPUTS: Final[dict[type, Route[Any]]] = {
-    kind: route("site", "nexmark", kind.__name__.lower(), kind, keep="1d") for kind in (Person, Auction, Bid)
+    kind: route("site", "nexmark", kind.__name__.lower(), kind, retention="1d")
+    for kind in (Person, Auction, Bid)
 }
 PERSONS, AUCTIONS, BIDS = INPUTS.values()
 _LOCALS: Final = route("work/nexmark/locals", Person, layer="internal")
@@ -43,7 +44,7 @@ class Query(NamedTuple):
 
     @property
     def output(self) -> Route[Any]:
-        return route("work", "nexmark", self.name, Schema.of(self.result, name=self.name), keep="1d")
+        return route("work", "nexmark", self.name, Schema.of(self.result, name=self.name), retention="1d")
 
     def install(self, graph: Graph) -> None:
         self.pipeline(graph).into(self.output)

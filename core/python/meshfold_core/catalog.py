@@ -109,7 +109,7 @@ def _part(name: str, group: str, call: Callable[..., Any]) -> PartInfo:
                 "upstream",
                 "late",
                 "dead_letter",
-                "poison",
+                "dead_letter_route",
             )
             (gives if written else needs).append(parameter.name)
         elif parameter.default is parameter.empty:

@@ -340,7 +340,7 @@ class Graph(Kernel):
         descriptor: MailboxDescriptor | None = None,
         *,
         schema: Schema[T],
-        poison: Route[T] | None = None,
+        dead_letter_route: Route[T] | None = None,
     ) -> Mailbox[T]:
         """Install a mailbox: a bounded queue whose consumers acknowledge each entry after they
         have processed it.
@@ -354,14 +354,14 @@ class Graph(Kernel):
 
         :param descriptor: capacity, retries, overflow and other settings. None:
             128 entries, one consumer, and producers wait when it is full
-        :param poison: the route for entries that no consumer could process. None:
+        :param dead_letter_route: the route for entries that no consumer could process. None:
             a route made for this mailbox
         :raises WiringError: if a mailbox of that name is installed, or the settings contradict each other
         :raises StoreUnavailable: if its directory cannot be used
         """
         from meshfold_core.flow.mailbox import install_mailbox
 
-        return install_mailbox(self, name, descriptor, schema, poison)
+        return install_mailbox(self, name, descriptor, schema, dead_letter_route)
 
     def part(self, name: str) -> Part:
         """Begin a named part.

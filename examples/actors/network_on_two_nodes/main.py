@@ -9,8 +9,8 @@ from itertools import islice
 import meshfold as mf
 from meshfold.mesh import NodePlacement
 
-readings = mf.route("gateway/kiln/celsius", float, keep="1d")
-warnings = mf.route("office/kiln/warnings", str, keep="1d")
+readings = mf.route("gateway/kiln/celsius", float, retention="1d")
+warnings = mf.route("office/kiln/warnings", str, retention="1d")
 
 
 @mf.actor

@@ -13,7 +13,7 @@ class Position:
     km: float
 
 
-positions = mf.route("{vehicle}/gps/position", Position, keep="1d")
+positions = mf.route("{vehicle}/gps/position", Position, retention="1d")
 tracker = mf.Node.open("tracker")
 news = asyncio.Queue[str]()
 

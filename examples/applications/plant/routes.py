@@ -12,6 +12,6 @@ class State:
     overloads: int
 
 
-readings = mf.route("gateway/press/readings", float, keep="7d")
-states = mf.route("line-7/press/states", State, keep="1d")
-alarms = mf.route("line-7/press/alarms", bool, keep="30d")
+readings = mf.route("gateway/press/readings", float, retention="7d")
+states = mf.route("line-7/press/states", State, retention="1d")
+alarms = mf.route("line-7/press/alarms", bool, retention="30d")

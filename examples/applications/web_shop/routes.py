@@ -4,6 +4,6 @@ from models import Order, Quote, Receipt
 
 import meshfold as mf
 
-orders = mf.route("shop/sales/orders", Order, keep="7d")
-receipts = mf.route("pricing/sales/receipts", Receipt, keep="7d")
+orders = mf.route("shop/sales/orders", Order, retention="7d")
+receipts = mf.route("pricing/sales/receipts", Receipt, retention="7d")
 quote = mf.call("pricing/sales/quote", Order, Quote)

@@ -8,8 +8,8 @@ from pathlib import Path
 import meshfold as mf
 
 RULES = Path(__file__).with_name("rules.toml")
-readings = mf.route("hub/kiln/celsius", float, keep="1d")
-averages = mf.route("line-7/kiln/mean", float, keep="1d")
+readings = mf.route("hub/kiln/celsius", float, retention="1d")
+averages = mf.route("line-7/kiln/mean", float, retention="1d")
 
 
 def serve(name: str) -> None:

@@ -10,8 +10,8 @@ from pathlib import Path
 import meshfold as mf
 
 RULES = Path(__file__).with_name("rules.toml")
-jobs = mf.route("hub/math/jobs", int, keep="1d")
-squares = mf.route("pool/math/squares", int, keep="1d")
+jobs = mf.route("hub/math/jobs", int, retention="1d")
+squares = mf.route("pool/math/squares", int, retention="1d")
 
 
 async def work(name: str) -> None:

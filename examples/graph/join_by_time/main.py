@@ -10,7 +10,9 @@ pose = mf.route("imu-1/motion/pose", str)
 MS = 1_000_000
 
 graph = mf.Graph()
-near = graph.pipe(accel).interval_join(gyro, "5ms", lambda a, g: f"accel {a} with gyro {g}", disorder="50ms")
+near = graph.pipe(accel).interval_join(
+    gyro, "5ms", lambda a, g: f"accel {a} with gyro {g}", out_of_orderness="50ms"
+)
 near.into(pose)
 graph.observe(pose, lambda event: print(event.value, "- causes:", len(event.parents)))
 

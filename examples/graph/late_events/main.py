@@ -10,7 +10,9 @@ late = mf.route("press-2/load/late", float)
 S = 1_000_000_000
 
 graph = mf.Graph()
-graph.pipe(load).window(width="10s", aggregate=mf.mean(), disorder="0s", grace="10s", late=late).into(average)
+graph.pipe(load).window(width="10s", aggregate=mf.mean(), out_of_orderness="0s", grace="10s", late=late).into(
+    average
+)
 graph.observe(average, lambda event: print("average", event.value))
 graph.observe(late, lambda event: print("too late", event.value))
 

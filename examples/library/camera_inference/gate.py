@@ -7,7 +7,7 @@ from meshfold.core import LazyPayloadSource
 from meshfold.core.actors import Effects
 from meshfold.library import Image, Motion
 
-frames = mf.route("gate/camera/frames", Image, keep="7d")
+frames = mf.route("gate/camera/frames", Image, retention="7d")
 models = mf.route("gate/camera/model", bytes, latest=True)
 
 

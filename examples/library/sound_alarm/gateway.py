@@ -3,9 +3,9 @@
 import meshfold as mf
 from meshfold.library import Signal
 
-sound = mf.route("hub/hall/sound", Signal, keep="1d")
-powers = mf.route("line-7/hall/powers", dict[str, float], keep="1d")
-loud = mf.route("line-7/hall/loud", bool, keep="1d")
+sound = mf.route("hub/hall/sound", Signal, retention="1d")
+powers = mf.route("line-7/hall/powers", dict[str, float], retention="1d")
+loud = mf.route("line-7/hall/loud", bool, retention="1d")
 
 
 def watch(graph: mf.Graph) -> None:

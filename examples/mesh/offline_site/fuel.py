@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import meshfold as mf
 
-fuel = mf.route("engine/fuel/used", int, keep="30d")
+fuel = mf.route("engine/fuel/used", int, retention="30d")
 MINUTES = 23 * 60
 
 
@@ -14,7 +14,7 @@ async def measure() -> None:
     departure = datetime.now(UTC) - timedelta(minutes=MINUTES)
     async with mf.Node.open("engine") as node:
         times = [departure + timedelta(minutes=minute) for minute in range(MINUTES)]
-        await asyncio.gather(*(node.publish(fuel, 4, time=time, until="durable") for time in times))
+        await asyncio.gather(*(node.publish(fuel, 4, time=time, until="broker") for time in times))
 
 
 async def report() -> None:

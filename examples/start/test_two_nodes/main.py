@@ -12,7 +12,7 @@ import meshfold as mf
 from meshfold.core.errors import TransportTimeout
 from meshfold.testing import SimulatedMesh
 
-orders = mf.route("shop/sales/orders", int, keep="7d")
+orders = mf.route("shop/sales/orders", int, retention="7d")
 total = mf.call("billing/sales/total", None, int)
 
 

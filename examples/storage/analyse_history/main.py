@@ -17,7 +17,7 @@ class Trip:
     km: float
 
 
-trips = mf.route("van/log/trips", Trip, keep="30d")
+trips = mf.route("van/log/trips", Trip, retention="30d")
 daily = mf.route("office/log/daily-km", float)
 monday = datetime(2026, 3, 2, tzinfo=UTC)
 
@@ -36,7 +36,7 @@ async def fetch() -> mf.History[Trip]:
             (40, "ada", 30),
             (57, "bob", 9),
         ):
-            await van.publish(trips, Trip(driver, km), time=monday + timedelta(hours=hour), until="durable")
+            await van.publish(trips, Trip(driver, km), time=monday + timedelta(hours=hour), until="broker")
     async with mf.Node.open("lab") as lab:
         return await lab.history(trips, since=monday, until=monday + timedelta(days=2))
 

@@ -26,10 +26,10 @@ class Renamed:
 
 # Three releases of one route. A field with a default is compatible in both directions.
 # A new name needs a new version.
-first = mf.route("shop/sales/orders", First, keep="7d")
-with_note = mf.route("shop/sales/orders", WithNote, keep="7d")
+first = mf.route("shop/sales/orders", First, retention="7d")
+with_note = mf.route("shop/sales/orders", WithNote, retention="7d")
 schema = mf.Schema.of(Renamed, version=2).accepts(WithNote, lambda old: Renamed(old.cents, old.note))
-renamed = mf.route("shop/sales/orders", schema, keep="7d")
+renamed = mf.route("shop/sales/orders", schema, retention="7d")
 
 
 async def main(mesh: SimulatedMesh) -> None:

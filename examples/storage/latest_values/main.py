@@ -11,7 +11,7 @@ async def change(values: dict[str, float]) -> None:
     """Start the owner, publish some values, and stop it."""
     async with mf.Node.open("kilns") as node:
         for kiln, value in values.items():
-            await node.publish(setpoints, value, key=kiln, until="durable")
+            await node.publish(setpoints, value, key=kiln, until="broker")
 
 
 async def show() -> None:

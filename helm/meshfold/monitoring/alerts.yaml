@@ -112,4 +112,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the link to {{ $labels.site }} has given up events"
-          description: They waited longer than `keep`, or the store removed them before they were sent.
+          description: They waited longer than `retention`, or the store removed them before they were sent.

@@ -22,8 +22,8 @@ from meshfold_mesh.telemetry.metrics import render
 
 pytestmark = pytest.mark.simulated
 
-NUMBERS = route("gateway/line/numbers", float, keep="1d")
-COUNTS = route("gateway/line/counts", int, keep="1d")
+NUMBERS = route("gateway/line/numbers", float, retention="1d")
+COUNTS = route("gateway/line/counts", int, retention="1d")
 SETPOINT = WriteBinding.logical("gateway", "line", "setpoint", schema=Schema.float())
 
 
@@ -313,7 +313,9 @@ async def test_a_command_sends_a_setpoint_to_the_address_of_its_binding(
     assert "acknowledged" in sent.out and freezer.written == [("defrost", 8.0)]
 
 
-@pytest.mark.parametrize(("order", "rows"), [("skip table --to now", [1, 3]), ("rewind table", [1, 1, 2, 3])])
+@pytest.mark.parametrize(
+    ("order", "rows"), [("seek table --to now", [1, 3]), ("seek table --to first", [1, 1, 2, 3])]
+)
 async def test_an_order_holds_if_a_sink_restarts_before_its_next_write(
     simulated_mesh: SimulatedMesh, order: str, rows: list[float]
 ) -> None:
@@ -325,7 +327,7 @@ async def test_an_order_holds_if_a_sink_restarts_before_its_next_write(
                 raise ConnectionResetError
             await super().write(events, position)
 
-    results = route("gateway/line/results", float, keep="1d")
+    results = route("gateway/line/results", float, retention="1d")
     table = Failing()
     node = await simulated_mesh.start("gateway")
     run = node.sink("table", table, of=results)
@@ -354,7 +356,7 @@ async def test_an_order_holds_if_a_sink_restarts_before_its_next_write(
 
 
 async def test_the_position_of_the_peer_makes_a_sink_exactly_once(mesh: LocalMesh) -> None:
-    results = route("hub/line/results", float, keep="1d")
+    results = route("hub/line/results", float, retention="1d")
     table = Table()
     async with mesh.node("hub") as hub, mesh.node("gateway") as node:
         run = node.sink("table", table, of=results)
@@ -415,9 +417,9 @@ async def test_a_running_sink_continues_from_the_backup_that_its_peer_has_restor
     table = Table()
     node = await simulated_mesh.start("gateway")
     node.sink("table", table, of=NUMBERS)
-    await node.publish(NUMBERS, 1.0, until="stored")
+    await node.publish(NUMBERS, 1.0, until="processed")
     backup = list(table.rows), table.position
-    await node.publish(NUMBERS, 2.0, until="stored")
+    await node.publish(NUMBERS, 2.0, until="processed")
 
     async def restore(events: Sequence[Event[float]], position: bytes) -> None:
         del vars(table)["write"]
@@ -425,14 +427,14 @@ async def test_a_running_sink_continues_from_the_backup_that_its_peer_has_restor
         raise ConnectionResetError
 
     vars(table)["write"] = restore
-    await node.publish(NUMBERS, 3.0, until="stored")
+    await node.publish(NUMBERS, 3.0, until="processed")
     assert table.rows == [1, 2, 3]
 
 
 async def test_a_dead_letter_of_a_sink_has_no_secret_and_can_be_redriven(
     simulated_mesh: SimulatedMesh,
 ) -> None:
-    results = route("gateway/line/results", float, keep="1d")
+    results = route("gateway/line/results", float, retention="1d")
     table = Table()
     node = await simulated_mesh.start("gateway")
     node.sink("table", table, of=results)
@@ -473,14 +475,14 @@ async def test_a_redriven_event_is_written_once_although_the_node_is_killed_befo
 
 
 async def test_with_failover_one_node_runs_and_the_other_continues(mesh: LocalMesh) -> None:
-    results = route("hub/line/results", float, keep="1d")
+    results = route("hub/line/results", float, retention="1d")
     table = Table()
     logs = {"first": Log(), "second": Log()}
     async with mesh.node("hub") as hub, mesh.node("second") as second:
         async with mesh.node("first") as first:
             for node in (first, second):
                 node.sink("table", table, of=results, failover=True)
-                into = route(f"{node.name}/line/numbers", float, keep="1d")
+                into = route(f"{node.name}/line/numbers", float, retention="1d")
                 node.source("log", logs[node.name], into=into, failover=True)
                 await hub.publish(results, float(len(table.rows)))
                 before = len(table.rows)

@@ -7,7 +7,7 @@
 2. Offset, state, dead letters and outputs change in one checkpoint, and outputs leave only after it.
 3. `Retry` and `Rejected` mean the same everywhere.
    A failed attempt leaves no trace, so a retry or a redrive counts once.
-4. One consumer's failure, redrive, rewind or addition changes no other.
+4. One consumer's failure, redrive, seek or addition changes no other.
 5. A checkpoint costs what has changed, and checkpoints are rare while nothing waits for one.
 6. Without failover, a consumer of its own node's events needs neither broker nor voter.
 7. Adding or removing failover keeps offset, state and dead letters.
@@ -34,7 +34,7 @@ from meshfold_mesh.consumers.checkpoints.records import JournalRecord, JournalSt
 from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_mesh.telemetry.metrics import render
 
-TOTALS = mf.route("plant/line/totals", int, keep="7d")
+TOTALS = mf.route("plant/line/totals", int, retention="7d")
 #: The event stays in a window whose function fails, and only the result is a dead letter.
 #: That cannot be redriven.
 WINDOWS = ("window", "window+failover")
@@ -119,7 +119,7 @@ async def test_rules_1_3_4_a_failure_is_retried_listed_and_redriven_once_and_cha
         await job.has_done(3)
         assert job.has_counted_each_once()
     if job.kind != "queue":
-        await job.command("rewind --yes")
+        await job.command("seek --to first --yes")
         await job.has_done(1, 2, 3, 4, 5)
     assert (await job.listed(), await problems(job)) == (IDLE, [])
     assert [event.value for event in await job.source.history(TOTALS)] == [1, 3, 6, 10, 15]
@@ -162,7 +162,7 @@ async def test_rule_1_events_that_expire_before_they_are_read_are_counted_as_mis
     await mesh.stop("worker")
     await job.store(2, 3)
     assert await job.listed() == IDLE | {"running": False, "lag": 2}
-    await mesh.command(f"route keep {NUMBERS.text} --for 1m --yes")
+    await mesh.command(f"route retention {NUMBERS.text} --for 1m --yes")
     await mesh.skip("10m")
     await job.store(4)
     await job.start()
@@ -241,16 +241,16 @@ async def test_rule_6_own_events_are_processed_once_without_a_broker_across_rest
 ) -> None:
     mesh = job.mesh
     worker = await job.start()
-    await worker.publish(NUMBERS, 1, until="durable")
+    await worker.publish(NUMBERS, 1, until="broker")
     job.error = rejecting(3) if job.kind != "window" else rejecting()
     with mesh.cut("worker"):
         for number in (2, 3, 4, 5):
-            await worker.publish(NUMBERS, number, until="stored")
+            await worker.publish(NUMBERS, number, until="processed")
             assert job.calls[number]
             worker = await (job.crash() if number % 2 else mesh.restart("worker"))
         job.error = rejecting()
     await mesh.advance(10)
-    await worker.publish(NUMBERS, 6, until="durable")
+    await worker.publish(NUMBERS, 6, until="broker")
     await job.command("redrive")
     await job.has_done(1, 2, 3, 4, 5, 6)
     assert job.has_counted_each_once()

@@ -17,9 +17,9 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.store.local_store import LocalStore
 from meshfold_mesh.store.row_log import Row
 
-NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
-SUMS = mf.route("worker/line/sums", int, keep="1d")
-WORDS = mf.route("feed/line/words", str, keep="1d")
+NUMBERS = mf.route("feed/line/numbers", int, retention="1d")
+SUMS = mf.route("worker/line/sums", int, retention="1d")
+WORDS = mf.route("feed/line/words", str, retention="1d")
 
 
 async def summing(node: mf.Node, stop: asyncio.Event) -> None:
@@ -64,9 +64,10 @@ async def test_consumers_share_their_transactions(
         return write(store, rows, notes)
 
     worker = await simulated_mesh.start("worker")
-    numbers = mf.route("worker/own/numbers", int, keep="1d")
+    numbers = mf.route("worker/own/numbers", int, retention="1d")
     consumers = [
-        worker.pipe(numbers).into(mf.route(f"worker/own/copy{place}", int, keep="1d")) for place in range(20)
+        worker.pipe(numbers).into(mf.route(f"worker/own/copy{place}", int, retention="1d"))
+        for place in range(20)
     ]
     await worker.publish(numbers, 1)
     await simulated_mesh.advance(5)

@@ -26,9 +26,9 @@ from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
 from meshfold_mesh.consumers.task_consumer import TaskConsumer
 
-NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
-RESULTS = mf.route("worker/line/results", int, keep="1d")
-COUNTS = mf.route("worker/line/counts", int, keep="1d")
+NUMBERS = mf.route("feed/line/numbers", int, retention="1d")
+RESULTS = mf.route("worker/line/results", int, retention="1d")
+COUNTS = mf.route("worker/line/counts", int, retention="1d")
 #: Before the simulation begins, in ns.
 BEGIN_NS = 1_893_000_000 * 10**9
 
@@ -79,7 +79,7 @@ class Job:
         self._feed.graph.publish_many(
             NUMBERS, values, times=times, keys=(list(keys) * len(values))[: len(values)]
         )
-        await bridge.reached("durable")
+        await bridge.reached("broker")
 
     async def has(self, *results: int) -> None:
         await self.mesh.until(lambda: len(self.results) >= len(results))
@@ -219,7 +219,7 @@ async def test_a_window_is_retried_and_then_only_its_result_is_skipped(job: Job)
     (reason,) = await job.reasons()
     assert "cannot handle 12 (the result of the key 'b' at 2029-12-26T17:20:20" in reason
     refused = await job.mesh.command("consumer redrive job", check=False)
-    assert refused.code and "rewind" in refused.out + refused.err
+    assert refused.code and "consumer seek" in refused.out + refused.err
 
 
 async def test_a_timer_is_retried_and_then_skipped(job: Job) -> None:

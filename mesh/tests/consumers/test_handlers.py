@@ -23,7 +23,7 @@ from meshfold_mesh.consumers.checkpoints.records import JournalState
 from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
 from meshfold_mesh.store.position import Position, Seen
 
-NEWER = Route(COUNTS.addr, Schema.of(str, version=2)).with_options(keep="7d")
+NEWER = Route(COUNTS.addr, Schema.of(str, version=2)).with_options(retention="7d")
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def mesh(simulated_mesh: SimulatedMesh) -> SimulatedMesh:
 async def stored(edge: Node, numbers: range, keys: int = 0) -> Bridge:
     shared = edge.share(COUNTS)
     edge.graph.publish_many(COUNTS, list(numbers), keys=[str(n % keys) for n in numbers] if keys else None)
-    await shared.reached("durable")
+    await shared.reached("broker")
     return shared
 
 
@@ -59,9 +59,9 @@ async def test_a_failed_event_is_tried_again_and_holds_up_only_its_key(mesh: Sim
     assert saved == [0, 1, 2, 3, 5, 6, 8, 9, 11]
     assert "the database is down" in await problems(mesh)
     with pytest.raises(TransportTimeout):
-        await shared.reached("stored", 1)
+        await shared.reached("processed", 1)
     down.clear()
-    await shared.reached("stored", 60)
+    await shared.reached("processed", 60)
     assert saved[9:] == [4, 7, 10]
     assert await problems(mesh) == ""
     assert (save.counters["handled"], save.counters["waiting"]) == (12, 0)
@@ -138,7 +138,7 @@ async def test_only_the_bad_event_of_a_batch_becomes_a_dead_letter_and_can_be_re
         saved.extend(numbers)
 
     office.on(COUNTS, batch=50, retry=Retry(2))(save)
-    await shared.reached("stored")
+    await shared.reached("processed")
     assert saved == [number for number in range(100) if number != 37]
 
     office = await mesh.restart("office")
@@ -222,7 +222,7 @@ async def test_a_coroutine_that_a_plain_function_returns_is_awaited(mesh: Simula
         table.append(number)
 
     office.on(COUNTS, name="save")(lambda number: save(saved, number))
-    await shared.reached("stored")
+    await shared.reached("processed")
     assert saved == [0, 1, 2]
 
 
@@ -263,7 +263,7 @@ async def test_a_handler_waits_for_a_newer_program_and_puts_its_events_aside_aft
     edge = await mesh.restart("edge")
     shared = edge.share(NEWER)
     edge.graph.publish_many(NEWER, ["a", "b"])
-    await shared.reached("durable")
+    await shared.reached("broker")
     await mesh.advance(30)
     assert "waits for a program with a newer version" in await problems(mesh)
     assert handler.counters["dead_letters"] == 0
@@ -294,7 +294,7 @@ async def test_a_handler_and_a_reader_of_one_route_can_start_before_its_producer
 async def test_what_a_handler_has_published_is_not_lost_behind_a_full_outbox(
     mesh: SimulatedMesh, ending: str
 ) -> None:
-    notices = route("office", "sms", "notices", schema=Schema.bytes(), keep="7d")
+    notices = route("office", "sms", "notices", schema=Schema.bytes(), retention="7d")
 
     async def office(node: Node, stop: asyncio.Event) -> None:
         node.share(notices, outbox_bytes=1 << 20)
@@ -319,7 +319,7 @@ async def test_what_a_handler_has_published_is_not_lost_behind_a_full_outbox(
 
 
 async def test_a_producer_that_stops_with_a_full_outbox_loses_nothing(mesh: SimulatedMesh) -> None:
-    photos = route("edge", "door", "photos", schema=Schema.bytes(), keep="7d")
+    photos = route("edge", "door", "photos", schema=Schema.bytes(), retention="7d")
     edge, office = await mesh.start("edge", "office")
     await mesh.command("store quota edge 1MB")
     await edge.share(photos, outbox_bytes=1 << 20).ready()
@@ -334,7 +334,7 @@ async def test_a_producer_that_stops_with_a_full_outbox_loses_nothing(mesh: Simu
     await mesh.until(lambda: seen == list(range(16)))
 
 
-LIMITS = route("edge/grid/limit", int, keep="7d")
+LIMITS = route("edge/grid/limit", int, retention="7d")
 LATEST_LIMITS = route("edge/grid/limit", int, latest=True)
 
 
@@ -351,7 +351,7 @@ def follow_limits(node: Node) -> list[tuple[str | None, int]]:
 async def test_a_handler_that_asks_for_the_latest_values_gets_them_in_each_run(mesh: SimulatedMesh) -> None:
     edge, office = await mesh.start("edge", "office")
     for key, limit in [("a", 300), ("a", 150), ("b", 100)]:
-        await edge.publish(LIMITS, limit, key=key, until="durable")
+        await edge.publish(LIMITS, limit, key=key, until="broker")
     for _ in range(2):
         seen = follow_limits(office)
         await mesh.advance(3)
@@ -365,11 +365,11 @@ async def test_a_handler_that_starts_before_a_latest_route_misses_no_value(mesh:
     own = follow_limits(edge)
     seen = follow_limits(office)
     await mesh.advance(3)
-    await edge.publish(LATEST_LIMITS, 300, key="a", until="durable")
+    await edge.publish(LATEST_LIMITS, 300, key="a", until="broker")
     await mesh.until(lambda: seen)
     with mesh.cut(office):
         await mesh.advance(20)
-        await edge.publish(LATEST_LIMITS, 0, key="a", until="durable")
+        await edge.publish(LATEST_LIMITS, 0, key="a", until="broker")
         await mesh.advance(1)
         assert own == [("a", 300), ("a", 0)]
         await mesh.stop(edge)
@@ -382,10 +382,10 @@ async def test_each_attempt_gets_the_value_as_it_was_published(
     mesh: SimulatedMesh, error: type[Exception]
 ) -> None:
     mesh.allow_failures("not now")
-    orders = route("edge/shop/orders", list[int], keep="1d")
+    orders = route("edge/shop/orders", list[int], retention="1d")
     edge, office = await mesh.start("edge", "office")
     await edge.publish(orders, [1, 2])
-    await edge.publish(orders, [3], until="durable")
+    await edge.publish(orders, [3], until="broker")
     saved: list[int] = []
 
     @office.on(orders, batch=2, linger="5s")
@@ -421,7 +421,7 @@ async def test_an_error_whose_text_is_not_unicode_makes_a_dead_letter(
 @pytest.mark.parametrize("option", [{"since": "first"}, {"failover": True}])
 @pytest.mark.parametrize("r", [LIVE_COUNTS, LATEST_LIMITS], ids=["live", "latest"])
 def test_a_route_without_a_history_has_no_offset(r: Route[int], option: dict[str, Any]) -> None:
-    with pytest.raises(WiringError, match="keep="):
+    with pytest.raises(WiringError, match="retention="):
         Node.on(None, r, **option)  # type: ignore[call-overload]  # it is refused before the node is used
 
 
@@ -433,12 +433,14 @@ async def test_names_do_not_depend_on_the_order_of_the_handlers(mesh: SimulatedM
         office.on(LIMITS)(abs)
     assert office.on(LIMITS, name="abs/{route}")(abs).name == "abs/edge/grid/limit"
     with pytest.raises(WiringError, match="has a consumer named abs"):
-        office.pipeline("abs")(lambda graph: graph.pipe(COUNTS).into(route("office/a/b", int, keep="1d")))
+        office.pipeline("abs")(
+            lambda graph: graph.pipe(COUNTS).into(route("office/a/b", int, retention="1d"))
+        )
 
 
 async def test_a_handler_with_another_route_gets_its_earlier_events(mesh: SimulatedMesh) -> None:
     edge, office = await mesh.start("edge", "office")
-    await edge.publish(LIMITS, 300, until="durable")
+    await edge.publish(LIMITS, 300, until="broker")
     await stored(edge, range(2))
     saved: list[int] = []
     for r in (COUNTS, LIMITS, COUNTS):
@@ -456,7 +458,7 @@ async def test_idle_handlers_take_no_checkpoints(
     office.on(COUNTS)(abs)
     await mesh.advance(40)
     monkeypatch.setattr(DiskCheckpoints, "commit", None)
-    await edge.publish(LIMITS, 300, until="durable")
+    await edge.publish(LIMITS, 300, until="broker")
     await mesh.advance(70)
     assert await problems(mesh) == ""
     monkeypatch.undo()
@@ -480,7 +482,7 @@ def test_the_checkpoint_of_an_offset_has_only_the_producers_that_have_moved() ->
 
 
 async def test_with_failover_what_a_handler_has_published_survives_its_node(mesh: SimulatedMesh) -> None:
-    notices = route("plant/sms/notices", bytes, keep="7d")
+    notices = route("plant/sms/notices", bytes, retention="7d")
 
     async def worker(node: Node, stop: asyncio.Event) -> None:
         @node.on(COUNTS, failover=True)

@@ -181,7 +181,7 @@ async def test_a_kill_after_any_step_continues_from_the_newest_checkpoint(
 async def test_own_events_and_results_of_an_outage_count_once_and_stay_in_order(plant: Plant) -> None:
     mesh = plant.mesh
     worker, _ = await plant.workers(ON_DISK, lambda node: None)
-    await worker.publish(NUMBERS, 100, until="durable")
+    await worker.publish(NUMBERS, 100, until="broker")
     await mesh.advance(3)
     await plant.deploy(AT_BROKER, "w2")
     with mesh.cut("w1"):
@@ -213,7 +213,7 @@ async def test_the_move_to_the_disk_needs_the_grant_and_takes_a_waiting_command_
     await plant.has([100])
     await mesh.stop("w1")
     await plant.store([7])
-    await mesh.command("consumer skip sums --to now --yes")
+    await mesh.command("consumer seek sums --to now --yes")
     await mesh.apply(RULES.format(""))
     await plant.deploy(ON_DISK)
     await plant.store([20])
@@ -223,7 +223,7 @@ async def test_the_move_to_the_disk_needs_the_grant_and_takes_a_waiting_command_
     await mesh.apply(RULES.format(""))
     with mesh.cut("w1"):
         worker = await mesh.restart("w1")
-        await worker.publish(NUMBERS, 3, until="stored")
+        await worker.publish(NUMBERS, 3, until="processed")
     await plant.has([100, 120, 123])
 
 

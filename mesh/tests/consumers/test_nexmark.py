@@ -64,7 +64,7 @@ def declare_in_partitions(node: Node, query: Query, partitions: int) -> None:
         declare(query.install)
         return
     # The leaders among all auctions need a second key: the window.
-    shares: Route[Leaders] = route("plant", "nexmark", "shares", schema=query.output.schema, keep="7d")
+    shares: Route[Leaders] = route("plant", "nexmark", "shares", schema=query.output.schema, retention="7d")
     declare(lambda graph: query.pipeline(graph).into(shares))
     node.pipeline("leaders", failover=True)(
         lambda graph: graph.pipe(shares).scan(leaders_of_both, Leaders()).into(query.output)

@@ -21,9 +21,9 @@ from meshfold_mesh.protocol.consumers import (
 )
 from meshfold_ops.lookup import consumer_warnings
 
-NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
-OWN = mf.route("worker/line/numbers", int, keep="1d")
-SUMS = mf.route("worker/line/sums", int, keep="1d")
+NUMBERS = mf.route("feed/line/numbers", int, retention="1d")
+OWN = mf.route("worker/line/numbers", int, retention="1d")
+SUMS = mf.route("worker/line/sums", int, retention="1d")
 
 
 def declare(node: mf.Node, numbers: mf.Route[int] = NUMBERS, **options: Any) -> mf.Consumer:
@@ -65,7 +65,7 @@ async def test_a_pipeline_that_begins_at_the_last_event_gets_all_after_it_is_rea
 
 
 async def test_events_that_expire_before_a_silence_are_shown(simulated_mesh: SimulatedMesh) -> None:
-    numbers = NUMBERS.with_options(keep="5s")
+    numbers = NUMBERS.with_options(retention="5s")
     feed, _, sums = await start(simulated_mesh, numbers)
     await feed.publish(numbers, 100)
     await simulated_mesh.until(lambda: sums)
@@ -110,14 +110,14 @@ async def test_a_skip_that_arrives_after_an_outage_repeats_no_own_event(
 
     await mesh.restart("worker", publishing)
     await mesh.advance(2)
-    await mesh.command("consumer skip sums --to now --yes")
+    await mesh.command("consumer seek sums --to now --yes")
 
     async def summing(node: mf.Node, stop: asyncio.Event) -> None:
         declare(node, OWN)
 
     with mesh.cut("worker"):
         worker = await mesh.restart("worker", summing)
-        await worker.publish(OWN, 20, until="stored")
+        await worker.publish(OWN, 20, until="processed")
         await mesh.stop("worker")
     worker = await mesh.restart("worker")
     await mesh.advance(5)
@@ -151,7 +151,7 @@ async def test_an_event_that_is_read_again_is_not_counted_as_recovered(simulated
     assert "shared_dead_letters" not in handlers[-1].counters
 
 
-async def test_a_rewind_replaces_the_dead_letters_and_no_redrive_doubles_their_events(
+async def test_a_backward_seek_replaces_the_dead_letters_and_no_redrive_doubles_their_events(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
@@ -175,13 +175,13 @@ async def test_a_rewind_replaces_the_dead_letters_and_no_redrive_doubles_their_e
     assert (await mesh.command("consumer show sums --json")).json["consumers"][0]["dead"] == 2
 
     errors = {100: ValueError}
-    await mesh.command(f"consumer rewind sums --to {began} --yes")
+    await mesh.command(f"consumer seek sums --backward --to {began} --yes")
     await mesh.advance(1)
     refused = await mesh.command("consumer redrive sums", check=False)
     errors = {}
     await mesh.advance(5)
     assert sums == [103]
-    assert "after a rewind" in refused.out + refused.err
+    assert "after a backward seek" in refused.out + refused.err
     assert not (await mesh.status()).problems
 
 
@@ -200,7 +200,7 @@ reader = ["feed"]
 @pytest.mark.mesh(rules=RULES)
 async def test_a_node_that_may_not_run_a_consumer_cannot_make_it_wait(simulated_mesh: SimulatedMesh) -> None:
     feed = await simulated_mesh.start("feed")
-    await feed.pipe(NUMBERS).into(mf.route("feed/line/copy", int, keep="1d"), name="sums").ready()
+    await feed.pipe(NUMBERS).into(mf.route("feed/line/copy", int, retention="1d"), name="sums").ready()
     await feed.publish(NUMBERS, 100)
     worker = await simulated_mesh.start("worker")
     consumer = declare(worker, failover=True)
@@ -260,15 +260,15 @@ async def test_a_skip_leaves_out_exactly_the_own_events_that_were_stored(
     worker = await mesh.start(("worker", app))
     mesh.set_clock("worker", clock)
     for number in (1, 2, 3):
-        await worker.publish(OWN, number, until="durable")
+        await worker.publish(OWN, number, until="broker")
         await mesh.advance(0.2)
-    assert (await mesh.command("consumer skip job --to now --yes --json")).json["skipped"] == 2
+    assert (await mesh.command("consumer seek job --to now --yes --json")).json["skipped"] == 2
     failing.clear()
     await worker.publish(OWN, 4)
     await mesh.advance(3)
     with mesh.cut("worker"):
         worker = await mesh.restart("worker")
-        await worker.publish(OWN, 5, until="stored")
+        await worker.publish(OWN, 5, until="processed")
         await mesh.until(lambda: 5 in done)
     assert done == [1, 4, 5]
 
@@ -285,11 +285,11 @@ async def test_a_command_for_a_node_that_is_cut_off_is_applied_when_it_returns_u
         assert "unreachable, reset pending" in (await mesh.command("consumer ls --node worker")).out
         assert (await mesh.command("consumer cancel sums --json")).json["cancelled"] == "reset"
         assert (await mesh.command("consumer cancel sums", check=False)).code == 1
-        await mesh.command("consumer rewind sums --yes")
+        await mesh.command("consumer seek sums --to first --yes")
     await mesh.until(lambda: sums == [100, 100], 15)
 
     await mesh.advance(6)
     monkeypatch.setattr(consumer_warnings, "OVERDUE_MS", -1)
     monkeypatch.setattr(GraphRunner, "seek", lambda *_: asyncio.Event().wait())
     await mesh.command("consumer reset sums --yes")
-    assert "its reset has been pending" in str((await mesh.status()).warnings)
+    assert "its command reset has been pending" in str((await mesh.status()).warnings)

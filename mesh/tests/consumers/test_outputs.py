@@ -12,9 +12,9 @@ import meshfold as mf
 from meshfold.connectors import Setup
 from meshfold.testing import SimulatedMesh
 
-NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
-COPIES = mf.route("worker/line/copies", int, keep="1d")
-SLOW = mf.route("worker/line/slow", int, keep="1d", delay="60s")
+NUMBERS = mf.route("feed/line/numbers", int, retention="1d")
+COPIES = mf.route("worker/line/copies", int, retention="1d")
+SLOW = mf.route("worker/line/slow", int, retention="1d", linger="60s")
 LAST = mf.route("worker/line/last", int, latest=True)
 
 
@@ -53,7 +53,7 @@ async def test_a_checkpoint_does_not_wait_for_the_routes_of_others(
         worker.pipe(NUMBERS).map(abs).into(LAST)
     await simulated_mesh.advance(3)
     worker.graph.publish(SLOW, 1)
-    await feed.publish(NUMBERS, 1, until="stored")
+    await feed.publish(NUMBERS, 1, until="processed")
     await simulated_mesh.advance(3)
     assert slow.counters["pending"] == slow.counters["offered"] > 10
 
@@ -76,21 +76,21 @@ async def test_a_checkpoint_waits_for_what_its_handler_has_published(
             thread.start()
             thread.join()
 
-    await feed.publish(NUMBERS, 7, until="stored")
+    await feed.publish(NUMBERS, 7, until="processed")
     simulated_mesh.kill("worker")
     await simulated_mesh.restart("worker")
     await simulated_mesh.advance(3)
     assert [event.value for event in await feed.history(SLOW)] == [7]
 
 
-async def test_a_crash_loses_no_latest_value_with_a_delay(simulated_mesh: SimulatedMesh) -> None:
-    last = LAST.with_options(latest=True, delay="10s")
+async def test_a_crash_loses_no_latest_value_with_a_linger(simulated_mesh: SimulatedMesh) -> None:
+    last = LAST.with_options(latest=True, linger="10s")
 
     async def copying(node: mf.Node, stop: asyncio.Event) -> None:
         node.pipe(NUMBERS).map(abs).into(last)
 
     feed, _ = await simulated_mesh.start("feed", ("worker", copying))
-    await feed.publish(NUMBERS, 7, until="stored")
+    await feed.publish(NUMBERS, 7, until="processed")
     await simulated_mesh.advance(5)
     simulated_mesh.kill("worker")
     await simulated_mesh.restart("worker")
@@ -101,7 +101,7 @@ async def test_a_crash_loses_no_latest_value_with_a_delay(simulated_mesh: Simula
 async def test_the_results_of_a_consumer_that_is_closed_offline_are_sent(
     simulated_mesh: SimulatedMesh,
 ) -> None:
-    own = mf.route("worker/line/own", int, keep="1d")
+    own = mf.route("worker/line/own", int, retention="1d")
     copies: list[int] = []
     feed, worker = await simulated_mesh.start("feed", "worker")
     feed.on(COPIES, name="copies")(copies.append)
@@ -109,7 +109,7 @@ async def test_the_results_of_a_consumer_that_is_closed_offline_are_sent(
         consumer = await worker.pipe(own).map(abs).into(COPIES).ready()
         cut = simulated_mesh.cut("worker")
         await simulated_mesh.advance(20)
-        await worker.publish(own, number, until="stored")
+        await worker.publish(own, number, until="processed")
         await consumer.close()
         await simulated_mesh.advance(5)
         cut.end()

@@ -177,7 +177,7 @@ async def test_a_command_that_waits_reaches_the_new_partitions(plant: Plant) -> 
     await plant.store(range(5))
     await plant.has(list(range(5)))
     await plant.mesh.stop("w1")
-    await plant.mesh.command("consumer rewind sums --yes", check=False)
+    await plant.mesh.command("consumer seek sums --to first --yes", check=False)
     await plant.deploy(version(3, reset_state=True))
     await plant.is_well()
     assert sorted(plant.results[5:]) == list(range(5))

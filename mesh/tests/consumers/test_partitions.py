@@ -21,7 +21,7 @@ from meshfold_mesh.consumers import dead_letters
 from meshfold_mesh.consumers.failover.journal import TaskJournal
 from meshfold_mesh.consumers.partitions import partition_reader, shared_reader
 
-PRICES = route("plant", "shop", "prices", schema=Schema.int(), keep="7d")
+PRICES = route("plant", "shop", "prices", schema=Schema.int(), retention="7d")
 KINDS = pytest.mark.parametrize("kind", ["pipeline", pytest.param("handler", marks=pytest.mark.soak)])
 
 
@@ -173,7 +173,7 @@ async def test_an_event_without_a_key_is_one_dead_letter_and_is_redriven_to_its_
 @pytest.mark.soak
 @KINDS
 async def test_missed_events_count_once(plant: Plant, kind: str) -> None:
-    numbers = NUMBERS.with_options(keep="20s")
+    numbers = NUMBERS.with_options(retention="20s")
     declare = consumer(kind, r=numbers, partitions=4)
     await plant.workers(declare, declare)
     await plant.store([1], numbers)
@@ -259,7 +259,7 @@ async def test_a_partition_without_events_rarely_saves_its_offset_and_has_no_lag
 
 @pytest.mark.soak
 async def test_an_offset_without_own_events_stays_within_the_retention(plant: Plant) -> None:
-    numbers = NUMBERS.with_options(keep="4s")
+    numbers = NUMBERS.with_options(retention="4s")
     await plant.workers(consumer("pipeline", r=numbers, partitions=2))
     for number in range(16):
         await plant.store([number], numbers)
@@ -282,11 +282,11 @@ async def test_a_producer_waits_for_all_partitions(plant: Plant, kind: str) -> N
     declare = consumer(kind, check, by=value, partitions=4, retry=mf.Retry(100, backoff=1, factor=1))
     await plant.workers(declare, declare)
     await plant.mesh.advance(3)
-    await plant.source.publish(NUMBERS, 1, until="stored", timeout=5)
+    await plant.source.publish(NUMBERS, 1, until="processed", timeout=5)
     with pytest.raises(TransportTimeout):
-        await plant.source.publish(NUMBERS, 2, until="stored", timeout=25)
+        await plant.source.publish(NUMBERS, 2, until="processed", timeout=25)
     broken.clear()
-    await plant.source.share(NUMBERS).reached("stored", timeout=5)
+    await plant.source.share(NUMBERS).reached("processed", timeout=5)
 
 
 @KINDS
@@ -299,12 +299,12 @@ async def test_since_and_commands_apply_to_all_partitions(plant: Plant, kind: st
     await plant.store(range(6))
     await plant.workers(consumer(kind, by=value, partitions=3, since="last"))
     await has(5)
-    await plant.mesh.command("consumer rewind sums --yes")
+    await plant.mesh.command("consumer seek sums --to first --yes")
     await has(*range(6))
     await plant.mesh.stop("w1")
     await plant.store(range(6, 12))
     await plant.mesh.advance(2)
-    await plant.mesh.command("consumer skip sums --to now --yes", check=False)
+    await plant.mesh.command("consumer seek sums --to now --yes", check=False)
     await plant.mesh.start("w1")
     await plant.store([12])
     await has(12)
@@ -318,7 +318,7 @@ async def test_since_and_commands_apply_to_all_partitions(plant: Plant, kind: st
 async def test_partitions_get_silence_and_all_kinds_of_side_inputs(plant: Plant) -> None:
     rate = route("plant", "shop", "rate", schema=Schema.int(), latest=True)
     fee = route("plant", "shop", "fee", schema=Schema.int())
-    silent = route("plant", "line", "silent", schema=Schema.int(), keep="7d")
+    silent = route("plant", "line", "silent", schema=Schema.int(), retention="7d")
 
     def build(graph: Graph) -> None:
         bills = graph.pipe(NUMBERS)
@@ -349,7 +349,7 @@ async def test_a_backlog_is_joined_with_what_a_new_input_had_before_it(plant: Pl
 
         return lambda node: node.pipeline("sums", by={NUMBERS: int}, partitions=2)(build)
 
-    bills_route = route("plant", "shop", "bills", schema=Schema.int(), keep="7d")
+    bills_route = route("plant", "shop", "bills", schema=Schema.int(), retention="7d")
     bills = plant.collect(bills_route)
     await plant.store([7], PRICES)
     await plant.workers(version(with_prices=False))
@@ -376,7 +376,7 @@ async def test_the_windows_of_a_partition_close_by_the_events_of_another(
     await plant.workers(lambda node: node.pipeline("sums", partitions=3)(sums))
     bridge = await plant.source.share(NUMBERS).ready()
     plant.source.graph.publish_many(NUMBERS, range(1, 9), times=[5] * 8, keys=list("abcdefgh"))
-    await bridge.reached("durable")
+    await bridge.reached("broker")
     plant.source.graph.publish(NUMBERS, 100, time=2 * 10**9, key="a")
     if is_killed:
         await plant.mesh.until(lambda: plant.results)

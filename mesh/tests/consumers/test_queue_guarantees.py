@@ -17,8 +17,8 @@ from meshfold.mesh import Job, Node, QueueConsumer, not_before
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.queues.settings import QueueSettings
 
-JOBS = route("shop", "mail", "jobs", schema=Schema.int(), keep="7d")
-SENT = route("shop", "mail", "sent", schema=Schema.int(), keep="7d")
+JOBS = route("shop", "mail", "jobs", schema=Schema.int(), retention="7d")
+SENT = route("shop", "mail", "sent", schema=Schema.int(), retention="7d")
 ONCE: dict[str, Any] = {"job_lease": 1.0, "retry": Retry(0)}
 SMALL: dict[str, Any] = {"capacity": 4}
 
@@ -36,7 +36,7 @@ async def start(mesh: SimulatedMesh, *names: str) -> list[Node]:
 async def store(node: Node, jobs: Route[Any], values: Any, **envelope: Any) -> list[Event[Any]]:
     shared = await node.share(jobs).ready()
     events = [node.graph.publish(jobs, value, **envelope) for value in values]
-    await shared.reached("durable")
+    await shared.reached("broker")
     return events
 
 
@@ -247,8 +247,12 @@ def in_euros(old: Refund) -> Refund:
 
 CENTS = Schema.of(Refund, name="refund")
 EUROS = Schema.of(Refund, name="refund", version=2).accepts(CENTS, in_euros)
-OLD_JOBS, NEW_JOBS = (route("shop", "pay", "refunds", schema=schema, keep="7d") for schema in (CENTS, EUROS))
-OLD_PAID, NEW_PAID = (route("shop", "pay", "paid", schema=schema, keep="7d") for schema in (CENTS, EUROS))
+OLD_JOBS, NEW_JOBS = (
+    route("shop", "pay", "refunds", schema=schema, retention="7d") for schema in (CENTS, EUROS)
+)
+OLD_PAID, NEW_PAID = (
+    route("shop", "pay", "paid", schema=schema, retention="7d") for schema in (CENTS, EUROS)
+)
 
 
 async def test_saved_jobs_and_dead_letters_are_converted_or_refused(simulated_mesh: SimulatedMesh) -> None:
@@ -310,8 +314,8 @@ async def test_workers_with_compatible_schemas_share_the_jobs_under_either_host(
 ) -> None:
     shop, old, new = await start(simulated_mesh, "shop", "old", "new")
     noted = Schema.of(RefundWithNote)
-    jobs = route("shop", "pay", "refunds", schema=noted, keep="7d")
-    paid = route("shop", "pay", "paid", schema=noted, keep="7d")
+    jobs = route("shop", "pay", "refunds", schema=noted, retention="7d")
+    paid = route("shop", "pay", "paid", schema=noted, retention="7d")
     await store(shop, OLD_JOBS, [Refund(amount) for amount in range(5)])
     first = old.queue("refunds", OLD_JOBS, results=OLD_PAID)
     await (await receive(first.consumer())).nack(retryable=False)

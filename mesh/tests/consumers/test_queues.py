@@ -21,9 +21,9 @@ from meshfold_mesh.protocol.consumers import CONSUMER_SHOW, ShowTasks
 from meshfold_mesh.protocol.queues import QUEUE_LEASE, LeaseQuery
 from meshfold_mesh.telemetry.metrics import render
 
-JOBS = route("hub", "in", "jobs", schema=Schema.int(), keep="7d")
-DONE = route("line", "out", "done", schema=Schema.int(), keep="7d")
-POISON = route("line", "out", "poison", schema=Schema.int(), keep="7d")
+JOBS = route("hub", "in", "jobs", schema=Schema.int(), retention="7d")
+DONE = route("line", "out", "done", schema=Schema.int(), retention="7d")
+DEAD_LETTERS = route("line", "out", "dead_letter", schema=Schema.int(), retention="7d")
 
 
 @pytest.fixture(autouse=True)
@@ -62,7 +62,7 @@ async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh:
         shared = hub.share(JOBS)
         for number, qos in enumerate((0, 5)):
             hub.graph.publish(JOBS, number, qos=qos)
-        await shared.reached("durable", WAIT_S)
+        await shared.reached("broker", WAIT_S)
         rules: dict[str, Any] = {
             "capacity": 8,
             "ordering_policy": "priority_stable",
@@ -88,15 +88,15 @@ async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
         event = hub.graph.publish(JOBS, 1)
         rules: dict[str, Any] = {"capacity": 8, "retry": Retry(1, backoff=0)}
         queue = a.queue(
-            "orders", JOBS, **rules, dead_letter_route=POISON, groups=["print", "bill"], lease=LEASE_S
+            "orders", JOBS, **rules, dead_letter_route=DEAD_LETTERS, groups=["print", "bill"], lease=LEASE_S
         )
         printer = queue.consumer()
         for _ in range(2):
             with pytest.raises(OSError), await printer.areceive():
                 raise OSError("no paper")
-        poison = collect(hub, POISON)
-        await until(lambda: poison)
-        assert poison[0].operator == "orders dead letter: print, attempt 2: OSError: no paper"
+        dead_letters = collect(hub, DEAD_LETTERS)
+        await until(lambda: dead_letters)
+        assert dead_letters[0].operator == "orders dead letter: print, attempt 2: OSError: no paper"
         assert b'task="queue",what="dead_letters"} 1.0' in render([await a.report()])
         await (await queue.consumer("bill").areceive()).ack()
         assert [await queue.redrive(jobs, timeout=WAIT_S) for jobs in (["other"], None, None)] == [0, 1, 0]
@@ -145,7 +145,7 @@ async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> No
 
 @pytest.mark.slow
 async def test_a_worker_opens_a_lazy_job_at_its_producer(mesh: LocalMesh) -> None:
-    scans = route("hub", "in", "scans", schema=Schema.bytes(), keep="7d")
+    scans = route("hub", "in", "scans", schema=Schema.bytes(), retention="7d")
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(scans)
         hub.graph.payloads.publish(scans, LazyPayloadSource(lambda: bytes(1_000_000)))

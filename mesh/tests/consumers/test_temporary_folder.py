@@ -12,7 +12,7 @@ from meshfold.testing import SimulatedMesh
 from meshfold_connectors.mqtt import MqttSource
 from meshfold_mesh.member.config.find_mesh import find_mesh
 
-NUMBERS = mf.route("feed/line/numbers", int, keep="1d")
+NUMBERS = mf.route("feed/line/numbers", int, retention="1d")
 
 
 @pytest.fixture(autouse=True)
@@ -37,9 +37,9 @@ async def test_publish_waits_for_the_broker_and_unsent_events_are_reported(
     feed = await simulated_mesh.start("feed")
     await feed.publish(NUMBERS, 1)
     simulated_mesh.cut("feed")
-    with pytest.raises(TransportTimeout, match="not durable"):
+    with pytest.raises(TransportTimeout, match="not reached the level `broker`"):
         await feed.publish(NUMBERS, 2, timeout="2s")
-    await feed.publish(NUMBERS, 3, until="queued")
+    await feed.publish(NUMBERS, 3, until="local")
     simulated_mesh.allow_failures("unsent batches")
     await simulated_mesh.stop("feed")
     assert "closed with 2 unsent batches" in caplog.text

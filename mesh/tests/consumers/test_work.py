@@ -41,10 +41,10 @@ from meshfold_mesh.protocol.route_rows import ROWS, AskRows
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_ops.cli.why import cause_lines, silent_in
 
-NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), keep="7d")
-TOTALS = route("line", "out", "totals", schema=Schema.int(), keep="7d")
-ORDERS = route("hub", "in", "orders", schema=Schema.of(dict[str, int], name="row"), keep="7d")
-PRICES = route("hub", "in", "prices", schema=ORDERS.schema, keep="7d")
+NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), retention="7d")
+TOTALS = route("line", "out", "totals", schema=Schema.int(), retention="7d")
+ORDERS = route("hub", "in", "orders", schema=Schema.of(dict[str, int], name="row"), retention="7d")
+PRICES = route("hub", "in", "prices", schema=ORDERS.schema, retention="7d")
 
 
 def add_up(graph: Graph) -> None:
@@ -150,7 +150,7 @@ async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, 
         prices = hub.share(PRICES)
         hub.share(ORDERS)
         hub.graph.publish_many(PRICES, [{"article": at, "price": at} for at in range(10)])
-        await prices.reached("durable", timeout=WAIT_S)
+        await prices.reached("broker", timeout=WAIT_S)
         await until(lambda: [len(work.running) for work in works] in ([1, 2], [2, 1]))
         totals = collect(hub, TOTALS)
         hub.graph.publish_many(ORDERS, [{"article": 7, "count": 1}] * 30)
@@ -166,11 +166,11 @@ async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, 
 
 @pytest.mark.slow
 async def test_a_backlog_larger_than_the_queue_of_a_partition_loses_nothing(mesh: LocalMesh) -> None:
-    blobs = route("hub", "in", "blobs", schema=Schema.bytes(), keep="7d")
+    blobs = route("hub", "in", "blobs", schema=Schema.bytes(), retention="7d")
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         shared = hub.share(blobs)
         hub.graph.publish_many(blobs, [bytes(10_000 + at) for at in range(2000)])
-        await shared.reached("durable", timeout=WAIT_S)
+        await shared.reached("broker", timeout=WAIT_S)
         declare = a.pipeline("sizes", by=lambda blob: 1, partitions=2, state_bytes=2 << 20)
         await declare(lambda graph: graph.pipe(blobs).map(len).into(TOTALS)).ready(WAIT_S)
         sizes = collect(hub, TOTALS)
@@ -257,9 +257,9 @@ async def test_a_node_that_starts_after_a_key_rotation_takes_over(mesh: LocalMes
 
 async def test_an_input_that_keeps_only_its_latest_values_is_refused(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
-        shared = hub.share(NUMBERS.with_options(keep=None, latest=True))
+        shared = hub.share(NUMBERS.with_options(retention=None, latest=True))
         hub.graph.publish(NUMBERS, 1)
-        await shared.reached("durable", timeout=WAIT_S)
+        await shared.reached("broker", timeout=WAIT_S)
         with pytest.raises(WiringError, match="needs every event"):
             await a.pipeline("totals", failover=True)(add_up).ready(WAIT_S)
 
@@ -333,7 +333,7 @@ async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh:
 @pytest.mark.simulated
 async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMesh) -> None:
     voters = {name: three.node(name) for name in NAMES}
-    source = route("line", "in", "numbers", schema=Schema.int(), keep="7d")
+    source = route("line", "in", "numbers", schema=Schema.int(), retention="7d")
     async with AsyncExitStack() as stack:
         await asyncio.gather(*(stack.enter_async_context(one) for one in voters.values()))
         a, b = [await stack.enter_async_context(worker(three, name)) for name in ("worker-a", "worker-b")]
@@ -407,10 +407,10 @@ async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes
 async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_silent(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    numbers = route("edge", "in", "numbers", schema=Schema.int(), keep="7d")
+    numbers = route("edge", "in", "numbers", schema=Schema.int(), retention="7d")
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, worker(mesh, "a") as a:
         edge.share(numbers)
-        await a.read(numbers.with_options(keep=None)).ready(WAIT_S)
+        await a.read(numbers.with_options(retention=None)).ready(WAIT_S)
         work = a.pipeline("first", failover=True, lease=WAIT_S)(
             lambda graph: graph.pipe(numbers).filter(bool).into(TOTALS)
         )
@@ -418,7 +418,7 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
         tag = parts_of(edge).me.identity.tag
         # The cause of the output is then retained nowhere.
         edge.graph.publish_many(numbers, [1] + [0] * 20)
-        await until(lambda: totals and a.read(numbers.with_options(keep=None)).counters["delivered"])
+        await until(lambda: totals and a.read(numbers.with_options(retention=None)).counters["delivered"])
         await eventually(lambda: work.tasks()[0].counters.get("read") == 21)
         with monkeypatch.context() as cut:
             cut.setattr(parts_of(edge).connection.transport, "send", lambda *_, **__: None)

@@ -13,7 +13,7 @@ from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant, doubling,
 from meshfold.core import Graph, Schema, field, route, sum_
 from meshfold.testing import SimulatedMesh
 
-LABELS = route("plant", "line", "labels", schema=Schema.bytes(), keep="7d")
+LABELS = route("plant", "line", "labels", schema=Schema.bytes(), retention="7d")
 
 
 @pytest.fixture
@@ -132,7 +132,7 @@ async def test_a_function_that_hangs_is_a_problem(plant: Plant) -> None:
 
 @pytest.mark.soak
 async def test_a_partition_that_outgrows_its_state_stops_alone(plant: Plant) -> None:
-    clicks = route("plant", "web", "clicks", schema=Schema.of(dict[str, str], name="click"), keep="7d")
+    clicks = route("plant", "web", "clicks", schema=Schema.of(dict[str, str], name="click"), retention="7d")
 
     def build(graph: Graph) -> None:
         graph.pipe(clicks).window(1000, aggregate=len, partition_by=field("user")).into(RESULTS)
@@ -160,7 +160,7 @@ def totals(graph: Graph) -> None:
 
 
 @pytest.mark.parametrize("partitions", [0, 2])
-async def test_a_rewind_and_a_reset_empty_the_state_and_a_skip_keeps_it(
+async def test_a_backward_seek_and_a_reset_empty_the_state_and_a_forward_seek_keeps_it(
     plant: Plant, partitions: int
 ) -> None:
     mesh = plant.mesh
@@ -173,10 +173,10 @@ async def test_a_rewind_and_a_reset_empty_the_state_and_a_skip_keeps_it(
     await plant.workers(declare)
     await plant.store([1, 2])
     await plant.has([1, 3])
-    assert (await mesh.command("consumer rewind sums", check=False)).code == 2
-    await mesh.command("consumer rewind sums --yes")
+    assert (await mesh.command("consumer seek sums --to first", check=False)).code == 2
+    await mesh.command("consumer seek sums --to first --yes")
     await plant.has([1, 3, 1, 3])
-    await mesh.command("consumer skip sums --to now --yes")
+    await mesh.command("consumer seek sums --to now --yes")
     await plant.store([10])
     await plant.has([1, 3, 1, 3, 13])
     await mesh.command("consumer reset sums --yes")
@@ -243,7 +243,7 @@ async def test_a_skip_counts_what_it_leaves_out(plant: Plant) -> None:
     await plant.workers(singleton(doubling(sleeping(lambda number: 0.5))))
     await plant.mesh.advance(3)
     assert 80 < (await plant.mesh.command("consumer ls --json")).json["consumers"][0]["lag"] < 100
-    skipped = (await plant.mesh.command("consumer skip sums --to now --yes --json")).json["skipped"]
+    skipped = (await plant.mesh.command("consumer seek sums --to now --yes --json")).json["skipped"]
     await plant.store([1000])
     await plant.mesh.until(lambda: 2000 in plant.results, within=5)
     assert len(plant.results) - 1 + skipped == 100

@@ -37,10 +37,10 @@ from meshfold_mesh.protocol.queues import LeaseQuery, Outcome, Settled, SettleQu
 from meshfold_native import batch_events, unpack_events
 
 SHARED = MailboxDescriptor(1024, "mpmc_unique")
-NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), keep="7d")
-MEANS = route("line", "out", "means", schema=Schema.float(), keep="7d")
-TOTALS = route("line", "out", "totals", schema=Schema.int(), keep="7d")
-ALARMS = route("line", "out", "alarms", schema=Schema.str(), keep="7d")
+NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), retention="7d")
+MEANS = route("line", "out", "means", schema=Schema.float(), retention="7d")
+TOTALS = route("line", "out", "totals", schema=Schema.int(), retention="7d")
+ALARMS = route("line", "out", "alarms", schema=Schema.str(), retention="7d")
 
 
 class InMemory(Checkpoints):
@@ -167,7 +167,7 @@ def test_a_takeover_neither_raises_nor_repeats_an_alarm() -> None:
 
 
 def test_a_new_version_keeps_saved_values_although_its_routes_have_another_order() -> None:
-    rows = route("hub", "in", "rows", schema=Schema.of(list[int], name="row"), keep="7d")
+    rows = route("hub", "in", "rows", schema=Schema.of(list[int], name="row"), retention="7d")
 
     def old(graph: Graph) -> object:
         return graph.pipe(rows).window(2, aggregate=lambda both: sum(map(sum, both))).into(TOTALS)

@@ -21,9 +21,9 @@ from meshfold_mesh.voter.rebuild import rebuild
 
 pytestmark = pytest.mark.slow
 
-NUMBERS = route("line", "in", "numbers", schema=Schema.int(), keep="7d")
-TOTALS = route("line", "out", "totals", schema=Schema.int(), keep="7d")
-SQUARES = route("line", "out", "squares", schema=Schema.int(), keep="7d")
+NUMBERS = route("line", "in", "numbers", schema=Schema.int(), retention="7d")
+TOTALS = route("line", "out", "totals", schema=Schema.int(), retention="7d")
+SQUARES = route("line", "out", "squares", schema=Schema.int(), retention="7d")
 
 
 def add_up(graph: Graph) -> None:

@@ -12,8 +12,8 @@ from meshfold.core import Graph, Schema, route, sum_, value
 from meshfold.testing import SimulatedMesh
 from meshfold_core.operators.pipeline import Pipeline
 
-PRICES = route("plant", "shop", "prices", schema=Schema.int(), keep="7d")
-ALARMS = route("plant", "line", "alarms", schema=Schema.int(), keep="7d")
+PRICES = route("plant", "shop", "prices", schema=Schema.int(), retention="7d")
+ALARMS = route("plant", "line", "alarms", schema=Schema.int(), retention="7d")
 
 Stages = Callable[[Pipeline[int]], Pipeline[Any]]
 
@@ -187,7 +187,7 @@ async def test_old_and_new_versions_of_partitions_run_side_by_side(plant: Plant)
 
 async def test_an_event_of_a_newer_schema_waits_for_its_program_or_for_the_rollback(plant: Plant) -> None:
     mesh = plant.mesh
-    texts = route("plant", "line", "numbers", schema=Schema.str(version=2), keep="7d")
+    texts = route("plant", "line", "numbers", schema=Schema.str(version=2), retention="7d")
     await plant.workers(singleton(doubling()))
     await plant.store([1])
     plant.source = await mesh.restart("source")

@@ -40,7 +40,7 @@ from meshfold_mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, Purge, ch
 from meshfold_security import Identity
 
 SCANS = route("edge", "lidar", "scans", schema=Schema.bytes())
-STORED_SCANS = SCANS.with_options(keep="7d")
+STORED_SCANS = SCANS.with_options(retention="7d")
 RELAYED = route("hub", "lidar", "scans", schema=Schema.bytes())
 DATA = random.Random(1).randbytes(2 * CHUNK_BYTES + 17)
 
@@ -251,7 +251,7 @@ async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
         async with mesh.node("edge") as edge:
             shared = edge.share(STORED_SCANS)
             event = edge.graph.payloads.publish_file(SCANS, file)
-            await shared.reached("durable", WAIT_S)
+            await shared.reached("broker", WAIT_S)
             last = chunk_id(event.producer, ChunkQuery(SCANS.address, event.payload_reference or "", 2, 0))
             await edge.transport.publish(
                 parts_of(edge).connection.subjects.chunk(last, SCANS.addr), b"foreign"
@@ -300,13 +300,13 @@ async def test_a_payload_that_the_broker_lost_comes_from_its_owner_or_is_an_erro
 async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
     mesh: LocalMesh, file: Path
 ) -> None:
-    r = route("edge", "lidar", "faces", schema=Schema.bytes(), shreddable=True, keep="7d")
+    r = route("edge", "lidar", "faces", schema=Schema.bytes(), shreddable=True, retention="7d")
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         small = edge.graph.payloads.publish_file(SCANS, file)
         with pytest.raises(WiringError, match="does not store"):
             await edge.store_payload(small)
-        edge.share(STORED_SCANS.with_options(keep_bytes=1 << 20))
-        with pytest.raises(TooLarge, match="keep_bytes"):
+        edge.share(STORED_SCANS.with_options(retention_bytes=1 << 20))
+        with pytest.raises(TooLarge, match="retention_bytes"):
             await edge.store_payload(small)
         with pytest.raises(WiringError, match="not a file"):
             await edge.store_payload(edge.graph.payloads.publish(SCANS, LazyPayloadSource(lambda: DATA)))

@@ -120,7 +120,7 @@ async def test_a_durable_route_sends_its_first_events_before_a_waiting_reader_as
         await until(lambda: parts_of(hub).trust.directory.users("d", STATE.address))
         bridge.pause()
         async with mesh.node("edge") as edge:
-            edge.share(STATE.with_options(keep="7d"))
+            edge.share(STATE.with_options(retention="7d"))
             edge.graph.publish_many(STATE, range(17))
             sender = parts_of(edge).bridges.outgoing[STATE.address]
             await until(lambda: sender.next_seq == 18)

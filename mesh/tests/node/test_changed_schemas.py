@@ -21,11 +21,11 @@ Text: Any = make_dataclass("Order", [("amount", str)])
 
 CENTS = Schema.of(Order)
 EUROS = Schema.of(Wide, version=2).accepts(CENTS, lambda old: Wide(old.amount / 100))
-SEEN = route("shop", "sales", "seen", schema=Schema.str(), keep="7d")
+SEEN = route("shop", "sales", "seen", schema=Schema.str(), retention="7d")
 
 
 def orders(schema: Schema[Any]) -> Route[Any]:
-    return route("shop", "sales", "orders", schema=schema, keep="7d", keep_bytes=2**20)
+    return route("shop", "sales", "orders", schema=schema, retention="7d", retention_bytes=2**20)
 
 
 def live_orders(schema: Schema[Any]) -> Route[Any]:
@@ -81,7 +81,7 @@ async def store(node: Node, of: Route[Any], values: list[Any]) -> None:
     bridge = await node.share(of).ready(30)
     for value in values:
         node.graph.publish(of, value, key="a")
-    await bridge.reached("durable")
+    await bridge.reached("broker")
 
 
 async def problems(mesh: SimulatedMesh) -> str:
@@ -200,7 +200,7 @@ async def test_events_of_a_schema_that_the_voters_never_saw_are_converted(
     with simulated_mesh.cut(shop):
         bridge = shop.share(orders(Schema.of(Noted)))
         shop.graph.publish(orders(Schema.of(Noted)), Noted(2))
-        await bridge.reached("queued")
+        await bridge.reached("local")
         simulated_mesh.kill(shop)
     await store(await simulated_mesh.restart(shop), orders(CENTS), [Order(3)])
     got = collect(billing, orders(CENTS))
@@ -212,12 +212,12 @@ async def test_events_of_a_schema_that_the_voters_never_saw_are_converted(
 async def test_the_latest_values_keep_their_schema_in_a_snapshot(simulated_mesh: SimulatedMesh) -> None:
     shop, billing = await simulated_mesh.start("shop", "billing")
     old = orders(Schema.of(Noted))
-    await store(shop, old.with_options(keep=None, latest=True), [Noted(1)])
+    await store(shop, old.with_options(retention=None, latest=True), [Noted(1)])
     shop = await simulated_mesh.restart(shop)
-    bridge = await shop.share(orders(CENTS).with_options(keep=None, latest=True)).ready(30)
+    bridge = await shop.share(orders(CENTS).with_options(retention=None, latest=True)).ready(30)
     for amount in range(5000):
         shop.graph.publish(orders(CENTS), Order(amount), key="b")
-    await bridge.reached("durable")
+    await bridge.reached("broker")
     # Only a snapshot lets the outbox of a `latest` route shrink.
     size_bytes = bridge.counters["outbox_bytes"]
     await simulated_mesh.until(lambda: bridge.counters["outbox_bytes"] < size_bytes / 2)

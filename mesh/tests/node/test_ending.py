@@ -91,13 +91,13 @@ def test_ctrl_c_hurries_a_close_that_waits_for_the_broker(
         raise KeyboardInterrupt
 
     assert mesh.server is not None
-    level = route("hub", "tank", "level", schema=Schema.int(), keep="7d")
+    level = route("hub", "tank", "level", schema=Schema.int(), retention="7d")
     try:
         with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt), mesh.node("hub") as hub:
             transport = hub.transport
             scope = parts_of(hub).scope
             if durable:
-                hub.share(level.with_options(keep_bytes=2**20)).ready(WAIT_S).result()
+                hub.share(level.with_options(retention_bytes=2**20)).ready(WAIT_S).result()
                 parts_of(hub)._stages.work.defer(lambda: until(lambda: transport.closed))
             os.kill(mesh.server.pid, signal.SIGSTOP)
             hub.graph.publish(level, 1)

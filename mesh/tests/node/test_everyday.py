@@ -25,8 +25,8 @@ class Order:
     cents: int
 
 
-ORDERS = mf.route("shop/sales/orders", Order, keep="7d")
-TOTALS = mf.route("office/sales/totals", int, keep=timedelta(days=30))
+ORDERS = mf.route("shop/sales/orders", Order, retention="7d")
+TOTALS = mf.route("office/sales/totals", int, retention=timedelta(days=30))
 LEVEL = mf.route("shop/tank/level", int)
 
 
@@ -37,8 +37,8 @@ def add_up(node: mf.Node) -> None:
 def test_a_route_is_one_text_and_a_type() -> None:
     assert_type(ORDERS, mf.Route[Order])
     assert mf.route("shop", "sales", "orders", schema=mf.Schema.of(Order)) == ORDERS
-    assert (ORDERS.is_durable, LEVEL.is_durable, TOTALS.keep) == (True, False, "2592000s")
-    assert pickle.loads(pickle.dumps(ORDERS)).keep == "7d"
+    assert (ORDERS.is_durable, LEVEL.is_durable, TOTALS.retention) == (True, False, "2592000s")
+    assert pickle.loads(pickle.dumps(ORDERS)).retention == "7d"
 
 
 @pytest.mark.parametrize(
@@ -48,12 +48,12 @@ def test_a_route_is_one_text_and_a_type() -> None:
         (("shop/sales/orders",), {}),
         (("shop", "sales", "orders"), {}),
         (("*/sales/orders", int), {}),
-        (("a/b/c", int), {"keep": "a week"}),
-        (("a/b/c", int), {"keep": "7d", "latest": True}),
-        (("a/b/c", int), {"keep_bytes": 2**20}),
-        (("a/b/c", int), {"keep": "7d", "keep_bytes": 5}),
-        (("a/b/c", int), {"keep": "7d", "keep_events": 0}),
-        (("a/b/c", int), {"latest": True, "keep_events": 5}),
+        (("a/b/c", int), {"retention": "a week"}),
+        (("a/b/c", int), {"retention": "7d", "latest": True}),
+        (("a/b/c", int), {"retention_bytes": 2**20}),
+        (("a/b/c", int), {"retention": "7d", "retention_bytes": 5}),
+        (("a/b/c", int), {"retention": "7d", "retention_events": 0}),
+        (("a/b/c", int), {"latest": True, "retention_events": 5}),
         (("a/b/c", int), {"compress": "never"}),
     ],
 )
@@ -79,8 +79,8 @@ async def test_a_published_event_survives_a_crash_and_the_next_run_sends_it_unas
     with pytest.raises(EncodeError):
         await shop.publish(ORDERS, "no order")  # type: ignore[misc]  # the mistake is tested
     with pytest.raises(WiringError, match="live"):
-        await shop.publish(LEVEL, 1, until="durable")
-    await shop.publish(ORDERS, Order(1), until="durable")
+        await shop.publish(LEVEL, 1, until="broker")
+    await shop.publish(ORDERS, Order(1), until="broker")
     with simulated_mesh.cut(shop):
         await asyncio.gather(*(shop.publish(ORDERS, Order(cents)) for cents in (2, 3)))
         simulated_mesh.kill(shop)
@@ -97,7 +97,7 @@ async def test_a_published_event_survives_a_crash_and_the_next_run_sends_it_unas
 
 async def test_a_stream_starts_now_holds_up_nobody_and_detaches(simulated_mesh: SimulatedMesh) -> None:
     shop, office = await simulated_mesh.start("shop", "office")
-    await shop.publish(ORDERS, Order(0), until="durable")
+    await shop.publish(ORDERS, Order(0), until="broker")
     await shop.publish(LEVEL, 0)
     await simulated_mesh.advance(1)
     unread = office.stream(ORDERS, capacity=2)
@@ -125,7 +125,7 @@ async def test_a_pipeline_continues_with_its_state_after_a_crash(simulated_mesh:
     shop, _ = await simulated_mesh.start("shop", office_app)
     totals = shop.pipe(TOTALS).stream()
     for cents in (1, 2, 4):
-        await shop.publish(ORDERS, Order(cents), until="stored")
+        await shop.publish(ORDERS, Order(cents), until="processed")
         simulated_mesh.kill("office")
         await simulated_mesh.restart("office")
     await simulated_mesh.advance(5)
@@ -145,7 +145,7 @@ async def test_a_refused_stream_or_pipeline_leaves_nothing_attached(simulated_me
 async def test_declarations_start_when_the_node_is_entered(mesh: mf.LocalMesh) -> None:
     mesh.grant("office", Capability(mf.Action.OWN, "state.internal.work.double.>"))
     office = mesh.node("office")
-    doubled = mf.route("office/sales/doubled", int, keep="30d")
+    doubled = mf.route("office/sales/doubled", int, retention="30d")
     add_up(office)
     shared = office.share(mf.route("office/desk/lamp", bool))
     results = office.stream(doubled)

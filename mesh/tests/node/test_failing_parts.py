@@ -210,8 +210,8 @@ async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
         bridges = [
             node.share(LEVEL),
             node.read(live),
-            node.share(numbers("edge", "last").with_options(latest=True, keep_bytes=MIB)),
-            node.share(numbers("edge", "all").with_options(keep="7d", keep_bytes=MIB)),
+            node.share(numbers("edge", "last").with_options(latest=True, retention_bytes=MIB)),
+            node.share(numbers("edge", "all").with_options(retention="7d", retention_bytes=MIB)),
             *(node.read(read) for read in stored),
         ]
         parts: list[Bridge | Consumer] = [*bridges, *works]
@@ -223,7 +223,7 @@ async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
 
     live = numbers("hub", "live")
     stored = [
-        numbers("hub", f"stored{number}").with_options(keep="7d", keep_bytes=MIB)
+        numbers("hub", f"stored{number}").with_options(retention="7d", retention_bytes=MIB)
         for number in range(COPIES + 1)
     ]
     async with worker(mesh, "hub") as hub:

@@ -11,9 +11,9 @@ import meshfold as mf
 from meshfold.core.errors import GrantDenied, WiringError
 from meshfold.testing import SimulatedMesh
 
-STORED = mf.route("{vehicle}/gps/position", int, keep="1d")
+STORED = mf.route("{vehicle}/gps/position", int, retention="1d")
 LIVE = mf.route("{vehicle}/gps/speed", int)
-TOTALS = mf.route("office/gps/totals", int, keep="1d")
+TOTALS = mf.route("office/gps/totals", int, retention="1d")
 RULES = """
 [roles.tracker]
 reads = ["*/gps/position", "*/gps/speed"]
@@ -174,7 +174,7 @@ async def test_work_that_fails_over_reads_a_fleet(
 
 async def test_a_vehicle_with_another_schema_does_not_stop_the_others(simulated_mesh: SimulatedMesh) -> None:
     tracker, truck, odd = await simulated_mesh.start("tracker", "truck", "odd")
-    await odd.publish(mf.route("odd/gps/position", str, keep="1d"), "here", until="durable")
+    await odd.publish(mf.route("odd/gps/position", str, retention="1d"), "here", until="broker")
     await send(truck, STORED, 1)
     stream = tracker.graph.stream(STORED)
     tracker.read(STORED)
@@ -188,12 +188,12 @@ async def test_a_vehicle_with_another_schema_does_not_stop_the_others(simulated_
 
 @pytest.mark.mesh(rules='[roles.all]\nreads = ["*/*/position"]\n[nodes]\nall = ["tracker"]\n')
 async def test_the_keys_of_many_new_routes_come_together(simulated_mesh: SimulatedMesh) -> None:
-    route = mf.route("{depot}/{vehicle}/position", int, keep="1d")
+    route = mf.route("{depot}/{vehicle}/position", int, retention="1d")
     tracker, depot = await simulated_mesh.start("tracker", "depot")
     seen = handle(tracker, route)
     await depot.publish(route.of("depot", "first"), 0)
     await simulated_mesh.until(lambda: seen)
-    await asyncio.gather(*(depot.publish(route.of("depot", f"v{n}"), n, until="durable") for n in range(30)))
+    await asyncio.gather(*(depot.publish(route.of("depot", f"v{n}"), n, until="broker") for n in range(30)))
     await simulated_mesh.until(lambda: len(seen) == 31, within=1)
     assert ("depot/v7", 7) in seen
 

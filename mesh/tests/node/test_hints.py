@@ -10,7 +10,7 @@ from meshfold.testing import SimulatedMesh
 
 LEVEL = mf.route("shop/tank/level", int)
 FLOW = mf.route("shop/tank/flow", int)
-ORDERS = mf.route("shop/sales/orders", int, keep="7d")
+ORDERS = mf.route("shop/sales/orders", int, retention="7d")
 
 
 async def test_each_silent_mistake_is_named_once(
@@ -22,7 +22,7 @@ async def test_each_silent_mistake_is_named_once(
         await shop.publish(route, 2)
     await simulated_mesh.advance("5s")
 
-    office.read(mf.route("shop/sales/ordres", int, keep="7d"))
+    office.read(mf.route("shop/sales/ordres", int, retention="7d"))
     office.graph.observe(FLOW, print)
     with pytest.raises(TransportTimeout, match="did you mean shop/tank/level"):
         await office.read(mf.route("shop/tank/levl", int)).ready("5s")

@@ -15,7 +15,7 @@ class Order:
     cents: int
 
 
-ORDERS = mf.route("shop/sales/orders", Order, keep="7d")
+ORDERS = mf.route("shop/sales/orders", Order, retention="7d")
 POSITIONS = mf.route("{vehicle}/gps/position", float)
 SILENT = mf.route("shop/gps/silent", float)
 QUOTE = mf.call("shop/sales/quote", Order, int)
@@ -40,7 +40,7 @@ async def test_replicas_publish_call_stream_pipe_and_read_history(simulated_mesh
     van.read(SILENT)
     van.graph.observe(SILENT, alarms.append)
     order = Order("a", 5)
-    await first.publish(ORDERS, order, key=order.id, until="durable")
+    await first.publish(ORDERS, order, key=order.id, until="broker")
     assert (await anext(orders)).value == order
     assert await first.call(QUOTE, order, timeout="2s") == 10
     await van.publish(POSITIONS.of("van"), 52.5)

@@ -11,10 +11,10 @@ import meshfold as mf
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 
-FEES = mf.route("{lot}/gate/fees", int, keep="7d")
-BILLS = mf.route("office/out/bills", int, keep="7d")
+FEES = mf.route("{lot}/gate/fees", int, retention="7d")
+BILLS = mf.route("office/out/bills", int, retention="7d")
 ASKS = mf.route("north/gate/asks", int)
-SILENT = mf.route("office/out/silent", int, keep="7d")
+SILENT = mf.route("office/out/silent", int, retention="7d")
 
 
 async def test_a_stream_gets_all_stored_events_beside_a_consumer(simulated_mesh: SimulatedMesh) -> None:
@@ -44,7 +44,7 @@ async def test_what_cannot_be_a_consumer_is_refused(simulated_mesh: SimulatedMes
     office = await simulated_mesh.start("office")
     with pytest.raises(WiringError, match="node.on"):
         office.pipe(FEES).observe(print)
-    with pytest.raises(WiringError, match="keep="):
+    with pytest.raises(WiringError, match="retention="):
         office.pipe(ASKS).into(BILLS, failover=True)
     with pytest.raises(WiringError, match="@node.pipeline"):
         office.pipe(FEES).into(mf.route("office/out/steps", int, layer="internal"))
@@ -72,8 +72,8 @@ async def test_a_consumer_reads_and_publishes_live_and_latest_routes(
 
     mesh = simulated_mesh
     north = await mesh.start("north")
-    await north.publish(rates, 2, key="north", until="durable")
-    await north.publish(FEES.of("north"), 100, until="durable")
+    await north.publish(rates, 2, key="north", until="broker")
+    await north.publish(FEES.of("north"), 100, until="broker")
     await mesh.start(office_app)
     await mesh.advance(3)
     await mesh.restart("office")
@@ -101,7 +101,7 @@ async def test_checkpoints_are_rare_while_nobody_waits_for_one(simulated_mesh: S
         checkpoints.add(consumer.counters["read"])
     assert len(checkpoints) <= 6
     await publish_all_keys()
-    await bridge.reached("stored", 3)
+    await bridge.reached("processed", 3)
 
 
 @pytest.mark.parametrize(

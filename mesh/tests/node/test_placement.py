@@ -145,7 +145,7 @@ class Saved:
         self.links: list[tuple[Route[Any] | str, Route[Any] | str]] = []
 
     def link(self, port: str, kind: Any, *, is_input: bool) -> Route[Any]:
-        linked = route("edge", self.name, port.replace(".", "-"), schema=kind, keep="1d")
+        linked = route("edge", self.name, port.replace(".", "-"), schema=kind, retention="1d")
         self.links.append((linked, port) if is_input else (port, linked))
         return linked
 
@@ -166,7 +166,7 @@ class Saved:
 
     def _install(self, place: int, graph: Graph) -> None:
         node = self.nodes[place]
-        placement = NodePlacement(node, capacity=self.capacity, keep_bytes=32 << 20)
+        placement = NodePlacement(node, capacity=self.capacity, retention_bytes=32 << 20)
         net = self.nets[place] = Network(graph, "edge", placement=placement)
         net.add(self.name, self.inner)
         for info in self.inner.actors():
@@ -382,7 +382,7 @@ def test_two_nodes_that_wait_for_each_other_do_not_stall(nodes: Nodes) -> None:
         nodes[0].share(numbers)
         # In the order of the store, all of these come before the first event that returns.
         nodes[0].graph.publish_many(numbers, range(60))
-        nodes[0].share(numbers).reached("durable").result()
+        nodes[0].share(numbers).reached("broker").result()
         saved.start()
         eventually(lambda: saved.results["c.out"] == list(range(60)), saved.results)
 
@@ -433,7 +433,7 @@ def test_options_that_cannot_work_are_refused(nodes: Nodes) -> None:
     with pytest.raises(WiringError, match="cannot move to another"):
         nodes[0].pipeline("refused", failover=True)(install)
     with pytest.raises(WiringError, match="is live"):
-        install(nodes[0].graph, keep="1d")
+        install(nodes[0].graph, retention="1d")
 
 
 @pytest.mark.covers("R18")

@@ -15,8 +15,8 @@ from meshfold_mesh.store.outbox import Outbox
 from meshfold_security import NodeKeys
 from meshfold_security.replica import ReplicaKeys
 
-ORDERS = mf.route("shop/sales/orders", int, keep="7d")
-PRICES = mf.route("office/sales/prices", int, keep="7d")
+ORDERS = mf.route("shop/sales/orders", int, retention="7d")
+PRICES = mf.route("office/sales/prices", int, retention="7d")
 SECRET = mf.route("office/sales/margin", int)
 RULES = """
 [roles.shop]
@@ -57,19 +57,19 @@ async def test_one_replica_handles_each_event_and_the_outbox_of_a_killed_one_is_
             handled.append((price, node.id))
 
     shop, office = await mesh.start(shop_app, "office")
-    await office.publish(PRICES, 0, until="stored")
+    await office.publish(PRICES, 0, until="processed")
     await add_workers(mesh)
     workers = {worker.id: worker for worker in await mesh.start("first", "second")}
     assert len({shop.id, *workers}) == 3
     assert {worker.name for worker in workers.values()} == {"shop"}
-    await office.publish(PRICES, 1, until="stored")
+    await office.publish(PRICES, 1, until="processed")
     handling = workers.pop(handled[-1][1])
     (other,) = workers.values()
-    await other.publish(ORDERS, 10, until="durable")
+    await other.publish(ORDERS, 10, until="broker")
     with mesh.cut(handling):
         await handling.publish(ORDERS, 11)
         mesh.kill(handling)
-    await office.publish(PRICES, 2, until="stored")
+    await office.publish(PRICES, 2, until="processed")
     assert handled == [(0, shop.id), (1, handling.id), (2, other.id)]
 
     orders: list[int] = []
@@ -88,12 +88,12 @@ async def test_with_failover_the_offset_waits_until_the_broker_has_what_a_replic
     async def shop_app(node: mf.Node, stop: asyncio.Event) -> None:
         @node.on(PRICES, failover=True)
         async def order(price: int) -> None:
-            await node.publish(ORDERS, price, until="queued")
+            await node.publish(ORDERS, price, until="local")
 
     _, office = await mesh.start(shop_app, "office")
     await add_workers(mesh)
     await mesh.start("first")
-    await office.publish(PRICES, 1, until="stored")
+    await office.publish(PRICES, 1, until="processed")
     await mesh.advance(1)
     monkeypatch.setattr(
         Outbox,
@@ -101,7 +101,7 @@ async def test_with_failover_the_offset_waits_until_the_broker_has_what_a_replic
         property(lambda outbox: outbox.sent if outbox.rows.name == ORDERS.address else outbox.written),
     )
     with pytest.raises(TransportTimeout):
-        await office.publish(PRICES, 2, until="stored", timeout=3)
+        await office.publish(PRICES, 2, until="processed", timeout=3)
 
 
 async def test_one_replica_runs_a_pipeline_and_the_next_continues_with_its_state(mesh: SimulatedMesh) -> None:
@@ -118,11 +118,11 @@ async def test_one_replica_runs_a_pipeline_and_the_next_continues_with_its_state
     await add_workers(mesh)
     await mesh.start("first", "second")
     office.on(ORDERS, name="totals")(totals.append)
-    await office.publish(PRICES, 1, until="stored")
+    await office.publish(PRICES, 1, until="processed")
     await mesh.until(lambda: bool(totals))
     (first,) = running
     mesh.kill(first)
-    await office.publish(PRICES, 2, until="stored")
+    await office.publish(PRICES, 2, until="processed")
     await mesh.until(lambda: len(totals) > 1)
     assert totals == [1, 3]
     other = running[-1]
@@ -145,7 +145,7 @@ async def test_replicas_move_the_checkpoint_of_their_member_when_failover_is_add
     totals: list[int] = []
     _, office = await mesh.start(shop_app, "office")
     office.on(ORDERS, name="totals")(totals.append)
-    await office.publish(PRICES, 1, until="stored")
+    await office.publish(PRICES, 1, until="processed")
     await add_workers(mesh)
     failover = True
     await mesh.start("first", "second")
@@ -158,7 +158,7 @@ async def test_replicas_gain_and_lose_rights_with_their_member_and_are_retired_w
     mesh: SimulatedMesh,
 ) -> None:
     _, office = await mesh.start("shop", "office")
-    await office.publish(PRICES, 7, until="durable")
+    await office.publish(PRICES, 7, until="broker")
     await mesh.command("key rotate '>'")
     await add_workers(mesh)
     workers = await mesh.start("first", "second")
@@ -175,13 +175,13 @@ async def test_replicas_gain_and_lose_rights_with_their_member_and_are_retired_w
     await mesh.advance(10)
     assert not any(may_read(worker, route) for worker in workers for route in (SECRET, PRICES))
 
-    await workers[1].publish(ORDERS, 1, until="durable")
+    await workers[1].publish(ORDERS, 1, until="broker")
     await mesh.command("node retire shop")
     members = (await mesh.command("node ls --json")).json["nodes"]
     assert [member["retired"] for member in members if member["name"].startswith("shop")] == [True] * 3
     await mesh.advance(10)
     with pytest.raises(mf.MeshfoldError):
-        await workers[1].publish(ORDERS, 2, until="durable", timeout="5s")
+        await workers[1].publish(ORDERS, 2, until="broker", timeout="5s")
 
 
 async def test_nobody_else_gets_the_name_of_a_replica_or_makes_one_of_other_keys(mesh: SimulatedMesh) -> None:

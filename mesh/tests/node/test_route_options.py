@@ -8,13 +8,13 @@ import meshfold as mf
 from meshfold.testing import SimulatedMesh
 
 LIVE = mf.route("shop/sales/orders", str)
-STORED = LIVE.with_options(keep="7d")
-COPIES = mf.route("shared/sales/copies", str, keep="7d", compress=True)
+STORED = LIVE.with_options(retention="7d")
+COPIES = mf.route("shared/sales/copies", str, retention="7d", compress=True)
 ORDER = "three kilograms of flour, " * 8
 
 
 async def problems(mesh: SimulatedMesh) -> list[str]:
-    return [problem for problem in (await mesh.status()).problems if "keep=" in problem]
+    return [problem for problem in (await mesh.status()).problems if "retention=" in problem]
 
 
 async def bytes_per_event(mesh: SimulatedMesh, route: mf.Route[str]) -> float:
@@ -28,14 +28,16 @@ async def test_the_retention_and_the_compression_of_a_route_reach_the_store(
 ) -> None:
     mesh = simulated_mesh
     shop = await mesh.start("shop")
-    small = mf.route("shop/sales/small", str, keep="1h", keep_bytes=2**21, keep_events=5000, compress=True)
+    small = mf.route(
+        "shop/sales/small", str, retention="1h", retention_bytes=2**21, retention_events=5000, compress=True
+    )
     for route in (STORED, small):
         shared = shop.share(route)
         shop.graph.publish_many(route, [ORDER] * 200)
-        await shared.reached("durable")
+        await shared.reached("broker")
     assert await bytes_per_event(mesh, small) < 20 < len(ORDER) < await bytes_per_event(mesh, STORED)
     shown = (await mesh.command(f"route show {small.text} --json")).json
-    assert shown["keep"] == {"age_s": 3600, "size_bytes": 2**21, "events": 5000}
+    assert shown["retention"] == {"age_s": 3600, "size_bytes": 2**21, "events": 5000}
     assert [event.value for event in await shop.history(small)] == [ORDER] * 200
 
 
@@ -50,7 +52,7 @@ async def test_an_open_mesh_allows_failover_without_rules(simulated_mesh: Simula
         await mesh.advance(3)
     for count in (200, 400):
         shop.graph.publish_many(STORED, [ORDER] * 200)
-        await shared.reached("durable")
+        await shared.reached("broker")
         await mesh.until(lambda count=count: len(copies) == count)  # type: ignore[misc]
         if count == 200:
             await mesh.stop(first)
@@ -73,7 +75,7 @@ async def test_live_readers_of_a_durable_route_have_a_problem(simulated_mesh: Si
     bridge = office.read(LIVE)
     await mesh.advance(10)
     assert not await problems(mesh)
-    await shop.publish(STORED, ORDER, until="durable")
+    await shop.publish(STORED, ORDER, until="broker")
     await mesh.advance(20)
     assert len(await problems(mesh)) == len(attached) + 1
     await bridge.close()
@@ -87,11 +89,11 @@ async def test_durable_readers_of_a_live_route_have_a_problem_until_it_is_stored
     mesh = simulated_mesh
     shop, office, *readers = await mesh.start("shop", "office", *_readers(STORED))
     attached = [_readers(STORED)[node.name](node) for node in readers]
-    office.on(mf.route("{shop}/sales/orders", str, keep="7d"), name="all")(len)
+    office.on(mf.route("{shop}/sales/orders", str, retention="7d"), name="all")(len)
     await shop.publish(LIVE, ORDER)
     await mesh.advance(15)
     assert len(await problems(mesh)) == len(attached) + 1
-    await (await mesh.restart(shop)).publish(STORED, ORDER, until="durable")
+    await (await mesh.restart(shop)).publish(STORED, ORDER, until="broker")
     await mesh.advance(31)
     assert not await problems(mesh)
 

@@ -124,7 +124,7 @@ async def test_a_clone_that_has_never_heard_the_other_copy_stores_nothing_until_
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
-    totals = route("edge", "meter", "total", schema=Schema.int(), keep="7d")
+    totals = route("edge", "meter", "total", schema=Schema.int(), retention="7d")
     received: list[int] = []
 
     async def meter(node: Node, stop: asyncio.Event) -> None:

@@ -42,13 +42,13 @@ controller = ["ctl-1", "ctl-2"]
 panel = ["panel"]
 """
 WITHOUT_READING = RULES.replace('reads = ["*/kiln/reading"]', "")
-ALARMS = route("line-7", "alarms", "hot", schema=Schema.int(), keep="7d")
+ALARMS = route("line-7", "alarms", "hot", schema=Schema.int(), retention="7d")
 
 pytestmark = pytest.mark.mesh(rules=RULES)
 
 
-def reading(gateway: str, keep: str | None = "7d") -> Route[int]:
-    return route(gateway, "kiln", "reading", schema=Schema.int(), keep=keep)
+def reading(gateway: str, retention: str | None = "7d") -> Route[int]:
+    return route(gateway, "kiln", "reading", schema=Schema.int(), retention=retention)
 
 
 def values_at(node: Node, r: Route[int]) -> list[int]:
@@ -131,7 +131,7 @@ async def test_a_node_without_a_role_has_its_own_routes_and_a_small_share(
     stranger = await mesh.start("stranger")
     own = await stranger.share(reading("stranger")).ready()
     stranger.graph.publish(reading("stranger"), 1)
-    await own.reached("durable")
+    await own.reached("broker")
     await mesh.advance(2)
     usage = (await mesh.command("store usage --json")).json
     assert [row["limit_bytes"] for row in usage["nodes"]] == [usage["pool_bytes"] // 64]
@@ -149,7 +149,7 @@ async def test_the_store_of_a_role_ends_with_it(simulated_mesh: SimulatedMesh) -
     gateway = await mesh.start("gw-1")
     own = await gateway.share(reading("gw-1")).ready()
     gateway.graph.publish(reading("gw-1"), 1)
-    await own.reached("durable")
+    await own.reached("broker")
     await mesh.skip("2d")
     usage = (await mesh.command("store usage --json")).json
     assert [row["limit_bytes"] for row in usage["nodes"]] == [usage["pool_bytes"] // 64]

@@ -27,8 +27,8 @@ from meshfold_security.revocations import FormerProducer, Revocations
 STOP = mf.call("press/control/stop", int, str)
 RESET = mf.call("press/private/reset", int, str)
 SPEED = WriteBinding.logical("press", "control", "speed", schema=mf.Schema.int())
-STROKES = mf.route("press/ram/strokes", int, keep="7d")
-PICTURES = mf.route("press/camera/picture", bytes, keep="7d", layer="bulk")
+STROKES = mf.route("press/ram/strokes", int, retention="7d")
+PICTURES = mf.route("press/camera/picture", bytes, retention="7d", layer="bulk")
 
 
 async def edge_of(centre: SimulatedMesh, options: str = "") -> SimulatedMesh:
@@ -141,7 +141,7 @@ async def test_after_a_revocation_has_crossed_no_end_can_add_events_of_that_prod
     office.graph.observe(STROKES.at_site("edge"), events.append)
     office.read(STROKES.at_site("edge"))
     with centre.cut("relay"):
-        await press.publish(STROKES, 1, until="durable")
+        await press.publish(STROKES, 1, until="broker")
         await centre.advance(5)
         await edge.stop("press")
         await edge.command("node retire press")

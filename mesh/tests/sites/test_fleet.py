@@ -26,8 +26,8 @@ from meshfold_mesh.voter.rule_grants import RuleGrants
 from meshfold_security import Issuer
 from meshfold_security.tunnel import Card, LinkKey
 
-FUEL = mf.route("engine/fuel/used", int, keep="30d")
-TOTALS = mf.route("office/fuel/total", int, keep="30d")
+FUEL = mf.route("engine/fuel/used", int, retention="30d")
+TOTALS = mf.route("office/fuel/total", int, retention="30d")
 LIMIT = mf.route("office/north/limit", float, latest=True)
 
 
@@ -101,7 +101,7 @@ def test_a_route_of_another_site_has_an_address_of_its_own() -> None:
         ('relay = "nats://user:secret@host"', "URL of a relay"),
         ('budget = "2GB"', "not a budget"),
         ('interval = "1ms"', "at least"),
-        ('keep_bytes = "1kB"', "at least 1MiB"),
+        ('retention_bytes = "1kB"', "at least 1MiB"),
         ('origins = { oslo = "abc" }', "not a fingerprint"),
         ("blind = true\nspans = true", "blind link"),
     ],
@@ -404,7 +404,7 @@ async def test_a_standby_takes_over_and_status_says_when_no_link_works(simulated
 @pytest.mark.slow
 async def test_a_site_at_its_quota_is_told_and_holds_up_nobody_else(simulated_mesh: SimulatedMesh) -> None:
     centre = simulated_mesh
-    pictures = mf.route("engine/camera/picture", bytes, keep="30d")
+    pictures = mf.route("engine/camera/picture", bytes, retention="30d")
     north, south = await fleet(centre, "north", "south", options='store = "1MB"')
     engine = await north.start("engine")
     for _ in range(3):
@@ -426,7 +426,7 @@ async def test_a_site_at_its_quota_does_not_fill_the_journal(
 ) -> None:
     monkeypatch.setattr("meshfold_mesh.sites.link.JOURNAL_QUOTA_BYTES_MIN", 0)
     centre = simulated_mesh
-    pictures = mf.route("engine/camera/picture", bytes, keep="30d")
+    pictures = mf.route("engine/camera/picture", bytes, retention="30d")
     (north,) = await fleet(centre, "north", options='store = "1MB"')
     engine = await north.start("engine")
     for _ in range(10):

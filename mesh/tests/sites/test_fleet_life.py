@@ -25,8 +25,8 @@ DAYS = int(os.environ.get("MESHFOLD_FLEET_DAYS", "90"))
 #: Days of a turn, in which a tenth of the edges run.
 TURN_DAYS = 3
 GRACE = "30d"
-OPTIONS = 'keep = "200d"\nmay_be_away = "60d"'
-FUEL = mf.route("engine/fuel/used", int, keep="200d")
+OPTIONS = 'retention = "200d"\nmay_be_away = "60d"'
+FUEL = mf.route("engine/fuel/used", int, retention="200d")
 LIMIT = mf.route("office/fuel/limit", int, latest=True)
 MACHINES = ("broker", "hub", "link-1", "engine")
 WAIT_S = 600

@@ -14,8 +14,8 @@ from mesh.tests.support.storing import COUNTS, collect, store, values
 from meshfold.core import Route, Schema, route
 from meshfold.testing import SimulatedMesh
 
-PICTURES = route("edge", "gate", "picture", schema=Schema.bytes(), keep="7d")
-SMALL = 'keep_bytes = "1MiB"'
+PICTURES = route("edge", "gate", "picture", schema=Schema.bytes(), retention="7d")
+SMALL = 'retention_bytes = "1MiB"'
 
 
 async def linked(mesh: SimulatedMesh, options: str = "") -> SimulatedMesh:
@@ -26,9 +26,11 @@ async def linked(mesh: SimulatedMesh, options: str = "") -> SimulatedMesh:
     return centre
 
 
-async def run_producer(mesh: SimulatedMesh, items: Iterable[Any], keep: str, r: Route[Any] = COUNTS) -> None:
+async def run_producer(
+    mesh: SimulatedMesh, items: Iterable[Any], retention: str, r: Route[Any] = COUNTS
+) -> None:
     edge = await mesh.restart("edge")
-    bridge = edge.share(r.with_options(keep=keep))
+    bridge = edge.share(r.with_options(retention=retention))
     for item in items:
         await store(edge, bridge, [item])
 
@@ -75,7 +77,7 @@ async def test_events_that_expire_within_a_run_are_counted_once(simulated_mesh: 
     mesh = simulated_mesh
     centre = await linked(mesh)
     edge = await mesh.restart("edge")
-    bridge = edge.share(COUNTS.with_options(keep="1m"))
+    bridge = edge.share(COUNTS.with_options(retention="1m"))
     await store(edge, bridge, [1])
     await bridge.reached("replicated", 30)
     await mesh.stop("link-1")
@@ -91,7 +93,7 @@ async def test_events_that_expire_within_a_run_are_counted_once(simulated_mesh: 
 async def test_what_had_expired_before_there_was_a_link_is_no_loss(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")
-    bridge = edge.share(COUNTS.with_options(keep="1m"))
+    bridge = edge.share(COUNTS.with_options(retention="1m"))
     await store(edge, bridge, [1, 2])
     await mesh.advance(120)
     await mesh.link(await mesh.add_site("centre"), routes=["edge/>"])

@@ -38,7 +38,7 @@ SEEDS = [
 def run_with_faults(sim: Simulation, steps: int, *, backups: bool) -> None:
     rng = sim.rng
     down = 0
-    sim.disorder = 0.03
+    sim.reordering = 0.03
     for _ in range(steps):
         down = rng.choice((2, 40, steps // 8)) if not down and rng.random() < 0.01 else max(0, down - 1)
         sim.loss = 1.0 if down else 0.05
@@ -56,7 +56,7 @@ def run_with_faults(sim: Simulation, steps: int, *, backups: bool) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", SEEDS)
-def test_72_hours_of_outages_loss_disorder_and_crashes_deliver_all_once_and_in_order(seed: int) -> None:
+def test_72_hours_of_outages_loss_reordering_and_crashes_deliver_all_once_and_in_order(seed: int) -> None:
     with closing(Simulation(seed, Rules(interval_s=60))) as sim:
         run_with_faults(sim, 72 * 60, backups=False)
         assert (sim.a.stored, sim.b.stored) == (sim.b.published, sim.a.published)
@@ -120,7 +120,7 @@ def test_the_budget_survives_a_restart_and_keeps_room_for_priority() -> None:
 
 
 def test_a_site_that_stays_away_gets_a_signed_record_of_what_it_missed() -> None:
-    with closing(Simulation(0, Rules(keep_s=200))) as sim:
+    with closing(Simulation(0, Rules(retention_s=200))) as sim:
         sim.a.publish("x")
         sim.settle()
         sim.loss = 1.0
@@ -219,9 +219,9 @@ def test_newest_first_sends_the_backlog_backwards() -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_newest_first_on_a_path_that_is_too_slow_delivers_each_once_or_counts_it_as_missed(seed: int) -> None:
-    rules = Rules(newest_first=(">",), budget=Budget(2500, 1), keep_s=200, keep_bytes=2**20)
+    rules = Rules(newest_first=(">",), budget=Budget(2500, 1), retention_s=200, retention_bytes=2**20)
     with closing(Simulation(seed, rules)) as sim:
-        sim.loss = sim.disorder = 0.03
+        sim.loss = sim.reordering = 0.03
         for _ in range(250):
             for _ in range(3):
                 sim.a.publish("x")
@@ -316,7 +316,7 @@ def test_the_receiver_notices_a_relay_that_passes_only_small_messages(size_max: 
 def test_newest_first_keeps_the_chunks_of_a_batch_together(seed: int) -> None:
     with closing(Simulation(seed, Rules(newest_first=(">",), budget=Budget(2500, 1)))) as sim:
         sim.loss = 0.1
-        sim.disorder = 0.03
+        sim.reordering = 0.03
         sim.a.run_length = 5
         for _ in range(50):
             for _ in range(4):
@@ -338,7 +338,7 @@ def test_newest_first_keeps_the_chunks_of_a_batch_together(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_lie_of_the_other_end_breaks_the_journal(seed: int) -> None:
-    with closing(Simulation(seed, Rules(newest_first=(">",), keep_s=20))) as sim:
+    with closing(Simulation(seed, Rules(newest_first=(">",), retention_s=20))) as sim:
         rng = sim.rng
         victim = sim.a
         tunnel = sim.b.tunnel

@@ -27,8 +27,8 @@ from meshfold_security.join import JoinToken
 from meshfold_security.link_keys import check_endorsement, link_seed, token_secret
 from meshfold_security.tunnel import Card, LinkKey
 
-ORDERS = mf.route("office/fleet/orders", str, keep="7d")
-FUEL = mf.route("engine/fuel/used", int, keep="7d")
+ORDERS = mf.route("office/fleet/orders", str, retention="7d")
+FUEL = mf.route("engine/fuel/used", int, retention="7d")
 
 
 class Thief:

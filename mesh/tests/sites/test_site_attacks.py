@@ -76,7 +76,7 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
     ):
         events = collect(reader, FROM_OSLO)
         shared = edge.share(COUNTS)
-        await reader.share(COUNTS.with_options(keep=None)).ready(WAIT_S)
+        await reader.share(COUNTS.with_options(retention=None)).ready(WAIT_S)
         reader.read(FROM_OSLO)
         await store(edge, shared, [SECRET])
         await eventually(lambda: events)

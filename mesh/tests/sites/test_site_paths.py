@@ -114,7 +114,7 @@ async def test_a_direct_link_needs_no_relay_and_its_readers_count_what_a_site_mi
             await store(edge, shared, [2, 3])
             await eventually(lambda: sites.status(folder).routes[0].backlog == 2)
         with open_journal(folder.journal) as journal:
-            journal.prune(journal.outgoing[COUNTS.address], 2**60, RULES.keep_bytes)
+            journal.prune(journal.outgoing[COUNTS.address], 2**60, RULES.retention_bytes)
             journal.commit()
         async with end(oslo), end(bergen):
             await store(edge, shared, [4])

@@ -76,7 +76,7 @@ from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_ops.lookup.traces import find_spans
 
 FROM_OSLO = COUNTS.at_site("oslo")
-PRIVATE = route("edge", "private", "counts", schema=Schema.int(), keep="7d")
+PRIVATE = route("edge", "private", "counts", schema=Schema.int(), retention="7d")
 
 
 @pytest.mark.slow
@@ -171,7 +171,7 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
             return {one.schema_id async for one in follower.backlog()} == {SNAPSHOT_SCHEMA}
 
     monkeypatch.setattr(Collector, "aclose", note_and_close)
-    rules = Rules(RULES.routes, interval_s=0.2, keep_bytes=2**24, newest_first=(">",))
+    rules = Rules(RULES.routes, interval_s=0.2, retention_bytes=2**24, newest_first=(">",))
     state = route("edge", "line", "state", schema=Schema.bytes(), latest=True)
     blobs = [os.urandom(2**20) for _ in range(6)]
     last = os.urandom(100_000)
@@ -244,7 +244,7 @@ async def test_three_sites_that_send_everything_form_no_loop(tmp_path: Path, rel
             await stack.enter_async_context(site(tmp_path, name)) for name in ("oslo", "bergen", "bodo")
         ]
         for number, mesh in enumerate(meshes):
-            await connect(mesh, meshes[number - 1], relay, Rules(routes=(">",), keep_bytes=2**24))
+            await connect(mesh, meshes[number - 1], relay, Rules(routes=(">",), retention_bytes=2**24))
             async with mesh.node("edge") as edge:
                 await store(edge, edge.share(COUNTS), [number])
         ends = [(mesh, other) for mesh in meshes for other in meshes if mesh is not other]
@@ -356,7 +356,7 @@ async def test_a_route_that_becomes_shreddable_while_its_link_runs_stays_here(
             await store(edge, edge.share(COUNTS), [1])
             await eventually(lambda: backlog() == 1)
         async with oslo.node("edge") as edge:
-            personal = route("edge", "line", "counts", schema=Schema.int(), shreddable=True, keep="7d")
+            personal = route("edge", "line", "counts", schema=Schema.int(), shreddable=True, retention="7d")
             await store(edge, edge.share(personal), [2])
             await eventually(lambda: backlog() > 1 or "it is shreddable" in str(sites.status(folder)))
         assert backlog() == 1
@@ -434,7 +434,7 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
 @pytest.mark.slow
 async def test_forwarding_in_a_ring_delivers_once_and_why_follows_it(tmp_path: Path, relay: str) -> None:
     """Oslo is linked only to Bergen, which forms a ring with the others."""
-    rules = Rules((">", "read.site.*.*.*.oslo"), interval_s=2, keep_bytes=2**24)
+    rules = Rules((">", "read.site.*.*.*.oslo"), interval_s=2, retention_bytes=2**24)
     async with contextlib.AsyncExitStack() as stack:
         oslo, *ring = [
             await stack.enter_async_context(site(tmp_path, one)) for one in ("oslo", "bergen", "bodo", "alta")
@@ -530,14 +530,16 @@ async def test_sites_that_wrote_the_same_keys_while_apart_merge_to_the_same_valu
                 for name, r in routes.items():
                     await store(
                         edge,
-                        edge.share(r.with_options(keep=None, latest=True, keep_bytes=2**20)),
+                        edge.share(r.with_options(retention=None, latest=True, retention_bytes=2**20)),
                         [cases[name][column]],
                         key="k",
                     )
                 written.append(edge.graph.latest(routes["last"]))
         async with oslo.node("edge") as first, bergen.node("edge") as second:
             # A restart writes a snapshot, which must not make Oslo's value the later one.
-            shared = first.share(routes["last"].with_options(keep=None, latest=True, keep_bytes=2**20))
+            shared = first.share(
+                routes["last"].with_options(retention=None, latest=True, retention_bytes=2**20)
+            )
             got: dict[tuple[Node, str], list[Any]] = {}
             for node, order in ((first, (None, "bergen")), (second, ("oslo", None))):
                 for name, r in routes.items():
@@ -561,7 +563,7 @@ async def test_sites_that_wrote_the_same_keys_while_apart_merge_to_the_same_valu
 
 @pytest.mark.parametrize("rule", ["last_writer", "max", "counter"])
 def test_a_merge_does_not_depend_on_the_order_of_the_sites(rule: Any) -> None:
-    r = route("edge", "line", "level", schema=Schema.float().merged(rule), keep="7d")
+    r = route("edge", "line", "level", schema=Schema.float().merged(rule), retention="7d")
     for numbers in ((1e16, 1.0, -1e16), (math.nan, 2.0, 2.0), (0.0, -0.0, math.nan)):
         written = [Written(Graph().publish(r, number), 7) for number in numbers]
         results = (merge(rule, order) for order in itertools.permutations(written))

@@ -143,7 +143,7 @@ def test_small_events_of_many_routes_arrive_one_by_one_on_a_small_budget() -> No
 
 
 def test_a_step_of_the_wall_clock_gives_nothing_up() -> None:
-    with closing(TimedLine(Rules(keep_s=3600))) as line:
+    with closing(TimedLine(Rules(retention_s=3600))) as line:
         line.is_up = False
         line.edge.publish("x")
         line.run(10)

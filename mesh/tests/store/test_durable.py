@@ -54,7 +54,7 @@ async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: Loc
         shared = edge.share(COUNTS)
         await store(edge, shared, range(5000))
         with pytest.raises(TransportTimeout, match="no consumer"):
-            await shared.reached("stored", 0.05)
+            await shared.reached("processed", 0.05)
         stream = reader.graph.stream(COUNTS, capacity=64, overflow="block")
         live = collect(hub)
         reader.read(COUNTS)
@@ -91,14 +91,14 @@ async def test_large_events_are_stored_sealed_and_metadata_readers_get_no_payloa
 
 
 async def test_a_pipeline_continues_with_the_state_of_its_operators(mesh: LocalMesh) -> None:
-    sums = route("adder", "line", "sums", schema=Schema.int(), keep="7d")
+    sums = route("adder", "line", "sums", schema=Schema.int(), retention="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge:
         shared = edge.share(COUNTS)
         for numbers in ((1, 2), (3, 4)):
             async with mesh.node("adder") as adder:
                 adder.pipe(COUNTS).scan(lambda total, value: total + value, 0).into(sums)
                 await store(edge, shared, numbers)
-                await shared.reached("stored", WAIT_S)
+                await shared.reached("processed", WAIT_S)
         assert values(await read_all(mesh, sums)) == [1, 3, 6, 10]
 
 
@@ -201,18 +201,18 @@ async def test_a_history_may_have_more_incarnations_than_the_engine_tracks(mesh:
             await log.append(COUNTS, batch, origin=Origin.logical(b"", number.to_bytes(8)))
         assert values(await read_all(mesh)) == list(range(300))
         with pytest.raises(SchemaMismatch):
-            await read_all(mesh, route("edge", "line", "counts", schema=Schema.str(), keep="7d"))
+            await read_all(mesh, route("edge", "line", "counts", schema=Schema.str(), retention="7d"))
 
 
 async def test_options_that_do_not_fit_are_refused(mesh: LocalMesh) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge:
         cases: list[tuple[Any, Any, dict[str, Any], str]] = [
-            (edge.share, LIVE_COUNTS, {"outbox_bytes": 2**20}, "keep="),
+            (edge.share, LIVE_COUNTS, {"outbox_bytes": 2**20}, "retention="),
             (edge.share, COUNTS, {"outbox_bytes": 5}, "at least"),
-            (edge.share, LATEST_COUNTS, {"outbox_bytes": 2**20}, "keep_bytes="),
-            (edge.read, LIVE_COUNTS, {"since": "first"}, "keep="),
-            (edge.read, LIVE_COUNTS, {"latest": True}, "keep="),
-            (edge.on, LIVE_COUNTS, {"since": "last"}, "keep="),
+            (edge.share, LATEST_COUNTS, {"outbox_bytes": 2**20}, "retention_bytes="),
+            (edge.read, LIVE_COUNTS, {"since": "first"}, "retention="),
+            (edge.read, LIVE_COUNTS, {"latest": True}, "retention="),
+            (edge.on, LIVE_COUNTS, {"since": "last"}, "retention="),
             (edge.read, LATEST_COUNTS, {"since": "last"}, "latest values"),
             *(
                 (edge.read, COUNTS, {"since": since}, "not a place")
@@ -223,7 +223,7 @@ async def test_options_that_do_not_fit_are_refused(mesh: LocalMesh) -> None:
             with pytest.raises(WiringError, match=message):
                 call(r, **options)
         with pytest.raises(WiringError, match="does not store"):
-            edge.share(LIVE_COUNTS).reached("durable")
+            edge.share(LIVE_COUNTS).reached("broker")
         assert not list(mesh.state_dir.rglob("durable.db")) and not list(mesh.state_dir.rglob("MF_*"))
 
 
@@ -251,7 +251,7 @@ async def test_only_a_link_that_carries_the_route_can_report_events_as_replicate
 async def test_no_level_is_reached_before_the_disk_and_each_call_has_its_own_timeout(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    own = route("hub", "line", "own", schema=Schema.int(), keep="7d")
+    own = route("hub", "line", "own", schema=Schema.int(), retention="7d")
     disk = threading.Event()
     async with mesh.node("hub") as hub:
         shared = await hub.share(own).ready(WAIT_S)
@@ -260,12 +260,12 @@ async def test_no_level_is_reached_before_the_disk_and_each_call_has_its_own_tim
             "meshfold_mesh.store.row_log.RowLog.is_fresh", property(lambda _: not disk.wait(WAIT_S))
         )
         hub.graph.publish(own, 1)
-        patient = shared.reached("durable", WAIT_S)
+        patient = shared.reached("broker", WAIT_S)
         await eventually(lambda: shared.counters["entries"])
-        for reply in (shared.reached("durable", 0.02), shared.reached("queued", 0.01)):
+        for reply in (shared.reached("broker", 0.02), shared.reached("local", 0.01)):
             with pytest.raises(TransportTimeout, match="wait for the disk"):
                 await reply
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(shared.reached("durable", None), 0.01)
+            await asyncio.wait_for(shared.reached("broker", None), 0.01)
         disk.set()
         await patient

@@ -61,13 +61,13 @@ from meshfold_mesh.transport.broker import server as embedded
 from meshfold_mesh.voter.store import keeper, scrubber
 from meshfold_ops.cli.store_check import inspect_store, judge_store
 
-SUMS = route("adder", "line", "sums", schema=Schema.int(), keep="7d")
+SUMS = route("adder", "line", "sums", schema=Schema.int(), retention="7d")
 ADDER = """
 import sys
 from meshfold.core import Schema, route
 from meshfold.mesh import Node
-counts = route("edge", "line", "counts", schema=Schema.int(), keep="7d")
-sums = route("adder", "line", "sums", schema=Schema.int(), keep="7d")
+counts = route("edge", "line", "counts", schema=Schema.int(), retention="7d")
+sums = route("adder", "line", "sums", schema=Schema.int(), retention="7d")
 with Node.open("adder") as node:
     node.pipe(counts).scan(lambda total, value: total + value, 0).into(sums)
     sys.stdin.read()
@@ -177,7 +177,7 @@ async def test_events_that_may_be_repeated_after_a_crash_are_marked(mesh: LocalM
                     await may_return.wait()
 
             await store(edge, shared, [1])
-            await shared.reached("stored", WAIT_S)
+            await shared.reached("processed", WAIT_S)
             await store(edge, shared, [2])
             await eventually(entered.is_set)
             crashed = {one: one.read_bytes() for one in folder.glob("durable.db*")}
@@ -236,7 +236,7 @@ async def test_a_sender_does_not_wait_for_the_voters_long_after_a_reconnect(
     monkeypatch.setattr("meshfold_mesh.store.sender.VERIFY_S", 2 * WAIT_S)
     monkeypatch.setattr("meshfold_mesh.store.writer.IDLE_S", 2 * WAIT_S)
     async with mesh.node("hub") as hub:
-        own = route("hub", "line", "own", schema=Schema.int(), keep="7d")
+        own = route("hub", "line", "own", schema=Schema.int(), retention="7d")
         log = parts_of(hub).store.routes.log
         shared = await hub.share(own).ready(WAIT_S)
         monkeypatch.setattr(log, "declare", lambda *_, **__: asyncio.Event().wait())
@@ -270,7 +270,7 @@ async def test_events_that_waited_for_a_full_disk_are_stored_when_it_has_room(
 ) -> None:
     monkeypatch.setattr(outgoing, "STAGED_MAX", 1)
     async with mesh.node("hub") as hub:
-        own = route("hub", "line", "own", schema=Schema.int(), keep="7d")
+        own = route("hub", "line", "own", schema=Schema.int(), retention="7d")
         shared = await hub.share(own).ready(WAIT_S)
         with monkeypatch.context() as full:
             write = Mock(side_effect=StoreUnavailable("the disk is full", because="full"))
@@ -327,7 +327,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
 
 @pytest.mark.slow
 async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
-    r = route("edge", "line", "personal", schema=Schema.int(), shreddable=True, keep="7d")
+    r = route("edge", "line", "personal", schema=Schema.int(), shreddable=True, retention="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
         shared = edge.share(r)
         parts = parts_of(edge)
@@ -396,7 +396,9 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("limit", [{"keep_bytes": MIB}, {"keep_events": 8}, {"keep": "4s"}], ids=str)
+@pytest.mark.parametrize(
+    "limit", [{"retention_bytes": MIB}, {"retention_events": 8}, {"retention": "4s"}], ids=str
+)
 async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
     mesh: LocalMesh, limit: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -408,7 +410,7 @@ async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
         shared = edge.share(BLOBS.with_options(**limit))
         await reader.ready(WAIT_S)
         await store(edge, shared, [b"first"])
-        await shared.reached("stored", WAIT_S)
+        await shared.reached("processed", WAIT_S)
         await reader.close()
         for _ in range(30):
             await store(edge, shared, [os.urandom(100_000)])
@@ -419,7 +421,7 @@ async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
         await store(edge, shared, [b"last"])
         await eventually(lambda: values(seen[-1:]) == [b"last"] and shared.counters["outbox_bytes"] <= MIB)
         assert reader.counters["dropped"] == {"expired": 31 - len(seen)}
-        assert len(seen) >= (1 if "keep" in limit else 8)
+        assert len(seen) >= (1 if "retention" in limit else 8)
         assert values(await read_all(mesh)) == [1]
         assert (await hub.query(DURABLE_STORE, NOTHING, node="hub")).losses == 0
 
@@ -441,7 +443,7 @@ async def test_a_full_store_refuses_events_and_loses_none(
             edge.graph.publish(BLOBS, b"refused")
         await api(hub, "UPDATE", **config)
         await eventually(lambda: not shared.counters["pending"])
-        await shared.reached("durable", WAIT_S)
+        await shared.reached("broker", WAIT_S)
         assert values(await read_all(mesh, BLOBS)) == [blob, *[b"waits"] * 4]
 
 
@@ -455,7 +457,7 @@ async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_w
             shared = edge.share(LATEST_COUNTS)
             for turn in range(14, 20):
                 edge.graph.publish_many(COUNTS, [turn] * len(keys), keys=keys)
-            await shared.reached("durable", WAIT_S)
+            await shared.reached("broker", WAIT_S)
             await operator.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
             async with mesh.node("reader") as reader:
                 parts = parts_of(reader)
@@ -532,7 +534,7 @@ async def test_a_cluster_loses_no_event_with_the_leader_of_the_stream(
             os.killpg(servers[info["cluster"]["leader"]].pid, signal.SIGKILL)
             await store(edge, shared, range(10, 20))
             await confirmed(shared)
-            await shared.reached("stored", WAIT_S)
+            await shared.reached("processed", WAIT_S)
             assert values(seen) == list(range(20))
             assert values(await read_all(mesh)) == list(range(20))
             await stores_a_payload(edge, hub, tmp_path)
@@ -568,11 +570,11 @@ async def test_commands_show_check_and_purge_the_store(mesh: LocalMesh) -> None:
 
     async with mesh.node("hub") as hub:
         async with mesh.node("edge") as edge:
-            shared = edge.share(COUNTS.with_options(keep="1h", keep_events=50))
+            shared = edge.share(COUNTS.with_options(retention="1h", retention_events=50))
             await store(edge, shared, range(7))
             await confirmed(shared)
         shown = await run("route", "show", COUNTS.text)
-        assert shown["keep"] == {"age_s": 3600, "size_bytes": 256 * MIB, "events": 50}
+        assert shown["retention"] == {"age_s": 3600, "size_bytes": 256 * MIB, "events": 50}
         assert ("latest" in shown, shown["stored"]["events"]) == (False, 7)
         (row,) = [one for one in (await run("doctor"))["checks"] if one["name"] == "store"]
         assert "sync_interval always" in row["detail"] and not row["warn"]

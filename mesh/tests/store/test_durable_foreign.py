@@ -222,7 +222,7 @@ async def test_an_expired_owner_keeps_what_it_stored_while_no_voter_ran_and_eras
             owning = await grant(mesh, operator, "spare", Action.OWN)
             spare = await later.enter_async_context(mesh.node("spare"))
             contractor = await Contractor.declare(mesh, spare)
-            shared = spare.share(COUNTS.with_options(keep_bytes=MIB))
+            shared = spare.share(COUNTS.with_options(retention_bytes=MIB))
             await store(spare, shared, [1])
         await store(spare, shared, [2])
     # The grant ends now.
@@ -251,7 +251,7 @@ async def test_a_revoked_owner_keeps_what_no_voter_had_counted_and_erases_nothin
                 owning = await grant(three, operator, "spare", Action.OWN)
                 async with three.node("spare") as spare:
                     contractor = await Contractor.declare(three, spare)
-                    await store(spare, spare.share(COUNTS.with_options(keep_bytes=MIB)), [1])
+                    await store(spare, spare.share(COUNTS.with_options(retention_bytes=MIB)), [1])
                 await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
             await contractor.send_junk()
             await voters.stop(*NAMES)
@@ -267,7 +267,7 @@ async def test_the_events_of_a_revoked_owner_stay_when_the_stream_is_counted_aga
         owning = await grant(mesh, operator, "spare", Action.OWN)
         async with mesh.node("spare") as spare:
             contractor = await Contractor.declare(mesh, spare)
-            shared = spare.share(COUNTS.with_options(keep_bytes=MIB))
+            shared = spare.share(COUNTS.with_options(retention_bytes=MIB))
             await store(spare, shared, [1, 2])
             await confirmed(shared)
         await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)

@@ -119,7 +119,7 @@ async def test_a_queue_whose_rule_drops_events_does_not_hold_the_reader_up(
 async def test_a_stream_gets_all_latest_values_whatever_its_capacity(mesh: LocalMesh, edge: Node) -> None:
     shared = edge.share(LATEST_COUNTS)
     edge.graph.publish_many(COUNTS, list(range(10)), keys=list("abcdefghij"))
-    await shared.reached("durable", WAIT_S)
+    await shared.reached("broker", WAIT_S)
     async with mesh.node("reader") as reader:
         stream = reader.graph.stream(COUNTS, capacity=2)
         await reader.read(COUNTS, latest=True).ready(WAIT_S)

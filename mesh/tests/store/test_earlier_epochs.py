@@ -40,7 +40,7 @@ async def test_a_reader_that_was_off_for_longer_than_its_grants_last_reads_acros
     mesh = simulated_mesh
     edge, _ = await mesh.start("edge", "office")
     await mesh.stop("office")
-    shared = edge.share(COUNTS.with_options(keep="forever"))
+    shared = edge.share(COUNTS.with_options(retention="forever"))
     for number, pattern in enumerate((">", COUNTS.text, "read.logical.edge.>")):
         await store(edge, shared, [number])
         await rotate(mesh, pattern)
@@ -99,7 +99,7 @@ async def test_a_right_that_had_a_break_begins_again_and_its_reader_stops_at_the
     shared = edge.share(COUNTS)
     consume(office, [])
     await store(edge, shared, [1])
-    await shared.reached("stored")
+    await shared.reached("processed")
     grants = list(parts_of(office).me.grants)
     await mesh.stop("office")
     for grant_hash in grants:

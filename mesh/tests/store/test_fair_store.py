@@ -21,13 +21,13 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.protocol.store import (
     DURABLE_FOLLOW,
-    DURABLE_KEEP,
+    DURABLE_RETENTION,
     DURABLE_SET_QUOTA,
     Anchor,
     FollowRoutes,
-    Keep,
     Retention,
     SetQuota,
+    SetRetention,
     StoreUsage,
     WantedRetention,
 )
@@ -39,7 +39,7 @@ from meshfold_testing.programs import BrokerProgram
 
 T = TypeVar("T")
 
-OFFICE = route("office", "line", "blobs", schema=Schema.bytes(), keep="7d")
+OFFICE = route("office", "line", "blobs", schema=Schema.bytes(), retention="7d")
 
 
 def inside(node: Node, call: Coroutine[Any, Any, T]) -> Reply[T]:
@@ -89,30 +89,31 @@ async def test_a_later_share_lengthens_a_retention_and_only_a_command_shortens_i
         assert state is not None
         return state.retention
 
-    await store(edge, edge.share(COUNTS.with_options(keep="forever", keep_bytes=MIB)), range(5))
-    await store(script, script.share(COUNTS.with_options(keep="2s", keep_events=1)), [5])
+    await store(edge, edge.share(COUNTS.with_options(retention="forever", retention_bytes=MIB)), range(5))
+    await store(script, script.share(COUNTS.with_options(retention="2s", retention_events=1)), [5])
     assert "edge/line/counts is kept for ever, up to 256 MiB, and not for 2 s" in caplog.text
     with pytest.raises(WiringError, match="only its retention"):
         await inside(script, parts_of(script).store.routes.log.trim(COUNTS, 2))
     with pytest.raises(GrantDenied):
-        await script.query(DURABLE_KEEP, Keep(COUNTS.address, WantedRetention(1)))
+        await script.query(DURABLE_RETENTION, SetRetention(COUNTS.address, WantedRetention(1)))
     await mesh.advance(15)
     assert await retention() == Retention()
     assert await stored(mesh, await mesh.start("before"), COUNTS) == [*range(6)]
 
-    assert "--yes" in (await mesh.command("route keep edge/line/counts --for 2s", check=False)).err
-    await mesh.command("route keep edge/line/counts --for 2s --yes")
+    assert "--yes" in (await mesh.command("route retention edge/line/counts --for 2s", check=False)).err
+    await mesh.command("route retention edge/line/counts --for 2s --yes")
     await inside(edge, log.declare(COUNTS, "at_least_once", Retention()))
     await mesh.advance(10)
     assert await retention() == Retention(2)
     assert await stored(mesh, await mesh.start("after"), COUNTS) == []
 
-    await mesh.command("route keep edge/line/counts --unpin")
+    await mesh.command("route retention edge/line/counts --unpin")
     await inside(edge, log.declare(COUNTS, "at_least_once", Retention(60)))
     assert await retention() == Retention(60)
-    await edge.share(BLOBS.with_options(keep=None, latest=True)).ready()
+    await edge.share(BLOBS.with_options(retention=None, latest=True)).ready()
     assert (
-        "holds a state" in (await mesh.command("route keep edge/line/blobs --for 2s --yes", check=False)).err
+        "holds a state"
+        in (await mesh.command("route retention edge/line/blobs --for 2s --yes", check=False)).err
     )
 
 
@@ -137,7 +138,7 @@ async def test_at_its_quota_the_events_of_a_node_wait_and_others_go_on(simulated
     disk = disk_of(mesh)
     disk.capacity_bytes = 24 * MIB
     edge, office = await mesh.start("edge", "office")
-    shared = edge.share(BLOBS.with_options(keep="forever", keep_bytes=2**40))
+    shared = edge.share(BLOBS.with_options(retention="forever", retention_bytes=2**40))
     blobs = await fill_quota(edge, shared, MIB)
     blobs.append(b"last")
     edge.graph.publish(BLOBS, blobs[-1])
@@ -227,7 +228,7 @@ async def test_purge_and_retention_work_after_a_restart_on_a_fuller_disk(
     shared = edge.share(BLOBS)
     await store(edge, shared, [os.urandom(6 * MIB)])
     await confirmed(shared)
-    other = office.share(OFFICE.with_options(keep="30s"))
+    other = office.share(OFFICE.with_options(retention="30s"))
     await store(office, other, [os.urandom(MIB)])
     await confirmed(other)
     await mesh.stop("edge")

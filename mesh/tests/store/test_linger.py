@@ -1,5 +1,5 @@
 """Events that nobody waits for share frames and writes:
-for a moment on a busy route, and for the `delay` of a route.
+for a moment on a busy route, and for the `linger` of a route.
 """
 
 from __future__ import annotations
@@ -15,24 +15,24 @@ from meshfold.core import route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 
-LEVEL = route("tank/water/level", int, keep="1d")
-DELAYED = route("tank/water/flow", int, keep="1d", delay="10s")
+LEVEL = route("tank/water/level", int, retention="1d")
+LINGERING = route("tank/water/flow", int, retention="1d", linger="10s")
 
 
-async def test_a_route_with_a_delay_is_stored_in_few_entries_beside_a_prompt_one(
+async def test_a_route_with_a_linger_is_stored_in_few_entries_beside_a_prompt_one(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     tank, office = await simulated_mesh.start("tank", "office")
-    shared = await tank.share(DELAYED).ready(WAIT_S)
+    shared = await tank.share(LINGERING).ready(WAIT_S)
     for number in range(25):
-        await tank.publish(DELAYED, number)
+        await tank.publish(LINGERING, number)
         await tank.publish(LEVEL, number)
         await asyncio.sleep(1)
     assert shared.counters["entries"] == 2 and shared.counters["pending"] > 0
-    await tank.publish(DELAYED, 25, until="durable", timeout="1s")
-    await tank.publish(DELAYED, 26)
+    await tank.publish(LINGERING, 25, until="broker", timeout="1s")
+    await tank.publish(LINGERING, 26)
     await simulated_mesh.stop(tank)
-    events = collect(office, DELAYED)
+    events = collect(office, LINGERING)
     await until(lambda: len(events) == 27)
     assert values(events) == list(range(27))
 
@@ -46,7 +46,7 @@ async def test_only_a_busy_route_lingers(
     for number in range(200):
         tank.graph.publish(LEVEL, number)
         await asyncio.sleep(pause_s)
-    await shared.reached("durable", WAIT_S)
+    await shared.reached("broker", WAIT_S)
     assert entries_max // 2 < shared.counters["entries"] <= entries_max
 
 
@@ -54,13 +54,13 @@ async def test_delayed_results_of_a_pipeline_share_a_frame_and_survive_a_kill(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
-    orders = route("office/water/ordered", int, keep="1d")
+    orders = route("office/water/ordered", int, retention="1d")
 
     async def tank(node: Node, stop: asyncio.Event) -> None:
-        node.pipe(orders).map(lambda litres: 2 * litres).into(DELAYED.with_options(delay="40s"))
+        node.pipe(orders).map(lambda litres: 2 * litres).into(LINGERING.with_options(linger="40s"))
 
     office, _ = await mesh.start("office", tank)
-    events = collect(office, DELAYED)
+    events = collect(office, LINGERING)
     for litres in (1, 2, 3):
         await office.publish(orders, litres)
         await mesh.advance(10)
@@ -74,19 +74,19 @@ async def test_delayed_results_of_a_pipeline_share_a_frame_and_survive_a_kill(
     await mesh.until(lambda: values(events) == [2, 4, 6, 42])
 
 
-async def test_a_late_notice_of_an_earlier_event_does_not_make_a_waiter_sit_out_the_delay(
+async def test_a_late_notice_of_an_earlier_event_does_not_make_a_waiter_sit_out_the_linger(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stored = asyncio.Event()
 
     async def tank(node: Node, stop: asyncio.Event) -> None:
-        shared = await node.share(DELAYED).ready(WAIT_S)
+        shared = await node.share(LINGERING).ready(WAIT_S)
         # As if another thread published: the event loop learns of each event in its next step.
         monkeypatch.setattr(shared, "_loop_thread", None)
-        node.graph.publish(DELAYED, 0)
-        first = shared.reached("durable", 1)
-        node.graph.publish(DELAYED, 1)
-        second = shared.reached("durable", 1)
+        node.graph.publish(LINGERING, 0)
+        first = shared.reached("broker", 1)
+        node.graph.publish(LINGERING, 1)
+        second = shared.reached("broker", 1)
         await first
         await second
         stored.set()

@@ -24,8 +24,8 @@ from meshfold_mesh.store.options import ShareOptions
 
 T = TypeVar("T")
 
-READINGS = route("edge/line/readings", int, keep="1d")
-ORDERS = route("office/line/orders", int, keep="1d")
+READINGS = route("edge/line/readings", int, retention="1d")
+ORDERS = route("office/line/orders", int, retention="1d")
 
 
 def handle(node: Node, values: list[Any], of: Route[Any] = READINGS, name: str = "sum") -> Any:
@@ -95,18 +95,18 @@ async def test_a_handler_and_a_sink_get_each_event_once_across_offline_restarts_
         node.sink("rows", rows, of=READINGS)
 
     edge = await mesh.start(("edge", app))
-    await edge.publish(READINGS, 0, until="durable")
+    await edge.publish(READINGS, 0, until="broker")
     await mesh.advance(3)
     await mesh.stop("broker")
     for number in range(1, 11):
-        await edge.publish(READINGS, number, until="stored")
+        await edge.publish(READINGS, number, until="processed")
         await mesh.advance(2)
         assert handled == rows.values == list(range(number + 1))
         if number % 2:
             mesh.kill("edge")
         edge = await mesh.restart("edge")
     await mesh.restart("broker")
-    await edge.publish(READINGS, 11, until="durable")
+    await edge.publish(READINGS, 11, until="broker")
     await mesh.advance(70)
     assert handled == rows.values == list(range(12))
     assert not (await mesh.status()).problems
@@ -131,13 +131,13 @@ async def test_rows_are_read_after_the_grace_period_with_their_old_schema(
     texts = ["a secret of the line", "a secret of the line" * 100_000]
     edge = await mesh.start("edge")
     for text in texts:
-        await edge.publish(route("edge/line/notes", Old, keep="1d"), Old(text), until="durable")
+        await edge.publish(route("edge/line/notes", Old, retention="1d"), Old(text), until="broker")
     await mesh.stop("broker")
     mesh.kill("edge")
     await mesh.skip("2h")
     edge = await mesh.restart("edge")
     notes: list[New] = []
-    await handle(edge, notes, route("edge/line/notes", New, keep="1d")).ready(5)
+    await handle(edge, notes, route("edge/line/notes", New, retention="1d")).ready(5)
     await mesh.until(lambda: len(notes) == 2)
     assert notes == [New(text) for text in texts]
     assert not any(texts[0].encode() in path.read_bytes() for path in mesh.folder("edge").glob("durable*"))
@@ -171,13 +171,13 @@ async def test_an_unfinished_event_comes_again_without_the_broker(simulated_mesh
 
 async def test_shredded_rows_are_counted_and_not_read(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
-    personal = route("edge/line/personal", int, keep="1d", shreddable=True)
+    personal = route("edge/line/personal", int, retention="1d", shreddable=True)
     edge = await mesh.start("edge")
-    await edge.publish(personal, 1, until="durable")
-    await edge.publish(READINGS, 5, until="durable")
+    await edge.publish(personal, 1, until="broker")
+    await edge.publish(READINGS, 5, until="broker")
     await mesh.command(f"key shred {personal.text} 1", check=False)
     await mesh.advance(15)
-    await edge.publish(personal, 2, until="durable")
+    await edge.publish(personal, 2, until="broker")
     await mesh.stop("broker")
     await mesh.stop("edge")
     await mesh.skip("2h")
@@ -194,12 +194,12 @@ async def test_evicted_rows_come_from_the_broker_first_unless_they_have_expired(
 ) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")
-    await edge.publish(READINGS, 1, until="durable")
+    await edge.publish(READINGS, 1, until="broker")
     position = Position()
     follower = await follow(edge, READINGS, position=position)
     assert len(await read(edge, follower)) == 1
     await inside(edge, follower.close())
-    await edge.publish(READINGS, 2, until="durable")
+    await edge.publish(READINGS, 2, until="broker")
     await mesh.advance(10)
     cut = mesh.cut("edge")
     if has_expired:
@@ -217,11 +217,11 @@ async def test_evicted_rows_come_from_the_broker_first_unless_they_have_expired(
 async def test_only_own_routes_are_read_up_to_now_without_the_broker(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge, office = await mesh.start("edge", "office")
-    await edge.publish(READINGS, 1, until="durable")
+    await edge.publish(READINGS, 1, until="broker")
     await mesh.advance(1)
     since = Position(since_ns=int(datetime.now(UTC).timestamp() * 1e9))
     cut = mesh.cut("edge")
-    await office.publish(ORDERS, 1, until="durable")
+    await office.publish(ORDERS, 1, until="broker")
     await edge.publish(READINGS, 2)
     now = parts_of(edge).store.routes._scope.loop.time
     both = await follow(edge, READINGS, ORDERS)
@@ -276,7 +276,7 @@ async def test_since_placeholders_and_expired_rows_after_an_offline_restart(
 ) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")
-    await edge.publish(READINGS, 1, until="durable")
+    await edge.publish(READINGS, 1, until="broker")
     await mesh.advance(10)
     await mesh.stop("broker")
     for number in (2, 3):
@@ -287,7 +287,7 @@ async def test_since_placeholders_and_expired_rows_after_an_offline_restart(
     edge = await mesh.restart("edge")
     matched: list[int] = []
     newest: list[int] = []
-    handle(edge, matched, route("edge/{line}/readings", int, keep="1d"))
+    handle(edge, matched, route("edge/{line}/readings", int, retention="1d"))
     await edge.on(READINGS, name="newest", since="last")(lambda value: newest.append(value)).ready(10)
     await edge.publish(READINGS, 4)
     await mesh.advance(5)
@@ -298,18 +298,18 @@ async def test_since_placeholders_and_expired_rows_after_an_offline_restart(
     assert matched in ([2, 3, 4], [2, 3, 4, 1]) and newest == [3, 4]
 
 
-async def test_a_second_writer_and_a_rewind(simulated_mesh: SimulatedMesh) -> None:
+async def test_a_second_writer_and_a_backward_seek(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge, spare = await mesh.start("edge", "spare")
     await mesh.command(f"grant issue spare {READINGS.text} --action OWN")
     await mesh.advance(10)
-    await spare.publish(READINGS, 1, until="durable")
-    await edge.publish(READINGS, 2, until="durable")
+    await spare.publish(READINGS, 1, until="broker")
+    await edge.publish(READINGS, 2, until="broker")
     handled: list[int] = []
     handle(edge, handled)
     await mesh.until(lambda: len(handled) == 2)
     cut = mesh.cut("edge")
-    await spare.publish(READINGS, 4, until="durable")
+    await spare.publish(READINGS, 4, until="broker")
     await edge.publish(READINGS, 3)
     await mesh.advance(10)
     (runner,) = parts_of(edge).failover.runners()
@@ -319,7 +319,7 @@ async def test_a_second_writer_and_a_rewind(simulated_mesh: SimulatedMesh) -> No
     cut.end()
     await mesh.advance(20)
     assert handled == [1, 2, 3, 4]
-    await mesh.command("consumer rewind sum --yes")
+    await mesh.command("consumer seek sum --to first --yes")
     await mesh.advance(10)
     assert handled[4:] == [1, 2, 4, 3] and passed_and_missed(edge) == [(4, 0)]
 
@@ -327,7 +327,7 @@ async def test_a_second_writer_and_a_rewind(simulated_mesh: SimulatedMesh) -> No
 async def test_a_stream_gets_its_own_nodes_events_without_the_broker(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")
-    await edge.publish(READINGS, 1, until="durable")
+    await edge.publish(READINGS, 1, until="broker")
     await mesh.stop("broker")
     await mesh.advance(1)
     values: list[int] = []

@@ -17,9 +17,9 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.store.position import RUNS_MAX
 
 
-async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], keep: str = "7d") -> Bridge:
+async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], retention: str = "7d") -> Bridge:
     edge = await mesh.restart("edge")
-    bridge = edge.share(COUNTS.with_options(keep=keep))
+    bridge = edge.share(COUNTS.with_options(retention=retention))
     for number in numbers:
         await store(edge, bridge, [number])
     return bridge
@@ -31,15 +31,15 @@ async def test_whole_runs_and_their_ends_are_counted_when_they_expire(
 ) -> None:
     mesh = simulated_mesh
     _, office = await mesh.start("edge", "office")
-    shared = await run_producer(mesh, range(2), keep="1m")
+    shared = await run_producer(mesh, range(2), retention="1m")
     consume(office, [])
-    await shared.reached("stored")
+    await shared.reached("processed")
     await mesh.stop("office")
     edge = mesh.node("edge")
     assert edge is not None
     await store(edge, shared, range(5))
-    await run_producer(mesh, range(7), keep="1m")
-    shared = await run_producer(mesh, range(4), keep="1m")
+    await run_producer(mesh, range(7), retention="1m")
+    shared = await run_producer(mesh, range(4), retention="1m")
     await mesh.advance(90)
     edge = mesh.node("edge")
     assert edge is not None
@@ -60,7 +60,7 @@ async def test_whole_runs_and_their_ends_are_counted_when_they_expire(
 async def test_a_new_reader_has_missed_nothing_that_expired_before_it(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge, office = await mesh.start("edge", "office")
-    shared = edge.share(COUNTS.with_options(keep="1m"))
+    shared = edge.share(COUNTS.with_options(retention="1m"))
     await store(edge, shared, range(5))
     await mesh.advance(90)
     await store(edge, shared, [5])
@@ -81,7 +81,7 @@ async def test_a_position_forgets_earlier_runs_and_still_knows_their_events(
     runs = RUNS_MAX + 3
     for number in range(runs):
         shared = await run_producer(mesh, [number])
-    await shared.reached("stored")
+    await shared.reached("processed")
     (runner,) = parts_of(office).failover.runners()
     note = runner.saved_position().encode()
     assert sum(event.incarnation in note for event in events) == RUNS_MAX

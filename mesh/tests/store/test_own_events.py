@@ -9,9 +9,9 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 
-READINGS = mf.route("meter/line/readings", int, keep="1d")
-ALL_READINGS = mf.route("{node}/line/readings", int, keep="1d")
-TOTALS = mf.route("meter/line/totals", int, keep="1d")
+READINGS = mf.route("meter/line/readings", int, retention="1d")
+ALL_READINGS = mf.route("{node}/line/readings", int, retention="1d")
+TOTALS = mf.route("meter/line/totals", int, retention="1d")
 
 
 async def meter(node: mf.Node, stop: asyncio.Event) -> None:
@@ -43,7 +43,7 @@ async def test_events_of_an_outage_count_once_with_placeholders_after_many_offli
 ) -> None:
     mesh = simulated_mesh
     node = await mesh.start(("meter", fleet_meter))
-    await node.publish(READINGS, 1, until="durable")
+    await node.publish(READINGS, 1, until="broker")
     await mesh.advance(5)
     with mesh.cut("meter"):
         for _ in range(7):
@@ -51,7 +51,7 @@ async def test_events_of_an_outage_count_once_with_placeholders_after_many_offli
             await mesh.advance(1)
             node = await restarted(mesh, kill=kill)
     await mesh.advance(20)
-    await node.publish(READINGS, 1, until="durable")
+    await node.publish(READINGS, 1, until="broker")
     assert await totals(mesh) == list(range(1, 10))
 
 
@@ -85,13 +85,13 @@ async def test_a_pipeline_gets_the_events_that_its_node_has_published_before_it(
     assert await totals(mesh) == [1, 2]
 
 
-async def test_a_rewind_counts_the_events_of_the_present_run(simulated_mesh: SimulatedMesh) -> None:
+async def test_a_backward_seek_counts_the_events_of_the_present_run(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     node = await mesh.start(meter)
     for value in (100, 20):
-        await node.publish(READINGS, value, until="durable")
+        await node.publish(READINGS, value, until="broker")
     await mesh.advance(3)
-    await mesh.command("consumer rewind meter/line/totals --yes")
+    await mesh.command("consumer seek meter/line/totals --to first --yes")
     await mesh.advance(3)
     await node.publish(READINGS, 3)
     # A history is sorted by event time.
@@ -127,25 +127,25 @@ async def test_events_of_an_earlier_run_are_not_stored_again_when_they_are_read(
     seen: list[int] = []
     mesh = simulated_mesh
     node = await mesh.start(("meter", observing_meter))
-    await node.publish(READINGS, 100, until="durable")
+    await node.publish(READINGS, 100, until="broker")
     node = await restarted(mesh)
-    await node.publish(READINGS, 20, until="durable")
+    await node.publish(READINGS, 20, until="broker")
     assert seen == [100, 100, 20]
     assert [event.value for event in await node.history(READINGS)] == [100, 20]
 
 
-async def test_a_result_is_not_stored_without_its_event_on_a_route_with_a_delay(
+async def test_a_result_is_not_stored_without_its_event_on_a_route_with_a_linger(
     simulated_mesh: SimulatedMesh,
 ) -> None:
-    delayed = mf.route(READINGS.text, int, keep="1d", delay="10s")
+    lingering = mf.route(READINGS.text, int, retention="1d", linger="10s")
 
-    async def delaying_meter(node: mf.Node, stop: asyncio.Event) -> None:
-        node.pipe(delayed).scan(mf.sum_()).into(TOTALS)
+    async def lingering_meter(node: mf.Node, stop: asyncio.Event) -> None:
+        node.pipe(lingering).scan(mf.sum_()).into(TOTALS)
 
     mesh = simulated_mesh
-    node = await mesh.start(("meter", delaying_meter))
-    await node.publish(delayed, 1)
+    node = await mesh.start(("meter", lingering_meter))
+    await node.publish(lingering, 1)
     await mesh.advance(3)
     node = await restarted(mesh, kill=True)
-    await node.publish(delayed, 10, until="durable")
-    assert await totals(mesh) == [event.value for event in await node.history(delayed)] == [10]
+    await node.publish(lingering, 10, until="broker")
+    assert await totals(mesh) == [event.value for event in await node.history(lingering)] == [10]

@@ -19,7 +19,7 @@ class Trip:
     km: int
 
 
-TRIPS = mf.route("{vehicle}/log/trips", Trip, keep="1h")
+TRIPS = mf.route("{vehicle}/log/trips", Trip, retention="1h")
 TRUCK = TRIPS.of("truck")
 MONDAY = datetime(2029, 12, 24, tzinfo=UTC)
 RULES = '[roles.lab]\nreads = ["*/log/trips"]\n[nodes]\nlab = ["lab"]\n'
@@ -32,7 +32,7 @@ def day(number: int) -> datetime:
 async def drive(node: mf.Node, *days: int) -> None:
     for number in days:
         time_ns = int(day(number).timestamp()) * 10**9
-        await node.publish(TRIPS.of(node.name), Trip(number), time=time_ns, until="durable")
+        await node.publish(TRIPS.of(node.name), Trip(number), time=time_ns, until="broker")
 
 
 async def test_events_are_selected_by_their_own_times_also_if_they_were_stored_late(

@@ -10,7 +10,7 @@ import meshfold as mf
 from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant
 from meshfold.testing import SimulatedMesh
 
-READINGS = mf.route("meter/line/readings", int, keep="1d")
+READINGS = mf.route("meter/line/readings", int, retention="1d")
 HOST = ("broker", "hub", "meter")
 
 
@@ -37,7 +37,7 @@ async def test_the_outbox_refills_what_the_server_had_not_synced(
     mesh = simulated_mesh
     meter = await mesh.start("meter")
     for number in range(count):
-        await meter.publish(READINGS, number, until="durable")
+        await meter.publish(READINGS, number, until="broker")
         await mesh.advance(0.25)
     mesh.cut_power(*HOST, unsynced=3)
     await mesh.restart("broker")
@@ -56,17 +56,17 @@ async def test_the_lag_is_right_after_the_server_has_used_lost_numbers_again(
     seen: list[int] = []
     meter, office = await mesh.start("meter", "office")
     office.on(READINGS, name="save")(seen.append)
-    await meter.publish(READINGS, 0, until="durable")
+    await meter.publish(READINGS, 0, until="broker")
     await mesh.advance(6)
     for number in range(1, 9):
-        await meter.publish(READINGS, number, until="durable")
+        await meter.publish(READINGS, number, until="broker")
         await mesh.advance(0.25)
     mesh.cut_power(*HOST, unsynced=2.1)
     await mesh.restart("broker")
     await mesh.start("hub")
     meter = await mesh.start("meter")
     for number in range(9, 29):
-        await meter.publish(READINGS, number, until="durable")
+        await meter.publish(READINGS, number, until="broker")
     await mesh.until(lambda: len(seen) == 29)
     await mesh.advance(3)
     (row,) = (await mesh.command("consumer ls --json")).json["consumers"]
@@ -89,11 +89,11 @@ async def test_a_route_on_which_only_an_earlier_run_has_published_is_refilled(
 async def test_a_restart_stores_nothing_twice(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     meter = await mesh.start("meter")
-    await meter.publish(READINGS, 1, until="durable")
+    await meter.publish(READINGS, 1, until="broker")
     await mesh.restart("broker")
-    await meter.publish(READINGS, 2, until="durable")
+    await meter.publish(READINGS, 2, until="broker")
     meter = await mesh.restart("meter")
-    await meter.publish(READINGS, 3, until="durable")
+    await meter.publish(READINGS, 3, until="broker")
     assert meter.share(READINGS).counters["entries"] == 1
     assert await stored(mesh) == [1, 2, 3]
 

@@ -142,7 +142,7 @@ async def test_the_voters_neither_parse_nor_compare_a_large_schema(mesh: Simulat
         await declare(guest, "guest/menu/choice", large)
 
     async def share(path: str, descriptor: dict[str, Any]) -> object:
-        route = mf.route(path, mf.Schema.from_descriptor(descriptor), keep="1d")
+        route = mf.route(path, mf.Schema.from_descriptor(descriptor), retention="1d")
         await guest.share(route).ready()
         state = (await guest.query(DURABLE_STATE, AskState(route.address))).state
         return state and state.schema

@@ -30,7 +30,7 @@ async def record(node: Node, numbers: list[int]) -> Bridge:
     bridge = await node.share(COUNTS).ready(1)
     for number in numbers:
         node.graph.publish(COUNTS, number)
-        await bridge.reached("queued", 1)
+        await bridge.reached("local", 1)
     return bridge
 
 
@@ -60,11 +60,11 @@ async def test_a_node_starts_without_a_broker_and_every_kind_of_bridge_begins_la
     large = MARKER * 100_000
     shared = edge.share(BLOBS)
     edge.graph.publish(BLOBS, large)
-    await shared.reached("queued", 1)
+    await shared.reached("local", 1)
     with pytest.raises(TransportTimeout, match="wait on the disk"):
-        await shared.reached("durable", 1)
+        await shared.reached("broker", 1)
     with pytest.raises(GrantDenied):
-        edge.share(ORDERS.with_options(keep="7d"))
+        edge.share(ORDERS.with_options(retention="7d"))
     assert "without its mesh" in "".join(parts_of(edge).records.problems.lines())
     assert not any(MARKER in path.read_bytes() for path in mesh.folder("edge").glob("durable*"))
 
@@ -93,7 +93,7 @@ async def test_a_node_starts_without_a_broker_and_every_kind_of_bridge_begins_la
 async def test_without_a_voter_the_grace_period_limits_only_sending(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
     edge = await mesh.start("edge")
-    await (await record(edge, [1])).reached("durable")
+    await (await record(edge, [1])).reached("broker")
     await mesh.stop("hub")
     await mesh.skip("2h")
     await record(edge, [2])
@@ -114,7 +114,7 @@ async def test_a_node_that_was_retired_during_an_outage_has_no_key_of_its_events
     mesh = simulated_mesh
     edge, office, _ = await mesh.start("edge", "office", "spy")
     bridge = await record(edge, [1])
-    await bridge.reached("durable")
+    await bridge.reached("broker")
     await mesh.advance(3)
     with mesh.cut("edge"):
         await mesh.advance(20)
@@ -125,7 +125,7 @@ async def test_a_node_that_was_retired_during_an_outage_has_no_key_of_its_events
         mesh.kill("edge")
         await mesh.advance(60)
         bridge = await record(await mesh.restart("edge"), [3])
-    await bridge.reached("durable")
+    await bridge.reached("broker")
     before, *during = await Reply(stored_epochs(office), parts_of(office).scope.loop)
     assert len(during) == 2 and all(epochs[0] > before[0] for epochs in during)
 

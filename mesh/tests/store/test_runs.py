@@ -22,7 +22,7 @@ async def plant(simulated_mesh: SimulatedMesh) -> Plant:
     shared = await plant.source.share(NUMBERS).ready()
     for number in range(EVENTS):
         plant.source.graph.publish(NUMBERS, number, key=f"tag {number % 7}")
-        await shared.reached("durable")
+        await shared.reached("broker")
     return plant
 
 
@@ -71,10 +71,10 @@ async def test_work_repeats_nothing_if_the_beginning_of_its_run_has_expired(
         return number
 
     plant = await Plant.start(simulated_mesh)
-    shared = await plant.source.share(NUMBERS.with_options(keep="60s")).ready()
+    shared = await plant.source.share(NUMBERS.with_options(retention="60s")).ready()
     for number in range(60):
         plant.source.graph.publish(NUMBERS, number)
-        await shared.reached("durable")
+        await shared.reached("broker")
         if number == 9:
             await plant.mesh.advance(45)
     await plant.workers(singleton(doubling(slow)))

@@ -34,9 +34,9 @@ MBIT_2 = 250_000
 MBIT_16 = 2_000_000
 UTILISATION_MIN = 0.7
 
-BLOBS = [mf.route(f"plant/line/blobs-{number}", bytes, keep="1d") for number in range(4)]
-COUNTS = mf.route("plant/line/counts", int, keep="1d")
-SIZES = mf.route("plant/line/sizes", int, keep="1d")
+BLOBS = [mf.route(f"plant/line/blobs-{number}", bytes, retention="1d") for number in range(4)]
+COUNTS = mf.route("plant/line/counts", int, retention="1d")
+SIZES = mf.route("plant/line/sizes", int, retention="1d")
 
 Record = Callable[[str, object], None]
 #: Starts a reader, which calls the function with each value.
@@ -158,7 +158,7 @@ class Office:
             values = [random.randbytes(EVENT_BYTES) for _ in range(entry_bytes // EVENT_BYTES)]
             self.sent.update(values)
             self.plant.graph.publish_many(route, values)
-            await self._bridges[route.text].reached("durable")
+            await self._bridges[route.text].reached("broker")
 
     @contextlib.contextmanager
     def connection(self, bytes_per_s: int, round_trip_s: float = 0.1) -> Generator[None]:
@@ -275,7 +275,7 @@ async def small_events(office: Office, events: int, kind: str) -> set[int]:
     bridge = office.plant.share(COUNTS)
     for first in range(0, events, 500):
         office.plant.graph.publish_many(COUNTS, list(range(first, first + 500)))
-        await bridge.reached("durable")
+        await bridge.reached("broker")
     got: set[int] = set()
 
     def keep(value: int) -> int:
@@ -331,12 +331,12 @@ async def test_work_that_has_lost_its_lease_does_not_commit_events_singly(office
 
 async def test_a_node_logs_in_over_a_very_slow_connection(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
-    route = mf.route("meter/power/wh", int, keep="1d")
-    await (await mesh.start("meter")).publish(route, 1, until="durable")
+    route = mf.route("meter/power/wh", int, retention="1d")
+    await (await mesh.start("meter")).publish(route, 1, until="broker")
     await mesh.stop("meter")
     with mesh.bandwidth("meter", KBIT_16):
         meter = await mesh.restart("meter")
-        await meter.publish(route, 2, until="durable", timeout=180)
+        await meter.publish(route, 2, until="broker", timeout=180)
 
 
 async def test_a_singleton_restores_its_state_over_a_slow_connection(
@@ -495,7 +495,7 @@ async def test_an_outbox_with_a_backlog_uses_most_of_a_slow_connection(
         office.begin()
         for number in range(size_bytes // (16 * KIB)):
             office.node.graph.publish(BLOBS[number % routes], random.randbytes(16 * KIB))
-            await bridges[number % routes].reached("queued")
+            await bridges[number % routes].reached("local")
         slowest_s = await office.slowest_query_s(lambda: is_stored() or office.elapsed_s > 120)
     utilisation = size_bytes / office.elapsed_s / bytes_per_s
     record_property("utilisation", round(utilisation, 2))

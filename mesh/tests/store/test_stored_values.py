@@ -20,8 +20,8 @@ from meshfold_mesh.store import Origin, Retention
 from meshfold_ops.cli import routes
 from meshfold_ops.lookup.routes import describe_route
 
-LOAD = route("hub", "press", "load", schema=Schema.int(), keep="7d")
-ALARM = route("line", "press", "alarm", schema=Schema.bool(), keep="7d")
+LOAD = route("hub", "press", "load", schema=Schema.int(), retention="7d")
+ALARM = route("line", "press", "alarm", schema=Schema.bool(), retention="7d")
 
 
 def watch_load(graph: Graph) -> None:

@@ -40,8 +40,8 @@ SILENT: Final = BASE // 2
 _GATEWAY: Final = f"""format = "meshfold-network/1"
 name = "job"
 connections = [{{ source = "numbers", sink = "step.value" }}, {{ source = "step.out", sink = "results" }}]
-routes.numbers = {{ address = "{NUMBERS.text}", schema = "int", keep = "7d" }}
-routes.results = {{ address = "{RESULTS.text}", schema = "int", keep = "7d" }}
+routes.numbers = {{ address = "{NUMBERS.text}", schema = "int", retention = "7d" }}
+routes.results = {{ address = "{RESULTS.text}", schema = "int", retention = "7d" }}
 actors.step.use = "step"
 """
 
@@ -204,7 +204,7 @@ class Job:
     async def store(self, *numbers: int, settle_s: float = 1) -> list[mf.Event[int]]:
         bridge = await self.source.share(NUMBERS).ready()
         events = [self.source.graph.publish(NUMBERS, number, key=str(number)) for number in numbers]
-        await bridge.reached("durable")
+        await bridge.reached("broker")
         await self.mesh.advance(settle_s)
         return events
 

@@ -51,7 +51,7 @@ from meshfold_mesh.transport.broker.server import find_server, guarded
 from meshfold_security import NodeKeys
 from meshfold_security.tunnel import Card, LinkKey, Tunnel
 
-RULES = Rules(routes=("read.logical.edge.line.>",), interval_s=0.2, keep_bytes=2**24)
+RULES = Rules(routes=("read.logical.edge.line.>",), interval_s=0.2, retention_bytes=2**24)
 Pair = tuple[LocalMesh, LocalMesh]
 LINK_NODE = "link-1"
 MARKER = b"what the relay must not see"
@@ -130,7 +130,7 @@ class Simulation:
         self.a.restart()
         self.b.restart()
         self.now = Now(0, 0)
-        self.loss = self.disorder = 0.0
+        self.loss = self.reordering = 0.0
         self.delay_steps = 1
         #: larger messages are withheld
         self.size_max = 2**20
@@ -156,15 +156,15 @@ class Simulation:
         for _ in range(
             0
             if rng.random() < self.loss or len(message) > self.size_max
-            else 1 + (rng.random() < self.disorder)
+            else 1 + (rng.random() < self.reordering)
         ):
-            late = rng.randrange(40) if rng.random() < self.disorder else 0
-            order = rng.random() if self.disorder else len(self.seen)
+            late = rng.randrange(40) if rng.random() < self.reordering else 0
+            order = rng.random() if self.reordering else len(self.seen)
             heapq.heappush(self._path, (self._steps + self.delay_steps + late, order, to, message))
 
     def settle(self) -> None:
         """Mend the path, and check that both ends come to the same digests."""
-        self.loss = self.disorder = 0.0
+        self.loss = self.reordering = 0.0
         self.step(120)
         for sender, receiver in (self.ends, self.ends[::-1]):
             for route, lane in sender.journal.outgoing.items():
@@ -216,7 +216,10 @@ def table_of(rules: Rules, **more: object) -> str:
         "metadata_first": rules.metadata_first,
     }
     keys: dict[str, object] = {key: list(map(spell, patterns)) for key, patterns in routes.items()}
-    keys |= {"interval": f"{round(1000 * rules.interval_s)}ms", "keep_bytes": f"{rules.keep_bytes}B"}
+    keys |= {
+        "interval": f"{round(1000 * rules.interval_s)}ms",
+        "retention_bytes": f"{rules.retention_bytes}B",
+    }
     keys |= {"blind": rules.blind, **more}
     return "".join(key + " = " + json.dumps(value).replace('":', '" =') + "\n" for key, value in keys.items())
 

@@ -74,9 +74,9 @@ Row = tuple[Any, ...]
 #: The auctions with the most bids, each with their number.
 Leaders = list[tuple[str | None, int]]
 
-PERSONS = route("plant", "nexmark", "persons", schema=Schema.of(Person), keep="7d")
-AUCTIONS = route("plant", "nexmark", "auctions", schema=Schema.of(Auction), keep="7d")
-BIDS = route("plant", "nexmark", "bids", schema=Schema.of(Bid), keep="7d")
+PERSONS = route("plant", "nexmark", "persons", schema=Schema.of(Person), retention="7d")
+AUCTIONS = route("plant", "nexmark", "auctions", schema=Schema.of(Auction), retention="7d")
+BIDS = route("plant", "nexmark", "bids", schema=Schema.of(Bid), retention="7d")
 INPUTS: Final[dict[type, Route[Any]]] = {Person: PERSONS, Auction: AUCTIONS, Bid: BIDS}
 
 
@@ -210,7 +210,9 @@ class Query:
 
     @property
     def output(self) -> Route[Any]:
-        return route("plant", "nexmark", self.name, schema=Schema.of(self.result, name=self.name), keep="7d")
+        return route(
+            "plant", "nexmark", self.name, schema=Schema.of(self.result, name=self.name), retention="7d"
+        )
 
     def install(self, graph: Graph) -> None:
         self.pipeline(graph).into(self.output)

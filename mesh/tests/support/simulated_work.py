@@ -12,8 +12,8 @@ from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.node.apps.runner import App
 
-NUMBERS = route("plant", "line", "numbers", schema=Schema.int(), keep="7d")
-RESULTS = route("plant", "line", "results", schema=Schema.int(), keep="7d")
+NUMBERS = route("plant", "line", "numbers", schema=Schema.int(), retention="7d")
+RESULTS = route("plant", "line", "results", schema=Schema.int(), retention="7d")
 
 #: Declares work on a node.
 Declare = Callable[[Node], object]
@@ -55,7 +55,7 @@ class Plant:
     async def store(self, values: Iterable[Any], r: Route[Any] = NUMBERS) -> None:
         bridge = await self.source.share(r).ready()
         self.source.graph.publish_many(r, list(values))
-        await bridge.reached("durable")
+        await bridge.reached("broker")
 
     async def workers(self, *declares: Declare) -> list[Node]:
         """Start the nodes w1, w2 and so on."""

@@ -20,10 +20,10 @@ from meshfold_mesh.node.local import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 
 POLL_S = 0.02
-COUNTS = route("edge", "line", "counts", schema=Schema.int(), keep="7d")
-BLOBS = route("edge", "line", "blobs", schema=Schema.bytes(), keep="7d")
-LATEST_COUNTS = COUNTS.with_options(keep=None, latest=True)
-LIVE_COUNTS = COUNTS.with_options(keep=None)
+COUNTS = route("edge", "line", "counts", schema=Schema.int(), retention="7d")
+BLOBS = route("edge", "line", "blobs", schema=Schema.bytes(), retention="7d")
+LATEST_COUNTS = COUNTS.with_options(retention=None, latest=True)
+LIVE_COUNTS = COUNTS.with_options(retention=None)
 READING = Action.META_READ | Action.PAYLOAD_OPEN
 
 
@@ -53,7 +53,7 @@ async def store(node: Node, bridge: Bridge, items: Iterable[Any], key: str | Non
     """Publish, and wait for the broker."""
     for item in items:
         node.graph.publish(bridge.route, item, key=key)
-    await bridge.reached("durable", WAIT_S)
+    await bridge.reached("broker", WAIT_S)
 
 
 async def read_all(

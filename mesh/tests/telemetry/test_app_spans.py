@@ -13,7 +13,7 @@ from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import until
 from meshfold_mesh.telemetry import TelemetrySettings
 
-ORDERS = mf.route("shop/sales/orders", int, keep="1d")
+ORDERS = mf.route("shop/sales/orders", int, retention="1d")
 QUOTE = mf.call("office/sales/quote", int, int)
 
 pytestmark = pytest.mark.simulated

@@ -23,7 +23,7 @@ from meshfold_mesh.protocol.report import REPORT, AskReport
 from meshfold_mesh.store.entry_reader import EntryReader
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
-RATIO = route("line", "out", "ratio", schema=Schema.float(), keep="7d")
+RATIO = route("line", "out", "ratio", schema=Schema.float(), retention="7d")
 pytestmark = pytest.mark.slow
 
 

@@ -22,7 +22,7 @@ reads = ["shop/>"]
 shop = ["shop"]
 reader = ["billing", "panel"]
 """
-ORDERS = mf.route("shop/sales/orders", str, keep="1d")
+ORDERS = mf.route("shop/sales/orders", str, retention="1d")
 CLICKS = mf.route("shop/web/clicks", int)
 
 pytestmark = pytest.mark.mesh(rules=RULES)
@@ -59,7 +59,7 @@ async def test_the_traceback_of_a_handler_goes_only_to_who_may_read_everything(
     async def save(order: str) -> None:
         raise LookupError(f"no card {order}")
 
-    await shop.publish(ORDERS, "4111\nshop: forged \x1b[2J", until="durable")
+    await shop.publish(ORDERS, "4111\nshop: forged \x1b[2J", until="broker")
     await mesh.advance(30)
     (row,) = (await mesh.command("exceptions --node billing --json")).json["nodes"]["billing"]
     assert (row["source"], row["count"]) == ("the handler save of shop/sales/orders", 3)

@@ -92,7 +92,7 @@ async def test_the_new_gateway_shows_the_means_of_the_demonstration_device(
         async with mesh.node("hub"), httpx.AsyncClient(trust_env=False, timeout=120) as client:
             await gateway.start()
             # A change of a route needs a new node, in the same process.
-            file.write_text(file.read_text().replace('keep = "30d"', 'keep = "40d"'))
+            file.write_text(file.read_text().replace('retention = "30d"', 'retention = "40d"'))
             await until(lambda: (folder / "log").read_text().count("gateway runs in mesh") == 2)
             await until(gateway.answers)
             url = f"http://127.0.0.1:{gateway.port}"

@@ -97,7 +97,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
         backdate_frames(monkeypatch)
         for number in range(3):
             edge.graph.publish(COUNTS, number)
-            await shared.reached("queued", WAIT_S)
+            await shared.reached("local", WAIT_S)
         line = f"3 batches of {COUNTS.text} still wait in the outbox of edge"
         for words in (("top",), ("audit", "flow"), ("route", "show", COUNTS.text), ("doctor",)):
             assert line in (await command(mesh, *words)).out, words
@@ -139,8 +139,8 @@ async def test_events_that_a_stream_drops_are_shown_as_lost_at_its_node(mesh: Lo
 
 
 async def test_late_events_that_a_task_drops_are_shown_as_lost_in_that_task(mesh: LocalMesh) -> None:
-    level = LEVEL.with_options(keep="7d")
-    sums = route("line", "out", "sums", schema=Schema.float(), keep="7d")
+    level = LEVEL.with_options(retention="7d")
+    sums = route("line", "out", "sums", schema=Schema.float(), retention="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a:
         edge.share(level)
         work = a.pipeline("sums", failover=True)(

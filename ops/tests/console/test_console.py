@@ -82,7 +82,7 @@ async def test_a_page_shows_the_stored_values_of_an_owner_that_is_down(mesh: Loc
         async with mesh.node("edge") as edge:
             shared = edge.share(COUNTS)
             edge.graph.publish_many(COUNTS, range(500), keys=[str(at) for at in range(500)])
-            await shared.reached("durable", WAIT_S)
+            await shared.reached("broker", WAIT_S)
         async with console(mesh, "operator") as (client, _, _), feed(client, "route", COUNTS.text) as values:
             first = await values(bool)
             assert (first["keys"], first["latest"][0]["cells"]) == (500, [["value", "499"]])

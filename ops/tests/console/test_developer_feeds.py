@@ -36,9 +36,9 @@ class Order:
     tags: list[str]
 
 
-ORDERS = mf.route("hub/sales/orders", Order, keep="1d")
-NUMBERS = mf.route("hub/line/numbers", int, keep="1d")
-RESULTS = mf.route("hub/line/results", int, keep="7d")
+ORDERS = mf.route("hub/sales/orders", Order, retention="1d")
+NUMBERS = mf.route("hub/line/numbers", int, retention="1d")
+RESULTS = mf.route("hub/line/results", int, retention="7d")
 
 
 def redrive(held: dict[str, Any], event: str | None = None) -> dict[str, Any]:
@@ -58,7 +58,7 @@ def test_a_long_name_is_not_repeated_for_each_number_below_it() -> None:
 
 async def test_records_have_a_cell_for_each_field_and_the_newest_come_first(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, console(mesh, "operator") as (client, _, _):
-        await hub.publish(ORDERS, Order(1, Address("north"), []), until="durable")
+        await hub.publish(ORDERS, Order(1, Address("north"), []), until="broker")
         async with feed(client, "route", ORDERS.text) as values:
             await values(lambda found: found["recent"])
             hub.publish(ORDERS, Order(2**60 + 1, Address("south"), ["gift"]))
@@ -73,7 +73,7 @@ async def test_a_history_has_the_newest_rows_and_the_extremes_of_its_time(mesh: 
     async with mesh.node("hub") as hub, console(mesh, "operator") as (client, _, _):
         for second in seconds:
             hub.publish(NUMBERS, 9999 if second == 150 else second, time=(begin_ms + 1000 * second) * 10**6)
-        await hub.publish(NUMBERS, -1, until="durable")
+        await hub.publish(NUMBERS, -1, until="broker")
         span = {"route": NUMBERS.text, "since_ms": begin_ms + 99_500, "until_ms": begin_ms + 499_500}
         async with feed(client, "history", json.dumps(span)) as history:
             past = await history(lambda found: "rows" in found)
@@ -119,7 +119,7 @@ async def test_tracebacks_and_dead_letters_go_only_to_who_may_read_them_and_only
             handled.append(card)
 
         for card in sorted(refused):
-            await hub.publish(NUMBERS, card, until="stored")
+            await hub.publish(NUMBERS, card, until="processed")
         async with (
             feed(admin, "mesh"),
             feed(admin, "exceptions") as raised,
@@ -169,7 +169,7 @@ async def test_dead_letters_of_a_queue_and_of_a_singleton_are_listed_and_redrive
     divisors = [0]
     mesh.grant("hub", Capability(Action.OWN, "state.internal.work.>"))
     async with mesh.node("hub") as hub, console(mesh, "operator") as (client, _, _):
-        await hub.publish(NUMBERS, 12, until="durable")
+        await hub.publish(NUMBERS, 12, until="broker")
 
         @hub.pipeline("shares", failover=True)
         def shares(graph: Graph) -> None:

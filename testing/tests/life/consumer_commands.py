@@ -31,8 +31,8 @@ class ConsumerCommands:
         """:param check: False if other troubles may make it fail"""
         command = Command(self._mesh.elapsed_s, consumer, action)
         self._history.commands.append(command)
-        confirmation = "" if action == "redrive" else " --yes"
-        result = await self._mesh.command(f"consumer {action} {consumer}{confirmation}", check=check)
+        options = {"redrive": "", "seek": " --to first --yes"}.get(action, " --yes")
+        result = await self._mesh.command(f"consumer {action} {consumer}{options}", check=check)
         command.is_confirmed = result.code == 0
 
     async def look_at_dead_letters(self, consumer: str) -> int:

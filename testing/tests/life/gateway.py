@@ -22,7 +22,7 @@ from testing.tests.life.world import CONTROL, KILNS, POLL_S, World
 
 #: Seconds between two readings.
 TICK_S: Final = 2.0
-KEEP_BYTES: Final = 16 << 20
+RETENTION_BYTES: Final = 16 << 20
 #: A consumer may refuse a reading with a larger photo.
 PHOTO_BYTES_MAX: Final = 200_000
 
@@ -38,12 +38,14 @@ class Gateway:
         self._release = world.releases[name]
         self._route = READINGS[self._release.schema]
         self._published: list[Reading] = []
-        self._more = {"queued": asyncio.Event(), "durable": asyncio.Event()}
+        self._more = {"local": asyncio.Event(), "broker": asyncio.Event()}
 
     async def run(self, stop: asyncio.Event) -> None:
         bridge = self._node.share(
             self._route.with_options(
-                keep=self._release.keep, keep_bytes=KEEP_BYTES, keep_events=self._release.keep_events
+                retention=self._release.retention,
+                retention_bytes=RETENTION_BYTES,
+                retention_events=self._release.retention_events,
             )
         )
         parts = self._world.layout.parts if self._name == FIRST_GATEWAY else ()
@@ -59,11 +61,11 @@ class Gateway:
         if ARCHIVE in parts:
             self._node.sink(ARCHIVE, Database(self._world, ARCHIVE), of=readings, retry=Retry(RETRIES))
         await first_of(
-            stop.wait(), self._weigh(), self._confirm(bridge, "queued"), self._confirm(bridge, "durable")
+            stop.wait(), self._weigh(), self._confirm(bridge, "local"), self._confirm(bridge, "broker")
         )
 
     def _durable(self, route: Route[Any]) -> Route[Any]:
-        return route.with_options(keep=self._release.keep)
+        return route.with_options(retention=self._release.retention)
 
     def _apply(self, setpoint: Setpoint) -> Setpoint:
         world = self._world
@@ -98,7 +100,7 @@ class Gateway:
         for more in self._more.values():
             more.set()
 
-    async def _confirm(self, bridge: Bridge, level: Literal["queued", "durable"]) -> None:
+    async def _confirm(self, bridge: Bridge, level: Literal["local", "broker"]) -> None:
         confirmed = 0
         while True:
             await self._more[level].wait()
@@ -114,5 +116,5 @@ class Gateway:
             for reading in waiting:
                 if reading.queued_at is None:
                     reading.queued_at = self._world.now()
-                if level == "durable":
+                if level == "broker":
                     reading.durable_at = self._world.now()

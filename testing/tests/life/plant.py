@@ -73,8 +73,8 @@ class Plant:
         self.history = self.world.history
         self.history.consumers = tuple(part for part in layout.parts if part != CONTROL)
         self.history.has_setpoint = CONTROL in layout.parts
-        self.history.keep_s = float("inf") if layout.release.keep == "forever" else 7 * 86400.0
-        self.history.keep_events = layout.release.keep_events
+        self.history.retention_s = float("inf") if layout.release.retention == "forever" else 7 * 86400.0
+        self.history.retention_events = layout.release.retention_events
         self.voters = voters_of(layout)
         self.workers = [f"worker-{number + 1}" for number in range(layout.workers)]
         self.gateways: list[str] = []

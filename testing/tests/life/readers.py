@@ -13,7 +13,7 @@ from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Bridge, Node
 from meshfold_core.concurrency.tasks import first_of
 from testing.tests.life import records
-from testing.tests.life.gateway import KEEP_BYTES
+from testing.tests.life.gateway import RETENTION_BYTES
 from testing.tests.life.model.history import (
     ALARMS,
     BALANCE,
@@ -106,7 +106,7 @@ async def _write_rows(world: World, node: Node, consumer: str, site: str | None)
 
 
 async def _publish_limits(world: World, node: Node) -> None:
-    bridge: Bridge = node.share(LIMITS.with_options(keep="forever", keep_bytes=KEEP_BYTES))
+    bridge: Bridge = node.share(LIMITS.with_options(retention="forever", retention_bytes=RETENTION_BYTES))
     limits = world.history.limits
     while True:
         if len(limits) < world.limits:
@@ -114,6 +114,6 @@ async def _publish_limits(world: World, node: Node) -> None:
             limits.append(limit)
             node.graph.publish(LIMITS, records.Limit(limit.grams))
             with contextlib.suppress(MeshfoldError):
-                await bridge.reached("durable")
+                await bridge.reached("broker")
                 limit.durable_at = world.now()
         await asyncio.sleep(POLL_S)

@@ -93,13 +93,13 @@ _KILOGRAMS: Final = Schema.of(KilogramReading, name="reading", version=3).accept
 _RESULT: Final = Schema.of(Result, name="result")
 
 READINGS: Final[dict[Version, Route[Any]]] = {
-    "first": route(LINE, "kiln", "reading", schema=_FIRST, keep="7d"),
-    "noted": route(LINE, "kiln", "reading", schema=_NOTED, keep="7d"),
-    "kilograms": route(LINE, "kiln", "reading", schema=_KILOGRAMS, keep="7d"),
+    "first": route(LINE, "kiln", "reading", schema=_FIRST, retention="7d"),
+    "noted": route(LINE, "kiln", "reading", schema=_NOTED, retention="7d"),
+    "kilograms": route(LINE, "kiln", "reading", schema=_KILOGRAMS, retention="7d"),
 }
 #: The same address, as a script with a mistake declares it.
-FOREIGN_READINGS: Final = route(LINE, "kiln", "reading", schema=Schema.float(), keep="7d")
-LIMITS: Final = route(LINE, "kiln", "limit", schema=Schema.of(Limit, name="limit"), keep="7d")
+FOREIGN_READINGS: Final = route(LINE, "kiln", "reading", schema=Schema.float(), retention="7d")
+LIMITS: Final = route(LINE, "kiln", "limit", schema=Schema.of(Limit, name="limit"), retention="7d")
 SETPOINT: Final = WriteBinding.logical(LINE, "kiln", "setpoint", schema=Schema.of(Setpoint, name="setpoint"))
 COUNTS: Final = route(LINE, "results", "counts", layer="internal", schema=Schema.int())
 UNJOINED: Final = route(LINE, "results", "unjoined", layer="internal", schema=_RESULT)
@@ -111,7 +111,7 @@ def add_up(totals: Totals, reading: Reading) -> tuple[Totals, Result]:
 
 
 def results_of(consumer: str) -> Route[Result]:
-    return route(LINE, "results", consumer, schema=_RESULT, keep="7d")
+    return route(LINE, "results", consumer, schema=_RESULT, retention="7d")
 
 
 def reading_of(version: Version, number: int, kiln: str, grams: int, photo: str) -> Reading:

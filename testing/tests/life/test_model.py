@@ -82,7 +82,7 @@ def lose(history: History, consumer: str = TABLE, **counts: int) -> None:
 
 
 def expire(history: History, **counts: int) -> None:
-    history.keep_events = 3
+    history.retention_events = 3
     lose(history, TABLE, **counts)
 
 
@@ -124,7 +124,7 @@ def skip_result(history: History, *results: int) -> None:
 
 
 def read_again(history: History, consumer: str, *, rewound: str = TOTALS) -> None:
-    history.commands.append(Command(100, rewound, "rewind", is_confirmed=True))
+    history.commands.append(Command(100, rewound, "seek", is_confirmed=True))
     for name in {consumer, rewound}:
         rows = [row for row in history.handled if row.consumer == name]
         history.handled += [row._replace(at=102, seq=row.seq + 4) for row in rows]
@@ -164,12 +164,12 @@ SPOILERS: dict[str, Callable[[History], object]] = {
     "not handled: table, after a redrive": lambda history: give_up(
         history, RETRIES + 1, Command(16, TABLE, "redrive")
     ),
-    "not handled: totals, after a rewind": lambda history: history.commands.append(
-        Command(100, TOTALS, "rewind", is_confirmed=True)
+    "not handled: totals, after a backward seek": lambda history: history.commands.append(
+        Command(100, TOTALS, "seek", is_confirmed=True)
     ),
     "own event waited: archive": wait_for_the_broker,
     "repeated: table": repeat_after_a_fault_of_another,
-    "two results: queue, after the rewind of another": lambda history: read_again(history, QUEUE),
+    "two results: queue, after the backward seek of another": lambda history: read_again(history, QUEUE),
     "wrong result: summaries, without a reading whose result has failed": lambda history: skip_result(
         history, 5, 13
     ),
@@ -230,7 +230,7 @@ def test_a_counted_expiry_a_failed_job_and_a_repeated_delivery_are_right() -> No
     assert judge(history) == []
 
 
-def test_a_discarded_reading_a_skipped_result_and_a_rewind_are_right() -> None:
+def test_a_discarded_reading_a_skipped_result_and_a_backward_seek_are_right() -> None:
     history = right_history()
     give_up(history, RETRIES + 1, Command(16, TABLE, "discard"), Command(17, TABLE, "redrive"))
     skip_result(history)

@@ -61,8 +61,8 @@ class Release:
     label_bytes: int = 0
     prefetch: int = 0
     backoff_s: float = 0.25
-    keep: str = "7d"
-    keep_events: int | None = None
+    retention: str = "7d"
+    retention_events: int | None = None
 
 
 @dataclass(frozen=True)

@@ -27,9 +27,9 @@ __all__ = ("NUMBERS", "RESULTS", "SLOW_S", "WAIT_S", "Bench", "declare", "run_tr
 PeerT = TypeVar("PeerT", bound=SourcePeer | SinkPeer)
 TrialT = TypeVar("TrialT")
 
-NUMBERS: Final = route("gateway/line/numbers", float, keep="1h")
+NUMBERS: Final = route("gateway/line/numbers", float, retention="1h")
 #: What a sink writes. Another node publishes it, so that it flows while the gateway is dead.
-RESULTS: Final = route("hub/line/results", float, keep="1h")
+RESULTS: Final = route("hub/line/results", float, retention="1h")
 WAIT_S: Final = 120.0
 #: Seconds after which a write has failed, and for which a slow peer answers nothing.
 WRITE_S: Final = 2.0

@@ -44,7 +44,7 @@ class _Entry(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class RouteEntry(_Entry, frozen=True, kw_only=True):
     """A durable route of the mesh, with the options of `route`.
 
-    Without `latest`, `keep` is seven days by default.
+    Without `latest`, `retention` is seven days by default.
 
     :param schema: the name of a type, or the type of each field of a record.
         With `?` a field may be null or missing
@@ -54,11 +54,11 @@ class RouteEntry(_Entry, frozen=True, kw_only=True):
     schema: str | dict[str, str]
     unit: str | None = None
     version: int = 1
-    keep: str | None = None
-    keep_bytes: int | None = None
-    keep_events: int | None = None
+    retention: str | None = None
+    retention_bytes: int | None = None
+    retention_events: int | None = None
     latest: bool = False
-    delay: str | float | None = None
+    linger: str | float | None = None
     compress: bool = False
 
     def route(self) -> Route[Any]:
@@ -66,11 +66,11 @@ class RouteEntry(_Entry, frozen=True, kw_only=True):
         return route(
             self.address,
             self._schema(),
-            keep="7d" if self.keep is None and not self.latest else self.keep,
-            keep_bytes=self.keep_bytes,
-            keep_events=self.keep_events,
+            retention="7d" if self.retention is None and not self.latest else self.retention,
+            retention_bytes=self.retention_bytes,
+            retention_events=self.retention_events,
             latest=self.latest,
-            delay=self.delay,
+            linger=self.linger,
             compress=self.compress,
         )
 

@@ -90,10 +90,10 @@ class MailboxDescriptor:
     :param ttl: how long an entry may wait for delivery. None: without limit
     :param lease: how long a consumer may take to acknowledge an entry before it is delivered again.
         In a work queue it limits only jobs on which nobody works
-    :param retry: how often an entry is delivered to a group again before it goes to the poison route, and the
-        pauses before that. During a pause, later entries wait with it. With `unordered`, and in a work queue,
-        only those of its key do. None: five attempts without a pause; in a work queue, 21 attempts in a
-        quarter of an hour
+    :param retry: how often an entry is delivered to a group again before it goes to the dead-letter route,
+        and the pauses before that. During a pause, later entries wait with it. With `unordered`, and in a
+        work queue, only those of its key do. None: five attempts without a pause; in a work queue, 21
+        attempts in a quarter of an hour
     :param block_timeout: how long a producer waits before QueueFull. None: without limit
     :param weights: the number of turns of each partition key in `weighted_fair`
     :param spill: a directory for entries that exceed the capacity, so that the mailbox is never full. After a
@@ -174,7 +174,7 @@ class GroupSnapshot:
     redeliveries: int
     acks: int
     nacks: int
-    poisoned: int
+    dead_letters: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,8 +233,8 @@ class Delivery(Generic[T]):
     def nack(self, *, retryable: bool = True, reason: str = "") -> None:
         """Return the entry for another attempt, after the backoff and before later entries. Idempotent.
 
-        :param retryable: False sends the entry to the poison route at once
-        :param reason: the reason that the poison route shows
+        :param retryable: False sends the entry to the dead-letter route at once
+        :param reason: the reason that the dead-letter route shows
         :raises LeaseExpired: if the lease has expired
         """
         text = reason.encode(errors="backslashreplace").decode()
@@ -348,7 +348,8 @@ class Mailbox(Edge, Generic[T]):
     """A bounded queue whose consumers acknowledge entries. Made by `Graph.mailbox`.
 
     Publish with `publish` or on the route `ingress`. Read with a `consumer`, or `connect` the mailbox to a
-    route. Entries that fail too often go to the route `poison`; the `operator` of these events is the reason.
+    route. Entries that fail too often go to the route `dead_letter_route`;
+    the `operator` of these events is the reason.
     """
 
     _numbers: Final = itertools.count(1)
@@ -361,7 +362,7 @@ class Mailbox(Edge, Generic[T]):
         schema: Schema[T],
         *,
         ingress: Route[T] | None = None,
-        poison: Route[T] | None = None,
+        dead_letter_route: Route[T] | None = None,
         flow: FlowPolicy | None = None,
     ) -> None:
         self.name = name
@@ -369,7 +370,7 @@ class Mailbox(Edge, Generic[T]):
         #: events published on this route enter the mailbox
         self.ingress: Route[T] = ingress or _internal(name, "ingress", schema)
         #: receives the entries that no consumer could process
-        self.poison: Route[T] = poison or _internal(name, "poison", schema)
+        self.dead_letter_route: Route[T] = dead_letter_route or _internal(name, "dead_letters", schema)
         #: called when an entry may be available
         self.ready = Wake()
         self._spill: EventLog[T] | None = None
@@ -378,7 +379,7 @@ class Mailbox(Edge, Generic[T]):
 
             self._spill = log.EventLog(descriptor.spill, self.ingress, segment_bytes=_SPILL_BYTES)
         self._base = attach_mailbox(
-            graph, self.ingress, name, descriptor.policy(), self.poison, self.ready, self._spill
+            graph, self.ingress, name, descriptor.policy(), self.dead_letter_route, self.ready, self._spill
         )
         super().__init__(graph, self._base.edge)
         #: False after the mailbox was closed
@@ -464,7 +465,7 @@ class MailboxNote(FlowNote):
     name: str
     descriptor: MailboxDescriptor
     ingress: Route[Any]
-    poison: Route[Any]
+    dead_letter_route: Route[Any]
     sinks: dict[str, Route[Any]] = field(default_factory=dict[str, "Route[Any]"])
     #: the mailbox object, while the application refers to it
     mailbox: weakref.ref[Mailbox[Any]]
@@ -498,17 +499,17 @@ def install_mailbox(
     name: str,
     descriptor: MailboxDescriptor | None,
     schema: Schema[T],
-    poison: Route[T] | None,
+    dead_letter_route: Route[T] | None,
 ) -> Mailbox[T]:
     """Install a mailbox; see `Graph.mailbox`."""
     if name in installed_mailboxes(graph):
         raise WiringError(f"a mailbox named {name} exists already", fix="use another name", item=name)
-    box = Mailbox(graph, name, descriptor or MailboxDescriptor(), schema, poison=poison)
+    box = Mailbox(graph, name, descriptor or MailboxDescriptor(), schema, dead_letter_route=dead_letter_route)
     note = MailboxNote(
         name=name,
         descriptor=box.descriptor,
         ingress=box.ingress,
-        poison=box.poison,
+        dead_letter_route=box.dead_letter_route,
         sinks=box.sinks,
         mailbox=weakref.ref(box),
     )

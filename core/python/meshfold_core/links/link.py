@@ -1,4 +1,4 @@
-"""Links: carriers of events between routes, and the delivery contracts that they can fulfil."""
+"""Links: carriers of events between routes, and the delivery guarantees that they can fulfil."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from meshfold_core.errors import WiringError
 from meshfold_core.model.arguments import check_choice
-from meshfold_core.model.registry import CONTRACTS, Contract, Taint
+from meshfold_core.model.registry import DELIVERY_GUARANTEES, DeliveryGuarantee, Taint
 
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
@@ -58,7 +58,7 @@ class LinkCapabilities:
         return cls(**dict.fromkeys(given, True))
 
 
-#: Contract -> the capabilities that a link needs for it.
+#: Delivery guarantee -> the capabilities that a link needs for it.
 _NEEDS: Final[Mapping[str, tuple[str, ...]]] = {
     "at_most_once": (),
     "at_least_once": ("acknowledged", "durable"),
@@ -84,28 +84,28 @@ class Link:
     kind: str
     capabilities: LinkCapabilities = LinkCapabilities()
 
-    def contracts(self) -> tuple[str, ...]:
-        """Return the delivery contracts that the link can fulfil."""
-        return tuple(contract for contract in CONTRACTS if not self.lacks(contract))
+    def delivery_guarantees(self) -> tuple[str, ...]:
+        """Return the delivery guarantees that the link can fulfil."""
+        return tuple(delivery for delivery in DELIVERY_GUARANTEES if not self.lacks(delivery))
 
-    def lacks(self, contract: Contract) -> list[str]:
-        """Return the capabilities that the link lacks for a contract.
+    def lacks(self, delivery: DeliveryGuarantee) -> list[str]:
+        """Return the capabilities that the link lacks for a delivery guarantee.
 
-        :raises WiringError: for an unknown contract
+        :raises WiringError: for an unknown delivery guarantee
         """
-        check_choice("contract", contract, CONTRACTS)
-        return [need for need in _NEEDS[contract] if not getattr(self.capabilities, need)]
+        check_choice("delivery", delivery, DELIVERY_GUARANTEES)
+        return [need for need in _NEEDS[delivery] if not getattr(self.capabilities, need)]
 
     def taints(self) -> tuple[Taint, ...]:
         """Return the taints of all events that the link carries."""
         return tuple(taint for name, taint in _MARKS.items() if not getattr(self.capabilities, name))
 
-    def require(self, contract: Contract, r: Route[Any]) -> None:
-        """Check that the link can carry a route with its contract, secrecy and layer.
+    def require(self, delivery: DeliveryGuarantee, r: Route[Any]) -> None:
+        """Check that the link can carry a route with its delivery guarantee, secrecy and layer.
 
         :raises WiringError: naming the missing capabilities
         """
-        lacks = self.lacks(contract)
+        lacks = self.lacks(delivery)
         # There is no fallback to plaintext: only routes with secrecy `none` may use a link
         # without encryption.
         if r.secrecy != "none" and not self.capabilities.sealed:
@@ -114,7 +114,7 @@ class Link:
             lacks.append("bulk")
         if lacks:
             raise WiringError(
-                f"link {self.name} cannot carry {r.text} {contract}: it is not {', '.join(lacks)}",
-                fix=f"it keeps {', '.join(self.contracts())}; use one of these, or another link",
+                f"link {self.name} cannot carry {r.text} {delivery}: it is not {', '.join(lacks)}",
+                fix=f"it keeps {', '.join(self.delivery_guarantees())}; use one of these, or another link",
                 item=self.name,
             )

@@ -13,7 +13,7 @@ from meshfold_core.links.link import Link
 from meshfold_core.links.tap import Tap
 from meshfold_core.model.arguments import check_capacity
 from meshfold_core.model.policy import CREDIT_CLASSES, FlowPolicy, overflow_rule
-from meshfold_core.model.registry import Contract, Overflow
+from meshfold_core.model.registry import DeliveryGuarantee, Overflow
 from meshfold_core.model.route import Route, require_same_schema
 from meshfold_core.operators.pipeline import Pipeline
 from meshfold_native import attach_queue, declare, set_note
@@ -32,7 +32,7 @@ LINKS_MAX: Final = 1024
 class Links:
     """The links of a graph by name, and the ends of bridges to other nodes. Available as `graph.links`.
 
-    A bridge over a link is refused if the link cannot fulfil the contract or secrecy of the route.
+    A bridge over a link is refused if the link cannot fulfil the delivery guarantee or secrecy of the route.
     Events that it carries get taints for everything that the link does not guarantee.
     """
 
@@ -132,7 +132,7 @@ class Links:
         sink: Route[T],
         *,
         link: Link | str,
-        contract: Contract = "at_most_once",
+        delivery: DeliveryGuarantee = "at_most_once",
         name: str | None = None,
     ) -> Operator:
         """Forward `source` to `sink` over a link inside this process.
@@ -143,14 +143,14 @@ class Links:
         and has the taints of the link.
 
         :param link: a link, or the name of a registered link
-        :param contract: the delivery contract that the link must fulfil
+        :param delivery: the delivery guarantee that the link must fulfil
         :raises WiringError: if the link lacks a capability that the route needs,
             or if the bridge would close a cycle
         :raises SchemaMismatch: if the schemas differ
         """
         over = self.get(link) if isinstance(link, str) else self.register(link)
         require_same_schema(source, sink, "convert with pipe(source).map(...) before it")
-        over.require(contract, source)
+        over.require(delivery, source)
         pipe: Pipeline[T, Operator] = Pipeline(self._graph, source, label="bridge")
         title = name or f"{over.name}: {source.text} -> {sink.text}"
         return pipe.taint(*over.taints()).into(sink, name=title)

@@ -57,7 +57,7 @@ def _picture(features: Features) -> _Picture:
     for name, (_, mailbox) in sorted(installed_mailboxes(graph).items()):
         boxes[f"m {name}"] = (f"mailbox: {name}", "mailbox")
         lines.add((f"r {mailbox.ingress.address}", f"m {name}"))
-        outputs = [*mailbox.sinks.values(), mailbox.poison]
+        outputs = [*mailbox.sinks.values(), mailbox.dead_letter_route]
         lines |= {(f"m {name}", f"r {r.address}") for r in outputs}
     for loop in features.writes.loops():
         boxes[f"l {loop.name}"] = (f"control loop: {loop.name}", "loop")

@@ -160,7 +160,7 @@ class MailboxEntry(_Base, frozen=True):
 
     name: str
     ingress: str
-    poison: str
+    dead_letter_route: str
     descriptor: dict[str, Any] = {}
     sinks: list[str] = []
 
@@ -286,7 +286,11 @@ def _flow_references(manifest: Manifest, known: set[str]) -> None:
     check = _checking(known)
     for place, box in enumerate(manifest.mailboxes):
         path = f"mailboxes[{place}]"
-        for name, addresses in (("ingress", [box.ingress]), ("poison", [box.poison]), ("sinks", box.sinks)):
+        for name, addresses in (
+            ("ingress", [box.ingress]),
+            ("dead_letter_route", [box.dead_letter_route]),
+            ("sinks", box.sinks),
+        ):
             for address in addresses:
                 check(f"{path}.{name}", address)
         _possible(path, partial(descriptor_of, box))

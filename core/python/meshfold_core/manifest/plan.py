@@ -223,8 +223,10 @@ class Plan:
 
     def _mailbox(self, entry: MailboxEntry) -> Callable[[], object]:
         ingress = self._route(entry.ingress)
-        poison = self._route(entry.poison)
-        box = install_mailbox(self.features.kernel, entry.name, descriptor_of(entry), ingress.schema, poison)
+        dead_letter_route = self._route(entry.dead_letter_route)
+        box = install_mailbox(
+            self.features.kernel, entry.name, descriptor_of(entry), ingress.schema, dead_letter_route
+        )
         try:
             if box.ingress != ingress:
                 raise WiringError(

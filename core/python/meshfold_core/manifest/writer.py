@@ -160,7 +160,7 @@ def mailbox_entry(note: MailboxNote) -> MailboxEntry:
     if "weights" in said:
         said["weights"] = dict(sorted(said["weights"].items()))
     sinks = sorted(r.address for r in note.sinks.values())
-    return MailboxEntry(note.name, note.ingress.address, note.poison.address, said, sinks)
+    return MailboxEntry(note.name, note.ingress.address, note.dead_letter_route.address, said, sinks)
 
 
 def loop_entry(loop: ControlLoop) -> LoopEntry:

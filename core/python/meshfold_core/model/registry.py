@@ -10,9 +10,9 @@ from typing import Final, Literal
 
 __all__ = (
     "Action",
-    "CONTRACTS",
-    "Contract",
+    "DELIVERY_GUARANTEES",
     "DROP_REASONS",
+    "DeliveryGuarantee",
     "ExitCode",
     "FrameKind",
     "LAYERS",
@@ -120,7 +120,7 @@ class Overflow(StrEnum):
     REJECT = "reject"
 
 
-Contract = Literal[
+DeliveryGuarantee = Literal[
     "at_most_once",
     "at_least_once",
     "effectively_once",
@@ -143,7 +143,7 @@ LAYERS: Final = (
     "ephemeral",
     "site",
 )
-CONTRACTS: Final = (
+DELIVERY_GUARANTEES: Final = (
     "at_most_once",
     "at_least_once",
     "effectively_once",

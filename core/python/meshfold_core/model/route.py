@@ -29,20 +29,20 @@ __all__ = (
 T = TypeVar("T")
 U = TypeVar("U")
 Secrecy = Literal["sealed", "group", "none"]
-_KEEP_S_MAX: Final = 366 * 86_400
-_DELAY_S_MAX: Final = 3600
-_KEEP_BYTES: Final = range(2**20, 2**50 + 1)
-_KEEP_EVENTS: Final = range(1, 2**63)
+_RETENTION_S_MAX: Final = 366 * 86_400
+_LINGER_S_MAX: Final = 3600
+_RETENTION_BYTES: Final = range(2**20, 2**50 + 1)
+_RETENTION_EVENTS: Final = range(1, 2**63)
 
 
 class _Declared(NamedTuple):
     """The validated options that say how the mesh stores and sends a route."""
 
-    keep: str | None = None
-    keep_bytes: int | None = None
-    keep_events: int | None = None
+    retention: str | None = None
+    retention_bytes: int | None = None
+    retention_events: int | None = None
     latest: bool = False
-    delay: str | None = None
+    linger: str | None = None
     compress: bool = False
 
 
@@ -50,11 +50,11 @@ _LIVE: Final = _Declared()
 
 
 class _StorageOptions(TypedDict, total=False):
-    keep: Duration | None
-    keep_bytes: int | None
-    keep_events: int | None
+    retention: Duration | None
+    retention_bytes: int | None
+    retention_events: int | None
     latest: bool
-    delay: Duration | None
+    linger: Duration | None
     compress: bool
 
 
@@ -93,22 +93,22 @@ class Route(RouteBase, Generic[T]):
         return self
 
     @property
-    def keep(self) -> str | None:
+    def retention(self) -> str | None:
         """How long the mesh stores its events.
 
         A graph alone ignores this and the other options for storing; see `route`.
         """
-        return self._declared.keep
+        return self._declared.retention
 
     @property
-    def keep_bytes(self) -> int | None:
+    def retention_bytes(self) -> int | None:
         """How many bytes of its events the mesh stores; None is the default."""
-        return self._declared.keep_bytes
+        return self._declared.retention_bytes
 
     @property
-    def keep_events(self) -> int | None:
+    def retention_events(self) -> int | None:
         """How many of its events the mesh stores; None is no limit."""
-        return self._declared.keep_events
+        return self._declared.retention_events
 
     @property
     def latest(self) -> bool:
@@ -116,9 +116,9 @@ class Route(RouteBase, Generic[T]):
         return self._declared.latest
 
     @property
-    def delay(self) -> str | None:
+    def linger(self) -> str | None:
         """How long a producer may collect events before it stores them."""
-        return self._declared.delay
+        return self._declared.linger
 
     @property
     def compress(self) -> bool:
@@ -127,8 +127,8 @@ class Route(RouteBase, Generic[T]):
 
     @property
     def is_durable(self) -> bool:
-        """Whether the mesh stores it: it has `keep` or `latest`, or belongs to another site."""
-        return self.keep is not None or self.latest or self.addr.site is not None
+        """Whether the mesh stores it: it has `retention` or `latest`, or belongs to another site."""
+        return self.retention is not None or self.latest or self.addr.site is not None
 
     @property
     def has_history(self) -> bool:
@@ -191,7 +191,7 @@ class Route(RouteBase, Generic[T]):
 
         It is read like any durable route, and `Event.site` names the site.
 
-        >>> fuel = route("engine/fuel/used", float, keep="30d")
+        >>> fuel = route("engine/fuel/used", float, retention="30d")
         >>> fuel.at_site("oslo")
         <Route engine/fuel/used@oslo of float>
         >>> fuel.at_site("*")
@@ -208,10 +208,10 @@ class Route(RouteBase, Generic[T]):
         return Route(address, self.schema, self.secrecy, self.shreddable, self._declared)
 
     def with_options(self, **options: Unpack[_StorageOptions]) -> Route[T]:
-        """Return this route with other values for `keep`, `keep_bytes`, `keep_events`, `latest`,
-        `delay` or `compress`.
+        """Return this route with other values for `retention`, `retention_bytes`, `retention_events`,
+        `latest`, `linger` or `compress`.
 
-        >>> Route.parse("shop/sales/cents", Schema.int()).with_options(keep="7d").is_durable
+        >>> Route.parse("shop/sales/cents", Schema.int()).with_options(retention="7d").is_durable
         True
 
         :raises WiringError: as `route`
@@ -289,11 +289,11 @@ def route(
 def route(  # pyright: ignore[reportInconsistentOverload]
     *path: Any,
     schema: Any = None,
-    keep: Duration | None = None,
-    keep_bytes: int | None = None,
-    keep_events: int | None = None,
+    retention: Duration | None = None,
+    retention_bytes: int | None = None,
+    retention_events: int | None = None,
     latest: bool = False,
-    delay: Duration | None = None,
+    linger: Duration | None = None,
     compress: bool = False,
     plane: str = "read",
     layer: str = "logical",
@@ -306,7 +306,7 @@ def route(  # pyright: ignore[reportInconsistentOverload]
 
     >>> route("kiln-7/thermal/celsius", float)
     <Route kiln-7/thermal/celsius of float>
-    >>> route("shop/sales/cents", int, keep="7d").is_durable
+    >>> route("shop/sales/cents", int, retention="7d").is_durable
     True
     >>> route("kiln-7", "thermal", "celsius", schema=Schema.float("°C")).address
     'read.logical.kiln-7.thermal.celsius.meta'
@@ -316,13 +316,14 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         publishes, and the family a group of its streams. A part may be a placeholder. Each is plain text: it
         is escaped, and may then have 48 bytes
     :param schema: the type of the values, or a `Schema`. It may also follow the path without its name
-    :param keep: makes the route durable: how long the mesh stores its events, such as `"7d"` or `"forever"`
-    :param keep_bytes: the size of the stored events, at least 1 MiB and by default 256 MiB.
+    :param retention: makes the route durable: how long the mesh stores its events,
+        such as `"7d"` or `"forever"`
+    :param retention_bytes: the size of the stored events, at least 1 MiB and by default 256 MiB.
         Beyond it the oldest are removed
-    :param keep_events: how many events are stored; by default there is no limit.
-        A later run can raise each of these three limits, but only `meshfold route keep` lowers one
+    :param retention_events: how many events are stored; by default there is no limit.
+        A later run can raise each of these three limits, but only `meshfold route retention` lowers one
     :param latest: makes the route durable, but stores only the newest value of each key, without an age limit
-    :param delay: how long the producer of a durable route may collect events, at most an hour. They then
+    :param linger: how long the producer of a durable route may collect events, at most an hour. They then
         share one frame, which saves bytes on the disk and between sites. They wait in memory, so a crash
         loses them; closing the node and waiting for `reached` store them at once
     :param compress: compress each batch of events before it is encrypted. Do not use it if an attacker can
@@ -346,49 +347,57 @@ def route(  # pyright: ignore[reportInconsistentOverload]
         path = path[:-1]
     check_choice("secrecy", secrecy, get_args(Secrecy))
     address = Address.of(*path_parts(path), plane=plane, layer=layer, variant=variant)
-    declared = _validate(keep, keep_bytes, keep_events, latest, delay, compress)
+    declared = _validate(retention, retention_bytes, retention_events, latest, linger, compress)
     made = Route(address, as_schema(schema), secrecy, shreddable, declared)
     return made if site is None else made.at_site(site)
 
 
 def _validate(
-    keep: Duration | None,
-    keep_bytes: int | None,
-    keep_events: int | None,
+    retention: Duration | None,
+    retention_bytes: int | None,
+    retention_events: int | None,
     latest: bool,
-    delay: Duration | None,
+    linger: Duration | None,
     compress: bool,
 ) -> _Declared:
     for name, flag in (("latest", latest), ("compress", compress)):
         if type(flag) is not bool:
             raise WiringError(f"{name} cannot be {flag!r:.80}", fix="use True or False", item=name)
     for name, limit, valid in (
-        ("keep_bytes", keep_bytes, _KEEP_BYTES),
-        ("keep_events", keep_events, _KEEP_EVENTS),
+        ("retention_bytes", retention_bytes, _RETENTION_BYTES),
+        ("retention_events", retention_events, _RETENTION_EVENTS),
     ):
         if limit is not None and (type(limit) is not int or limit not in valid):
             fix = f"use a whole number from {valid.start} to {valid[-1]}"
             raise WiringError(f"{name} cannot be {limit!r:.80}", fix=fix, item=name)
-    if latest and (keep, keep_events) != (None, None):
+    if latest and (retention, retention_events) != (None, None):
         raise WiringError(
-            "latest=True stores one value of each key, so keep= and keep_events= do not apply",
-            fix="leave them out; keep_bytes= limits its size",
-            item="keep",
+            "latest=True stores one value of each key, so retention= and retention_events= do not apply",
+            fix="leave them out; retention_bytes= limits its size",
+            item="retention",
         )
-    if keep is None and not latest:
-        for name, option in (("keep_bytes", keep_bytes), ("keep_events", keep_events), ("delay", delay)):
+    if retention is None and not latest:
+        for name, option in (
+            ("retention_bytes", retention_bytes),
+            ("retention_events", retention_events),
+            ("linger", linger),
+        ):
             if option is not None:
-                raise WiringError(f"{name}= does not apply to a live route", fix='add keep="7d"', item=name)
-    return _Declared(_keep_text(keep), keep_bytes, keep_events, latest, _delay_text(delay), compress)
+                raise WiringError(
+                    f"{name}= does not apply to a live route", fix='add retention="7d"', item=name
+                )
+    return _Declared(
+        _retention_text(retention), retention_bytes, retention_events, latest, _linger_text(linger), compress
+    )
 
 
-def _delay_text(delay: Duration | None) -> str | None:
-    if delay is None:
+def _linger_text(linger: Duration | None) -> str | None:
+    if linger is None:
         return None
-    seconds = to_seconds(delay, "delay")
-    if not 0 < seconds <= _DELAY_S_MAX:
-        raise WiringError(f"delay cannot be {delay!r}", fix="use a time of at most an hour", item="delay")
-    return delay if isinstance(delay, str) else f"{math.ceil(seconds * 1000)}ms"
+    seconds = to_seconds(linger, "linger")
+    if not 0 < seconds <= _LINGER_S_MAX:
+        raise WiringError(f"linger cannot be {linger!r}", fix="use a time of at most an hour", item="linger")
+    return linger if isinstance(linger, str) else f"{math.ceil(seconds * 1000)}ms"
 
 
 def path_parts(path: Sequence[object]) -> tuple[str, str, str]:
@@ -432,17 +441,19 @@ def as_schema(schema: Any) -> Schema[Any]:
     return known if isinstance(schema, Schema) else Schema.of(known)
 
 
-def _keep_text(keep: Duration | None) -> str | None:
-    if keep is None:
+def _retention_text(retention: Duration | None) -> str | None:
+    if retention is None:
         return None
-    if keep == "forever":
+    if retention == "forever":
         return "forever"
-    seconds = to_seconds(keep, "keep")
-    if not 0 < seconds <= _KEEP_S_MAX:
+    seconds = to_seconds(retention, "retention")
+    if not 0 < seconds <= _RETENTION_S_MAX:
         raise WiringError(
-            f"keep cannot be {keep!r}", fix='use a time of at most 366 days, or "forever"', item="keep"
+            f"retention cannot be {retention!r}",
+            fix='use a time of at most 366 days, or "forever"',
+            item="retention",
         )
-    return keep if isinstance(keep, str) else f"{math.ceil(seconds)}s"
+    return retention if isinstance(retention, str) else f"{math.ceil(seconds)}s"
 
 
 def check_route(given: Route[T]) -> Route[T]:

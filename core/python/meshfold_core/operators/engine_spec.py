@@ -119,14 +119,14 @@ def literal(value: Any) -> Any:
 def event_clock(
     event_time: Callable[[Any], Instant] | Expr | None,
     watermark: Route[Any] | None,
-    disorder: EventDuration,
+    out_of_orderness: EventDuration,
     grace: EventDuration,
     idle: Duration | None,
     ahead_max: EventDuration | None,
 ) -> tuple[list[Stage], dict[str, Any]]:
     """Return the stages that set the event time, and the time settings of the operator."""
     clock: dict[str, Any] = {"watermark": watermark is not None}
-    clock |= {"disorder": event_ns(disorder, "disorder"), "grace": event_ns(grace, "grace")}
+    clock |= {"disorder": event_ns(out_of_orderness, "out_of_orderness"), "grace": event_ns(grace, "grace")}
     if idle is not None:
         clock["idle"] = positive_ns(idle, "idle")
     if ahead_max is not None:

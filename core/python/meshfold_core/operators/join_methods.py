@@ -42,7 +42,7 @@ class _IntervalOptions(TypedDict, total=False):
     partition_by: tuple[Expr, Expr] | None
     unsafe_cross: bool
     watermark: Route[Any] | None
-    disorder: EventDuration
+    out_of_orderness: EventDuration
     grace: EventDuration
     ahead_max: EventDuration | None
     idle: Duration | None
@@ -271,7 +271,7 @@ class JoinMethods(Staged[T, End]):
         partition_by: tuple[Expr, Expr] | None = None,
         unsafe_cross: bool = False,
         watermark: Route[Any] | None = None,
-        disorder: EventDuration = "0s",
+        out_of_orderness: EventDuration = "0s",
         grace: EventDuration = "0s",
         ahead_max: EventDuration | None = None,
         idle: Duration | None = None,
@@ -306,7 +306,7 @@ class JoinMethods(Staged[T, End]):
         :raises WiringError: without an interval or with two;
             when the pipeline is installed, for invalid settings
         """
-        _, clock = event_clock(None, watermark, disorder, grace, idle, ahead_max)
+        _, clock = event_clock(None, watermark, out_of_orderness, grace, idle, ahead_max)
         config: dict[str, Any] = {
             **_reach(within, before, after),
             "clock": clock,

@@ -226,12 +226,12 @@ class Pipeline(StateMethods[T, End], WindowMethods[T, End], JoinMethods[T, End])
         config = {"low": low, "high": high, "of": None if of is None else of.form}
         return self.stage(Stage("hysteresis", config))
 
-    def do_action(self, f: Callable[[T], Any]) -> Pipeline[T, End]:
+    def peek(self, f: Callable[[T], Any]) -> Pipeline[T, End]:
         """Call `f` with each value and pass the value on unchanged. The return value of `f` is ignored.
 
         If `f` raises or returns a coroutine, the value is discarded and the failure counted.
 
-        >>> operator = graph.pipe(celsius).do_action(print).into(mirror)
+        >>> operator = graph.pipe(celsius).peek(print).into(mirror)
         >>> event = graph.publish(celsius, 21.5)
         21.5
         """

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from meshfold_core.errors import SchemaMismatch, WiringError
-from meshfold_core.schema.contract import keeps_state_of
+from meshfold_core.schema.compatibility import keeps_state_of
 from meshfold_core.schema.descriptor import parse_description
 from meshfold_native import route_index
 

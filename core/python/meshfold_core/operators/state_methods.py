@@ -94,7 +94,7 @@ class StateMethods(Staged[T, End]):
         on_timer: Callable[[KeyState[S]], Iterable[U] | None] | None = None,
         expire: EventDuration | None = None,
         event_time: Callable[[T], Instant] | Expr | None = None,
-        disorder: EventDuration = "0s",
+        out_of_orderness: EventDuration = "0s",
         idle: Duration | None = None,
     ) -> Pipeline[U, End]:
         """Keep a state for each key, with timers on event time. Emit what the functions yield.
@@ -128,12 +128,12 @@ class StateMethods(Staged[T, End]):
         :param initial: each key begins with a copy of it as `state.value`
         :param expire: forget a key that has no timer,
             and has had no value for so much event time. None: never
-        :param event_time: as for `window`, like `disorder` and `idle`
+        :param event_time: as for `window`, like `out_of_orderness` and `idle`
         :raises WiringError: if `initial` cannot be copied, or a function is async
         """
         expire_ns = None if expire is None else event_ns(expire, "expire")
         process = computed("spread", Process(on_value, initial, on_timer, expire_ns), "process")
-        time, clock = event_clock(event_time, None, disorder, "0s", idle, None)
+        time, clock = event_clock(event_time, None, out_of_orderness, "0s", idle, None)
         return self.stage(*time, Stage("with_time", {"clock": clock}), process, Stage("key_results"))
 
     @overload

@@ -60,7 +60,7 @@ class _Options(TypedDict, Generic[T], total=False):
     flush: bool
     event_time: Callable[[T], Instant] | Expr | None
     watermark: Route[Any] | None
-    disorder: EventDuration
+    out_of_orderness: EventDuration
     grace: EventDuration
     ahead_max: EventDuration | None
     late: Route[T] | None
@@ -216,7 +216,7 @@ class WindowMethods(Staged[T, End]):
         flush: bool = False,
         event_time: Callable[[T], Instant] | Expr | None = None,
         watermark: Route[Any] | None = None,
-        disorder: EventDuration = "0s",
+        out_of_orderness: EventDuration = "0s",
         grace: EventDuration = "0s",
         ahead_max: EventDuration | None = None,
         late: Route[T] | None = None,
@@ -249,16 +249,17 @@ class WindowMethods(Staged[T, End]):
 
         **Watermark.** Windows on event time fire when the watermark reaches their end. The watermark is the
         value or time of the latest event of the route `watermark`. Without that route it is the latest event
-        time, less `disorder` and 1 ns. The producer that is furthest behind holds the watermark back. A named
-        producer that restarts continues where it was. A producer without a name comes back as a new one; the
-        earlier one stops holding the watermark back when the new one has overtaken it, until the earlier one
-        publishes again. Events that a filter before the window drops move the watermark, too. `Graph.finish`
-        closes all windows.
+        time, less `out_of_orderness` and 1 ns. The producer that is furthest behind holds the watermark back.
+        A named producer that restarts continues where it was. A producer without a name comes back as a new
+        one; the earlier one stops holding the watermark back when the new one has overtaken it, until the
+        earlier one publishes again. Events that a filter before the window drops move the watermark, too.
+        `Graph.finish` closes all windows.
 
         **Behind a join.** A window takes over the watermark of an `interval_join`, a window or `process`
-        before it, less its own `disorder`. With `event_time`, or a stage between them that delays values, it
-        uses the latest time of the pairs. Behind `join_latest` and `switch`, it does not wait for a silent
-        route once two values of other routes were ahead of it by more than `width` or `gap`, or a minute.
+        before it, less its own `out_of_orderness`. With `event_time`, or a stage between them that
+        delays values, it uses the latest time of the pairs. Behind `join_latest` and `switch`, it does
+        not wait for a silent route once two values of other routes were ahead of it by more than
+        `width` or `gap`, or a minute.
 
         **Late events.** A value counts in each of its windows that has not fired. It also corrects windows
         that fired at most `grace` ago: the corrected result has the same `time` and the next `logical_time`.
@@ -280,7 +281,7 @@ class WindowMethods(Staged[T, End]):
         :param partition_by: a function or expression for the partition key. None: the key of the event
         :param event_time: a function or expression for the event time, a `datetime` or ns. None:
             the time of the event
-        :param disorder: how far an event may be behind the latest one without being late
+        :param out_of_orderness: how far an event may be behind the latest one without being late
         :param grace: how long after firing a window still accepts corrections
         :param ahead_max: a value further than this ahead of the others goes to `late`, is counted as `ahead`,
             and does not move the watermark. After 100 such values in a row the new time is accepted. A time
@@ -325,7 +326,7 @@ class WindowMethods(Staged[T, End]):
             ports = () if trigger is None else (Port(1, trigger),)
             stages.append(Stage("window_count", config, ports))
         else:
-            time, clock = event_clock(event_time, watermark, disorder, grace, idle, ahead_max)
+            time, clock = event_clock(event_time, watermark, out_of_orderness, grace, idle, ahead_max)
             kind = "window_time" if gap is None else "window_session"
             durations = {"width": width, "slide": slide, "gap": gap}
             extent: dict[str, Any] = {

@@ -2,6 +2,6 @@
 
 from meshfold_core.schema.base import Schema
 from meshfold_core.schema.codec import VALUE_BYTES_MAX
-from meshfold_core.schema.contract import rewrite_payloads
+from meshfold_core.schema.compatibility import rewrite_payloads
 
 __all__ = ("VALUE_BYTES_MAX", "Schema", "rewrite_payloads")

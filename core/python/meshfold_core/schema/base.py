@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
     from numpy.typing import NDArray
 
-    from meshfold_core.schema.contract import Convert, Upcaster
+    from meshfold_core.schema.compatibility import Convert, Upcaster
 
     Proto = TypeVar("Proto", bound=Message)
 
@@ -368,7 +368,7 @@ class Schema(Generic[T]):
             return bytes
         convert = self._converters.get(description)
         if convert is None:
-            from meshfold_core.schema.contract import find_converter
+            from meshfold_core.schema.compatibility import find_converter
             from meshfold_core.schema.descriptor import parse_description
 
             convert = find_converter(self, parse_description(description), Schema.from_descriptor)
@@ -434,7 +434,7 @@ class Schema(Generic[T]):
             `older` is registered already
         """
         require_plain("a schema", mapper)
-        from meshfold_core.schema.contract import register
+        from meshfold_core.schema.compatibility import register
 
         schema: Schema[Any] = older if isinstance(older, Schema) else Schema.of(older)
         accepting = copy.copy(self)

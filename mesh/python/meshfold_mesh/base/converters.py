@@ -11,7 +11,7 @@ from meshfold_core.errors import SchemaMismatch
 from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
 from meshfold_core.schema.codec import canonical, identity_of
-from meshfold_core.schema.contract import Convert
+from meshfold_core.schema.compatibility import Convert
 from meshfold_core.schema.descriptor import NAME_CHARACTERS_MAX, parse_description
 
 __all__ = ("DESCRIPTION_BYTES_MAX", "Converters", "outline_of", "sent_description")

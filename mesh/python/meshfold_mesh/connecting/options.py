@@ -69,8 +69,8 @@ class SourceOptions:
         linger_s = to_seconds(linger, "linger")
         if not 0 <= linger_s <= LINGER_S_MAX:
             raise WiringError(f"linger cannot be {linger!r}", fix="use at most a minute", item="linger")
-        if into.delay is not None:
-            linger_s = max(linger_s, min(to_seconds(into.delay, "delay"), LINGER_S_MAX))
+        if into.linger is not None:
+            linger_s = max(linger_s, min(to_seconds(into.linger, "linger"), LINGER_S_MAX))
         if setpoints is not None and not isinstance(source, TakesSetpoints):
             raise WiringError(f"{type(source).__name__} takes no setpoints", item="setpoints")
         if setpoints is not None and setpoints.ack is None:
@@ -149,6 +149,6 @@ def _check(name: object, connector: object, kind: type, route: Route[Any]) -> No
     if not check_route(route).has_history:
         raise WiringError(
             f"{route.text} does not store its events, so the {what} {name} would lose some",
-            fix='declare the route with keep="7d"',
+            fix='declare the route with retention="7d"',
             item=route.text,
         )

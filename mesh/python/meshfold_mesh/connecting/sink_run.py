@@ -48,7 +48,7 @@ __all__ = ("SinkDefinition",)
 
 T = TypeVar("T")
 
-#: After a rewind or a reset, no offset of the peer counts.
+#: After a backward seek or a reset, no offset of the peer counts.
 _END_OF_TIME_NS: Final = 2**63 - 1
 
 
@@ -282,6 +282,6 @@ class SinkRunner(HandlerRunner):
 
     def _move(self, command: ConsumerCommand) -> CommandResult:
         head = self._state.head
-        until_ns = command.since_ns if command.action == "skip" else _END_OF_TIME_NS
+        until_ns = command.since_ns if command.is_forward else _END_OF_TIME_NS
         head.overrules_until_ns = max(head.overrules_until_ns, until_ns)
         return super()._move(command)

@@ -97,7 +97,7 @@ def _waiting_for_program(route: str, why: str) -> SchemaMismatch:
 
 
 def incomplete_input(route: Route[Any]) -> WiringError:
-    """Return the error for an input that is declared with `keep=`, but stored as `latest`."""
+    """Return the error for an input that is declared with `retention=`, but stored as `latest`."""
     return WiringError(
         f"{route.text} keeps only its latest values, but a consumer needs every event",
         fix="declare the route in the same way everywhere",

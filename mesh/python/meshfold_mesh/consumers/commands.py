@@ -23,7 +23,7 @@ class AppliedCommands(msgspec.Struct, array_like=True):
     #: the last request about dead letters, and its answer
     request: str = ""
     letters: ChangedLetters = ChangedLetters()
-    #: of a pipeline: how far it had read before a rewind, by the broker's clock
+    #: of a pipeline: how far it had read before a backward seek, by the broker's clock
     rewound_from_ns: int = 0
 
     @classmethod
@@ -49,11 +49,11 @@ def input_counts(position: Position, routes: Sequence[Route[Any]]) -> list[Input
 def moved(position: Position, command: ConsumerCommand) -> Position | None:
     """Return the position after a command.
 
-    None is that of a new consumer. A rewind never moves forward, and a skip never back.
+    None is that of a new consumer. A backward seek never moves forward, and a forward seek never back.
     """
     if command.action == "reset":
         return None
-    if command.action == "rewind":
+    if command.action == "seek_backward":
         return position.rewound(command.since_ns)
     if command.since_ns <= max(position.anchor.time_ns, position.since_ns or 0):
         return position
@@ -62,7 +62,7 @@ def moved(position: Position, command: ConsumerCommand) -> Position | None:
 
 def skipped_events(position: Position, routes: Sequence[Route[Any]], command: ConsumerCommand) -> int | None:
     """Return how many events a command leaves out. None if that is not known."""
-    if command.action != "skip" or moved(position, command) is position:
+    if not command.is_forward or moved(position, command) is position:
         return 0
     passed = {count.route: count for count in input_counts(position, routes)}
     skipped = 0

@@ -328,7 +328,7 @@ class DeadLetters:
                 self._forget(letter)
 
     def remove_those_of(self, events: Sequence[Event[Any]]) -> None:
-        """Remove the letters of events that are read again after a rewind.
+        """Remove the letters of events that are read again after a backward seek.
 
         They are events of one producer, in order.
         """

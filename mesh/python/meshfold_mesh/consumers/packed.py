@@ -9,7 +9,7 @@ from meshfold_core.errors import DecodeError, SchemaMismatch
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.schema import rewrite_payloads
-from meshfold_core.schema.contract import Convert
+from meshfold_core.schema.compatibility import Convert
 from meshfold_mesh.consumers.piece import Piece
 from meshfold_native import with_payload
 

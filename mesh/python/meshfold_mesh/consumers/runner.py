@@ -191,7 +191,7 @@ class TaskRunner(ABC):
     def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
         """Deliver dead letters again. Return those that it can use.
 
-        :raises WiringError: while a pipeline reads events again after a rewind
+        :raises WiringError: while a pipeline reads events again after a backward seek
         """
 
     @abstractmethod

@@ -18,7 +18,7 @@ from meshfold_mesh.base.supervised import Supervised
 __all__ = ("Bridge", "Level")
 
 T = TypeVar("T")
-Level = Literal["queued", "durable", "stored", "replicated"]
+Level = Literal["local", "broker", "processed", "replicated"]
 LEVELS = get_args(Level)
 
 
@@ -62,7 +62,7 @@ class Bridge(Supervised, ABC):
 
         An error does not withdraw events: those that were not dropped are stored as soon as that is possible.
 
-        :param level: `queued` on this node's disk, `durable` at the broker too, `stored` behind the saved
+        :param level: `local` on this node's disk, `broker` at the broker too, `processed` behind the saved
             offset of a consumer, `replicated` at another site
         :param timeout: how long to wait; None waits without limit
         :raises TransportTimeout: if they have not in time; the message says what they wait for
@@ -83,7 +83,7 @@ class Bridge(Supervised, ABC):
     def _reached(self, level: Level, timeout_s: float | None) -> Reply[None]:
         raise WiringError(
             f"this bridge does not store {self.route.text}",
-            fix='declare the route with keep="7d", and share it',
+            fix='declare the route with retention="7d", and share it',
             item=self.route.text,
         )
 

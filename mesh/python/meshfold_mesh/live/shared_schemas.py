@@ -14,7 +14,7 @@ import msgspec
 
 from meshfold_core.errors import SchemaMismatch
 from meshfold_core.model.route import Route
-from meshfold_core.schema.contract import check_successor
+from meshfold_core.schema.compatibility import check_successor
 from meshfold_core.schema.descriptor import parse_description
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.member.enrolment.restart_state import RestartState

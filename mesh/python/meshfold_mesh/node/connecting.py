@@ -62,7 +62,7 @@ class RunsConnectors(Everyday):
         :param failover: run it on only one of the nodes that declare it:
             the leader of the election `connectors/NAME`. Recent ids stay on each node
         :param linger: the least time between two transactions, unless the source has a backlog.
-            More saves CPU time. The `delay` of the route raises it, up to a minute
+            More saves CPU time. The `linger` of the route raises it, up to a minute
         :param silent_after: the time without a reading after which a tag is bad. None: never
         :param ahead_max: refuse a reading whose time is further ahead of this node's clock. None: accept all
         :param ids_max: how many ids of readings are remembered, to drop repeats

@@ -100,14 +100,14 @@ class DurabilityCheck:
         )
         is_live = pending.seemed_live and (seemed_live or use == "publishes")
         if state is not None and not route.is_durable:
-            option = "latest=True" if state.contract == "latest" else "keep="
+            option = "latest=True" if state.delivery == "latest" else "retention="
             purge = ", or run `meshfold route purge` if it should be live" if use == "publishes" else ""
             what = f"{route.text} is durable, but this node {use} it as a live route, which loses events"
             self._scope.report(subject, f"{what}: declare it with {option}{purge}")
             return False
         if is_live and route.is_durable:
             what = f"{route.text} is read as a durable route, but its producer does not store it"
-            self._scope.report(subject, f"{what}: declare it with keep= in both programs")
+            self._scope.report(subject, f"{what}: declare it with retention= in both programs")
             return False
         self._scope.clear(subject)
         return state is not None or is_live

@@ -105,13 +105,13 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
 
         The first call shares the route. On a durable route it returns when the event is on this node's
         disk. From there it is sent as soon as possible, also by the next run. If the node's folder is
-        temporary, it returns when the broker has the event. On a live route, and on one with a `delay`, it
+        temporary, it returns when the broker has the event. On a live route, and on one with a `linger`, it
         returns when the event is in memory. Events keep the order of the calls, unless a call has to wait
         for room. Calls that wait together share one write. The event continues the active OpenTelemetry
         span, unless it has `parents`.
 
         :param until: wait for more on a durable route:
-            `queued`, `durable`, `stored` or `replicated`, as for `Bridge.reached`. This ends a `delay`
+            `local`, `broker`, `processed` or `replicated`, as for `Bridge.reached`. This ends a `linger`
         :param timeout: how long to wait for that.
             After a timeout the event is still on its way, so do not publish it again
         :param envelope: `key`, `time` and the other options of `Graph.publish`
@@ -131,7 +131,7 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
             if not is_stored:
                 raise WiringError(
                     f"{r.text} is live, so its events are never {until}",
-                    fix='declare the route with keep="7d"',
+                    fix='declare the route with retention="7d"',
                     item="until",
                 )
         if not envelope.get("parents") and not envelope.get("traceparent"):
@@ -144,8 +144,8 @@ class Everyday(Declares, contextlib.AbstractAsyncContextManager[Any]):
 
         async def finish() -> Event[T]:
             published = event or await publisher.apublish(r, value, **envelope)
-            if is_stored and (until or bridge.route.delay is None or bridge.state == "failed"):
-                default: Level = "durable" if session.me.context.temporary_state else "queued"
+            if is_stored and (until or bridge.route.linger is None or bridge.state == "failed"):
+                default: Level = "broker" if session.me.context.temporary_state else "local"
                 await bridge.reached(until or default, timeout_s)
             elif not is_stored and bridge.state != "ready":
                 await _announced(bridge, min(timeout_s, ANNOUNCE_S))

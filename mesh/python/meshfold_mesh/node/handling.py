@@ -49,7 +49,7 @@ Events = TypeVar("Events")
 class Handler(Consumer, Generic[Argument, Result]):
     """A function that a node calls for events or calls. Made by `Node.on` and `Node.serve`.
 
-    Calling it calls the function, as a test may. Only a handler of a route with `keep` has a task and a
+    Calling it calls the function, as a test may. Only a handler of a route with `retention` has a task and a
     checkpoint. All else that it has raises `WiringError` until its node is entered.
     """
 
@@ -78,10 +78,10 @@ class Handler(Consumer, Generic[Argument, Result]):
         """The events that were `handled`, are `waiting` or are in `dead_letters`,
         and the calls that have `failed`.
 
-        With `keep`, `handled`, `failed` and the counters of every `Consumer` survive restarts. `dropped` has
-        the events that this process has not delivered, by reason. On a live route, `given_up` counts those
-        that would have become dead letters. For `serve`: the calls that were `handled`, have `failed`, were
-        `cancelled` or `declined`, or are `waiting` for their answer.
+        With `retention`, `handled`, `failed` and the counters of every `Consumer` survive restarts. `dropped`
+        has the events that this process has not delivered, by reason. On a live route, `given_up` counts
+        those that would have become dead letters. For `serve`: the calls that were `handled`, have `failed`,
+        were `cancelled` or `declined`, or are `waiting` for their answer.
         """
         return self._run.counters
 
@@ -177,9 +177,9 @@ class HandlesEvents(Declares):
         runs in the node's event loop, and a plain function in a thread. Events of one key are handled in
         order, one call after the other.
 
-        On a route with `keep` the handler is a consumer: its offset passes an event when the function has
-        returned for it. After an error the event is tried again, while other keys continue until about 4,096
-        events wait. If the function raises `Rejected`, or `retry` is used up, the event becomes a dead
+        On a route with `retention` the handler is a consumer: its offset passes an event when the function
+        has returned for it. After an error the event is tried again, while other keys continue until about
+        4,096 events wait. If the function raises `Rejected`, or `retry` is used up, the event becomes a dead
         letter: see `meshfold consumer show`. After a crash or a takeover, events can come twice. What the
         function has published on durable routes is stored before the offset. Other routes do not hold up the
         offset, unless `graph.publish` or a thread of your own has used them during a call. On a live route a
@@ -208,7 +208,7 @@ class HandlesEvents(Declares):
         :param by: the key for `partitions` and for the order of events, as for `pipeline`
         :param lease: with failover, as for `pipeline`
         :raises WiringError: if an option is invalid, `since`, `failover` or `partitions` is given for a route
-            without `keep`, the function is a generator or does not take one argument, or this node has a
+            without `retention`, the function is a generator or does not take one argument, or this node has a
             consumer with this name
         :raises GrantDenied: if this node holds no grant with META_READ on the route. Without PAYLOAD_OPEN the
             handler waits. With failover it needs that, and a role that `runs` the name
@@ -219,7 +219,7 @@ class HandlesEvents(Declares):
             option = "partitions" if partitions is not None else "failover" if failover else "since"
             raise WiringError(
                 f"{r.text} does not store its events, so {option}= does not apply",
-                fix='declare the route with keep="7d"',
+                fix='declare the route with retention="7d"',
                 item=option,
             )
         if by is not None and partitions is None:

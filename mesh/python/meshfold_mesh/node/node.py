@@ -310,7 +310,7 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
             `isolate` events are sent without waiting for readers. With `block`, publish with `apublish` or
             from another thread, because the node's event loop does the sending. On a durable route up to
             262,144 events wait for the outbox; then `reject` (the default) or `block` applies.
-        :param outbox_bytes: for a route with `keep`: the space on this node's disk, 256 MiB by default
+        :param outbox_bytes: for a route with `retention`: the space on this node's disk, 256 MiB by default
         :param token: for a route with `latest=True`: the token of this node's leadership;
             values with a lower one are then ignored
         :param grace: the time for which the route is sent without hearing a voter, if that is to be less than
@@ -344,15 +344,15 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         """Copy the file of an event to the broker, encrypted,
         so that readers can open it while this node is offline.
 
-        On return the broker has the event and all chunks. They count towards the route's `keep_bytes`, and
-        expire with its events. They are not in the outbox: if the broker loses them, readers need this node
-        until you call this again.
+        On return the broker has the event and all chunks. They count towards the route's `retention_bytes`,
+        and expire with its events. They are not in the outbox: if the broker loses them, readers need this
+        node until you call this again.
 
         :param event: from `graph.payloads.publish_file` or `forward`, on a route that is shared durably,
             but not as `latest`
         :param timeout: the time without progress
         :raises WiringError: for any other event
-        :raises TooLarge: if the file is larger than half of `keep_bytes`
+        :raises TooLarge: if the file is larger than half of `retention_bytes`
         :raises PayloadGone, PayloadDamaged: if the file was removed or changed
         :raises StoreDamaged: if the broker has lost its stream meanwhile; call this again
         :raises MeshfoldError: as `Bridge.reached`
@@ -377,8 +377,8 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         The store is read as fast as this graph gives credit, so attach observers first. The reader gets
         what was stored since this node has had its right. Earlier events need `reads_since`.
 
-        :param since: for a route with `keep`: begin at the `first` (default) or `last` stored event, at the
-            first one with at least this sequence number, or at what the broker stored from this time on
+        :param since: for a route with `retention`: begin at the `first` (default) or `last` stored event, at
+            the first one with at least this sequence number, or at what the broker stored from this time on
         :param latest: begin with the newest stored value of each key.
             It works on any durable route, and is implied if the route has `latest=True`
         :raises GrantDenied: if this node holds no grant with META_READ on the route

@@ -38,7 +38,7 @@ class NodeEnds(NamedTuple):
         if given := [name for name, value in options.items() if value not in (None, False)]:
             raise WiringError(
                 f"{pipeline.inputs[0].text} has no history, so {given[0]}= does not apply",
-                fix='declare the route with keep="7d"',
+                fix='declare the route with retention="7d"',
                 item=given[0],
             )
         operator = pipeline.install(self.graph)

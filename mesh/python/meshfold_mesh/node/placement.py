@@ -51,7 +51,7 @@ class NodePlacement:
 
     :param capacity: in a consumer, an output waits while a reader lacks so many of its events, or 64 frames
         of byte streams. Connections with `durable=True` do not wait for their reader. None: 4,096
-    :param keep: in a consumer, the retention of the routes of its outputs, with `keep_bytes`,
+    :param retention: in a consumer, the retention of the routes of its outputs, with `retention_bytes`,
         as for `route`. None: seven days
     :raises WiringError: for a capacity below 1
     """
@@ -61,8 +61,8 @@ class NodePlacement:
         node: Node,
         *,
         capacity: int | None = None,
-        keep: Duration | None = None,
-        keep_bytes: int | None = None,
+        retention: Duration | None = None,
+        retention_bytes: int | None = None,
     ) -> None:
         if capacity is not None and (type(capacity) is not int or capacity < 1):
             raise WiringError(
@@ -70,8 +70,8 @@ class NodePlacement:
             )
         self._node = node
         self._capacity = capacity
-        self._keep = keep
-        self._keep_bytes = keep_bytes
+        self._retention = retention
+        self._retention_bytes = retention_bytes
         #: of the consumer that has the network, if one does
         self._hooks: ConsumerHooks | None = None
         #: the open bridges by route, direction (True: it leaves) and whether it may lose events
@@ -112,9 +112,9 @@ class NodePlacement:
                 fix=f"pass node.graph, or {fix}",
                 item="graph",
             )
-        if (self._capacity, self._keep, self._keep_bytes) != (None, None, None):
+        if (self._capacity, self._retention, self._retention_bytes) != (None, None, None):
             raise WiringError(
-                f"{network} is live, so capacity=, keep= and keep_bytes= do not apply",
+                f"{network} is live, so capacity=, retention= and retention_bytes= do not apply",
                 fix=fix,
                 item="placement",
             )
@@ -149,7 +149,10 @@ class NodePlacement:
         r = crossing.route
         if crossing.lossy:
             return RemotePort(r, crossing.leaves)
-        stored = r.with_options(keep="7d" if self._keep is None else self._keep, keep_bytes=self._keep_bytes)
+        stored = r.with_options(
+            retention="7d" if self._retention is None else self._retention,
+            retention_bytes=self._retention_bytes,
+        )
         if not crossing.leaves or crossing.durable or crossing.reader is None:
             return RemotePort(stored, crossing.leaves)
         capacity = self._capacity or WINDOW_EVENTS

@@ -328,5 +328,5 @@ def _late_events(me: ThisNode) -> list[Problem]:
     """The count never falls, so it gives a warning."""
     late = sum(operator.dropped.get("late", 0) for operator in me.graph.operators())
     text = f"{me.name}: events that its operators have dropped as late since the start: {late}"
-    fix = "see `meshfold audit flow`; to take such events, allow more `disorder` or `grace`"
+    fix = "see `meshfold audit flow`; to take such events, allow more `out_of_orderness` or `grace`"
     return [Problem(ProblemKind.NODE, me.name, "late events", text, fix, "warning")] if late else []

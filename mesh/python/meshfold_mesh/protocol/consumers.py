@@ -1,7 +1,7 @@
 """What nodes, voters and commands say to each other about consumers, of whichever kind.
 
 Each task reports its progress to the voters, so that it can be listed while it does not run. A command to
-skip, rewind or reset waits there, too, until a checkpoint of the task has its effect. Dead letters are in the
+skip, seek or reset waits there, too, until a checkpoint of the task has its effect. Dead letters are in the
 checkpoint, so only a running task answers about them.
 """
 
@@ -68,7 +68,7 @@ INPUTS_MAX: Final = 64
 OUTPUTS_MAX: Final = 64
 
 ConsumerKind: TypeAlias = Literal["handler", "pipeline", "sink", "queue"]
-SeekAction: TypeAlias = Literal["skip", "rewind", "reset"]
+SeekAction: TypeAlias = Literal["skip", "seek_forward", "seek_backward", "reset"]
 _Id = Annotated[str, msgspec.Meta(max_length=64)]
 _Task = Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9]{1,16}\Z")]
 
@@ -99,10 +99,15 @@ class ConsumerCommand(Record, frozen=True):
     since_ns: Count = 0
     #: for `skip`: only this event, which becomes a dead letter
     event: _Id = ""
-    #: for a skip of all that is stored: how much that was
+    #: for a forward seek past all that is stored: how much that was
     stored: _Inputs = []
     #: when the voters got it, as Unix time
     at_ms: Count = 0
+
+    @property
+    def is_forward(self) -> bool:
+        """Whether the command only passes over events, so that the consumer's state stays valid."""
+        return self.action in ("skip", "seek_forward")
 
 
 class CommandResult(Record, frozen=True):

@@ -231,7 +231,7 @@ def _of_losses(report: Report) -> Iterator[Problem]:
             )
         if late := counters["late"]:
             text = f"{name}: {task}: events dropped as late since the consumer was first declared: {late}"
-            fix = "to take such events, allow more `idle`, `disorder` or `grace`"
+            fix = "to take such events, allow more `idle`, `out_of_orderness` or `grace`"
             yield Problem(ProblemKind.TASKS, name, f"{task} late", text, fix, "warning")
     spans = Counter(report.spans)
     fates = {"not taken by the receiver": spans["failed"], "dropped": spans["dropped"]}

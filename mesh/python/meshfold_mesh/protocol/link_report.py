@@ -29,7 +29,8 @@ class LaneRow(Record, frozen=True, kw_only=True):
     lag_s: Measure
     missed: Figure
     skipped: Figure
-    #: how long the receiving site keeps its events, if the space there allows less than the link's `keep`
+    #: how long the receiving site keeps its events,
+    #: if the space there allows less than the link's `retention`
     kept_s: Figure | None = None
     #: why the receiving end does not take the route; empty if it does
     refused: str

@@ -54,8 +54,8 @@ class LinkTable(Record, frozen=True, kw_only=True, omit_defaults=True):
     metadata_first: tuple[str, ...] = ()
     #: bytes, and the seconds of their period
     budget: tuple[int, int] | None = None
-    keep_s: float = 30 * 86_400
-    keep_bytes: int = SIZE_BYTES
+    retention_s: float = 30 * 86_400
+    retention_bytes: int = SIZE_BYTES
     interval_s: float = 1.0
     blind: bool = False
 

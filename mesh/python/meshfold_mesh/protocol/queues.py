@@ -116,7 +116,7 @@ class Outcome(ChangeRequest, array_like=True, frozen=True):
     """What a consumer does with a lease. All but `start` end it. `release` uses up no attempt."""
 
     ticket: Count
-    how: Literal["ack", "retry", "poison", "release", "start"]
+    how: Literal["ack", "retry", "dead_letter", "release", "start"]
     result: Annotated[bytes, msgspec.Meta(max_length=JOB_BYTES_MAX)] | None = None
     reason: Annotated[str, msgspec.Meta(max_length=REASON_CHARS_MAX)] = ""
     #: until the next delivery; None: the queue's backoff for `retry`, and no time for `release`

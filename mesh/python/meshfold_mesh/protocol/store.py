@@ -24,11 +24,11 @@ __all__ = (
     "DURABLE_DECLARE",
     "DURABLE_FOLLOW",
     "DURABLE_GENERATION",
-    "DURABLE_KEEP",
     "DURABLE_PROVE",
     "DURABLE_PULL",
     "DURABLE_PURGE",
     "DURABLE_QUOTA",
+    "DURABLE_RETENTION",
     "DURABLE_ROUTES",
     "DURABLE_SCHEMA",
     "DURABLE_SET_QUOTA",
@@ -60,7 +60,6 @@ __all__ = (
     "FollowRoutes",
     "Following",
     "Generation",
-    "Keep",
     "ListRoutes",
     "ListedRoute",
     "NodeUsage",
@@ -74,6 +73,7 @@ __all__ = (
     "RoutePage",
     "RouteState",
     "SetQuota",
+    "SetRetention",
     "SoughtEntry",
     "StateAnswer",
     "StoreSummary",
@@ -155,7 +155,7 @@ class Declare(ChangeRequest, frozen=True):
     """The query `durable_declare`: the sender is going to store a route."""
 
     route: RouteName
-    contract: Annotated[str, msgspec.Meta(pattern=r"\A(at_least_once|effectively_once|latest)\Z")]
+    delivery: Annotated[str, msgspec.Meta(pattern=r"\A(at_least_once|effectively_once|latest)\Z")]
     retention: WantedRetention
     #: of its schema; with `large_schema_id`, only of its kind, name and version
     description: Annotated[bytes, msgspec.Meta(max_length=DESCRIPTION_BYTES_MAX)]
@@ -232,7 +232,7 @@ class PullEntries(Record, frozen=True):
 class RouteState(Record, frozen=True):
     """A route as the voters know it."""
 
-    contract: str
+    delivery: str
     retention: Retention
     schema: dict[str, object]
     secrecy: str
@@ -255,8 +255,8 @@ class RouteState(Record, frozen=True):
         """Return a route with the options that a reader needs. A reader does not use the retention."""
         return (
             route.with_options(latest=True)
-            if self.contract == "latest"
-            else route.with_options(keep="forever")
+            if self.delivery == "latest"
+            else route.with_options(retention="forever")
         )
 
     def is_newer_than(self, version: int) -> bool:
@@ -283,7 +283,7 @@ class AskState(Record, frozen=True):
 
 
 class StateAnswer(Record, frozen=True):
-    """Contract, retention and usage of a route; None if it is not durable."""
+    """Delivery guarantee, retention and usage of a route; None if it is not durable."""
 
     state: RouteState | None
 
@@ -315,7 +315,7 @@ class ListedRoute(Record, frozen=True):
     """A durable route."""
 
     address: str
-    contract: str
+    delivery: str
     secrecy: Literal["sealed", "group", "none"]
     state: RouteState | None = None
 
@@ -443,8 +443,8 @@ class Purged(Record, frozen=True):
     size_bytes: int
 
 
-class Keep(ChangeRequest, frozen=True):
-    """The query `durable_keep`: set the retention of a route, and pin it. None unpins it."""
+class SetRetention(ChangeRequest, frozen=True):
+    """The query `durable_retention`: set the retention of a route, and pin it. None unpins it."""
 
     route: str
     retention: WantedRetention | None
@@ -504,8 +504,8 @@ class Acknowledge(ChangeRequest, frozen=True):
     route: str
     incarnation: _Tag
     seq: Count
-    #: `read` only asks whether the producer waits for `stored`
-    level: Literal["read", "stored", "replicated"]
+    #: `read` only asks whether the producer waits for `processed`
+    level: Literal["read", "processed", "replicated"]
     #: the timestamp of a snapshot, if `seq` counts its parts instead.
     #: A link cannot see which events they replace
     snapshot: int = 0
@@ -516,7 +516,7 @@ class Acknowledge(ChangeRequest, frozen=True):
 class Acknowledged(Record, frozen=True):
     """The answer of a producer."""
 
-    #: whether it waits until one of these events is `stored`
+    #: whether it waits until one of these events is `processed`
     is_awaited: bool = False
 
 
@@ -675,8 +675,14 @@ DURABLE_SET_QUOTA: Final = Call(
     repeatable=True,
     changes_mesh=True,
 )
-DURABLE_KEEP: Final = Call(
-    "durable_keep", Keep, Retention, answered_by="leader", timeout_s=15.0, repeatable=True, changes_mesh=True
+DURABLE_RETENTION: Final = Call(
+    "durable_retention",
+    SetRetention,
+    Retention,
+    answered_by="leader",
+    timeout_s=15.0,
+    repeatable=True,
+    changes_mesh=True,
 )
 DURABLE_STORE: Final = Call(
     "durable_store",

@@ -51,9 +51,11 @@ def _interval_s(text: str) -> float:
     return seconds
 
 
-def _keep_bytes(text: str) -> int:
+def _retention_bytes(text: str) -> int:
     if not SIZE_BYTES_MIN <= parse_size(text) <= ROUTE_BYTES_MAX:
-        raise ConfigError("a link keeps at least 1MiB of each route, and at most 1024TiB", item="keep_bytes")
+        raise ConfigError(
+            "a link keeps at least 1MiB of each route, and at most 1024TiB", item="retention_bytes"
+        )
     return parse_size(text)
 
 
@@ -81,8 +83,8 @@ _TEXT_KEYS: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     "store": ("store_bytes", parse_size),
     "may_be_away": ("may_be_away_s", lambda text: parse_duration(text, "may_be_away", most_s=TIME_S_MAX)),
     "budget": ("budget", _budget),
-    "keep": ("keep_s", lambda text: parse_duration(text, "keep", most_s=TIME_S_MAX)),
-    "keep_bytes": ("keep_bytes", _keep_bytes),
+    "retention": ("retention_s", lambda text: parse_duration(text, "retention", most_s=TIME_S_MAX)),
+    "retention_bytes": ("retention_bytes", _retention_bytes),
     "interval": ("interval_s", _interval_s),
 }
 

@@ -32,7 +32,7 @@ from meshfold_mesh.sites.parts import LinkNode, Parts
 
 __all__ = ("CrossingSpans",)
 
-ROUTE: Final[Route[bytes]] = Route(SPANS, Schema.bytes()).with_options(keep="30d")
+ROUTE: Final[Route[bytes]] = Route(SPANS, Schema.bytes()).with_options(retention="30d")
 #: Seconds between two collections, and the pages that one takes of a node.
 COLLECT_S: Final = 10.0
 PAGES_MAX: Final = 16

@@ -221,7 +221,7 @@ class Endpoint:
         journal = self._journal
         rules = self._rules
         for lane in journal.lanes:
-            journal.prune(lane, journal.now_ms - int(rules.keep_s * 1000), rules.keep_bytes)
+            journal.prune(lane, journal.now_ms - int(rules.retention_s * 1000), rules.retention_bytes)
         lag_ms = max(map(journal.lag_ms, journal.outgoing.values()), default=0)
         self._line.behind = lag_ms > SILENT_INTERVALS * rules.interval_ms
 

@@ -96,7 +96,7 @@ class LaneExporter:
             # A new collector learns what has expired while the lane was full.
             async with contextlib.aclosing(self._collector(self._route, lane.place, *peer)) as collector:
                 await self._wait_for_room(collector, working)
-                while self._backlog_bytes() < rules.keep_bytes:
+                while self._backlog_bytes() < rules.retention_bytes:
                     if collector.caught_up and self._waits_in_store():
                         return
                     await self._collect(collector, working)
@@ -110,7 +110,7 @@ class LaneExporter:
         rules = self._rules
 
         def has_room() -> bool:
-            return self._backlog_bytes() < REFILL_SHARE * rules.keep_bytes
+            return self._backlog_bytes() < REFILL_SHARE * rules.retention_bytes
 
         while not has_room():
             self._lane.unread = await collector.unread()

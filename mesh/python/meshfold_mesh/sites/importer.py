@@ -95,7 +95,7 @@ class LaneImporter:
         """
         lane = self._lane
         rules = self._rules
-        retention = Retention(None if lane.latest else rules.keep_s, rules.keep_bytes)
+        retention = Retention(None if lane.latest else rules.retention_s, rules.retention_bytes)
         if not self._voucher and (state := await self._log.state(self.mirror)) is not None:
             with contextlib.suppress(SchemaMismatch):
                 self.mirror = Route(self.mirror.addr, Schema.from_descriptor(state.schema))

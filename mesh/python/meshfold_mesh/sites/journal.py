@@ -324,7 +324,7 @@ class LinkJournal:
         for number in range(lane.floor.parcels + 1, last + 1):
             self._append(lane, self.parcel(lane, number), self.entry(lane, number)[1])
 
-    def prune(self, lane: Lane, before_ms: int, keep_bytes: int) -> None:
+    def prune(self, lane: Lane, before_ms: int, retention_bytes: int) -> None:
         """Remove the oldest parcels beyond the limits.
 
         Only its age removes an undelivered one, and only at the sender.
@@ -333,7 +333,7 @@ class LinkJournal:
         for number in range(lane.floor.parcels + 1, min(last, lane.floor.parcels + PRUNED_MAX) + 1):
             mark, at_ms = self.entry(lane, number)
             delivered = not lane.outgoing or number <= lane.theirs.parcels
-            excess = delivered and lane.head.size_bytes - lane.floor.size_bytes > keep_bytes
+            excess = delivered and lane.head.size_bytes - lane.floor.size_bytes > retention_bytes
             if not excess and (lane.latest or at_ms >= before_ms):
                 return
             self._remove(lane, number)

@@ -205,7 +205,7 @@ class SiteLink:
             if text in self.exporters or not self.sends(text) or _parse(text).site == self.name:
                 continue
             route = Route(_parse(text), Schema.bytes(), listed.secrecy)
-            latest = listed.contract == "latest"
+            latest = listed.delivery == "latest"
             if covered(self._rules.metadata_first, text):
                 self._export(route, METADATA, latest=latest)
             self._export(route, "", latest=latest)

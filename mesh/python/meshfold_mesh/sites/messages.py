@@ -200,7 +200,7 @@ class ParcelPiece(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Shortened(NamedTuple):
-    """The space of a mirror allows less than the link's `keep`."""
+    """The space of a mirror allows less than the link's `retention`."""
 
     #: how long events stay there, and how many are gone
     kept_s: Number

@@ -1,5 +1,5 @@
 """`MirrorSpace`: finds out whether a mirror's space ends the life of its events before the
-link's `keep` does.
+link's `retention` does.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ ASK_INTERVALS: Final = 5
 ASKS_AFTER: Final = 3
 #: Bytes that the broker needs for an entry, beyond its frames.
 ENTRY_BYTES: Final = 512
-#: Events that stay for this part of `keep` have stayed long enough. The voters remove them in steps.
+#: Events that stay for this part of `retention` have stayed long enough. The voters remove them in steps.
 ENOUGH: Final = 0.9
 
 
@@ -65,7 +65,7 @@ class MirrorSpace:
         half_bytes = state.retention.size_bytes // 2
         self._room_bytes = half_bytes - state.size_bytes
         kept_s = self._kept_s(state.events) if state.expired_events and self._room_bytes < 0 else math.inf
-        is_short = kept_s < ENOUGH * self._rules.keep_s
+        is_short = kept_s < ENOUGH * self._rules.retention_s
         self._lane.shortened = Shortened(int(kept_s), state.expired_events) if is_short else None
 
     def _kept_s(self, events: int) -> float:

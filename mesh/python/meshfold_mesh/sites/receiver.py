@@ -88,7 +88,7 @@ class LaneReceiver:
                 else ""
             )
         unstored_bytes = lane.head.size_bytes - self._journal.stored_mark(lane).size_bytes
-        is_full = unstored_bytes > self._rules.keep_bytes or (unstored_bytes > 0 and self._exceeds(1))
+        is_full = unstored_bytes > self._rules.retention_bytes or (unstored_bytes > 0 and self._exceeds(1))
         return _BEHIND if is_full or route in self._overflowed else ""
 
     def answer(self, offer: Offer, statement: bytes, wall_ms: int) -> LaneReceipt:
@@ -121,7 +121,7 @@ class LaneReceiver:
         if lane.refused:
             return LaneReceipt(offer.lane, offer.serial, Mark(), refused=lane.refused)
         rules = self._rules
-        is_full = lane.early.size_bytes > rules.keep_bytes or self._exceeds(IN_ORDER_SHARE)
+        is_full = lane.early.size_bytes > rules.retention_bytes or self._exceeds(IN_ORDER_SHARE)
         early = tuple(lane.early.numbers.ranges), lane.early.events, is_full
         return LaneReceipt(
             lane.id,
@@ -218,7 +218,7 @@ class LaneReceiver:
         early = lane.early.numbers
         if number <= lane.head.parcels + 1:
             return number > lane.head.parcels
-        if early.leading(number, number) or lane.early.size_bytes > self._rules.keep_bytes + SPARE_BYTES:
+        if early.leading(number, number) or lane.early.size_bytes > self._rules.retention_bytes + SPARE_BYTES:
             return False
         return len(early.ranges) < RANGES_MAX or any(
             early.leading(beside, beside) for beside in (number - 1, number + 1)

@@ -69,7 +69,7 @@ class LaneVerdict(Record, frozen=True, kw_only=True):
     direction: Literal["in", "out"]
     result: Result
     #: the events that were published at the sending site,
-    #: and those that could be read at the receiving one until `keep` ends
+    #: and those that could be read at the receiving one until `retention` ends
     published: int
     readable: int
     ours: Digest

@@ -50,9 +50,9 @@ class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     priority: tuple[str, ...] = ()
     budget: Budget | None = None
     #: how long events wait for the other site, and how long arrived ones are kept
-    keep_s: float = 30 * 86_400
+    retention_s: float = 30 * 86_400
     #: the space of each route in the journal, and of each arriving route at the broker
-    keep_bytes: int = SIZE_BYTES
+    retention_bytes: int = SIZE_BYTES
     #: the time between two statements
     interval_s: float = 1.0
     #: the routes whose newest events are sent first, and those whose metadata is sent ahead of the payloads
@@ -69,8 +69,10 @@ class Rules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             except FrameRejected:
                 fix = "write a full address, or its first tokens and >"
                 raise ConfigError(f"{pattern!r} is not a pattern", fix=fix, item=pattern) from None
-        if not (0 < self.keep_s <= 1e10 and SIZE_BYTES_MIN <= self.keep_bytes <= 2**50):
-            raise ConfigError("a link keeps events for some time, and at least 1MiB of them", item="keep")
+        if not (0 < self.retention_s <= 1e10 and SIZE_BYTES_MIN <= self.retention_bytes <= 2**50):
+            raise ConfigError(
+                "a link keeps events for some time, and at least 1MiB of them", item="retention"
+            )
         if not INTERVAL_S_MIN <= self.interval_s <= INTERVAL_S_MAX:
             raise ConfigError(f"the interval is from {INTERVAL_S_MIN} to {INTERVAL_S_MAX} s", item="interval")
         if self.budget is not None and min(self.budget.size_bytes, self.budget.period_s) < 1:

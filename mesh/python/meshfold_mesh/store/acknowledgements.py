@@ -19,7 +19,7 @@ class Acknowledgements:
 
     def __init__(self) -> None:
         #: the highest event number that has reached each level
-        self.levels = {"stored": 0, "replicated": 0}
+        self.levels = {"processed": 0, "replicated": 0}
         #: that of each partition, by the name of its consumer and the number of partitions
         self._marks: dict[tuple[str, int], dict[int, int]] = {}
 
@@ -27,7 +27,7 @@ class Acknowledgements:
         """Learn that the events up to a number have reached a level, perhaps only in some partitions."""
         if partitions is not None:
             seq = self._add_partitions(partitions, seq)
-        for reached in (level, "stored"):
+        for reached in (level, "processed"):
             self.levels[reached] = max(self.levels[reached], seq)
 
     def _add_partitions(self, partitions: AcknowledgingPartitions, seq: int) -> int:

@@ -113,7 +113,7 @@ class Acknowledger:
         try:
             if self._on_awaited is None:
                 await self._log.acknowledge(
-                    route, producer.tag, mark.incarnation, mark.seq, "stored", partitions=mark.partitions
+                    route, producer.tag, mark.incarnation, mark.seq, "processed", partitions=mark.partitions
                 )
             elif await self._log.acknowledge(route, producer.tag, mark.incarnation, mark.seq, "read"):
                 self._on_awaited()

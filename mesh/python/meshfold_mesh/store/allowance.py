@@ -88,7 +88,7 @@ class Allowance:
             f"the store is full for {self._node}, which uses {used_bytes / 2**20:.1f} MiB of its quota"
             f" of {self._quota.limit_bytes / 2**20:.1f} MiB, and needs {size_bytes} bytes more",
             fix="see `meshfold store usage`; raise the quota with `store quota`,"
-            " or free space with `route keep` or `route purge`",
+            " or free space with `route retention` or `route purge`",
             path="jetstream",
             because="full",
         )

@@ -104,7 +104,7 @@ class Committer:
 
     async def wait_for_outputs(self, is_wanted: Callable[[Route[Any]], bool]) -> None:
         """Return when all events that this node has published on some routes before the call are on its disk.
-        It ends their `delay`.
+        It ends their `linger`.
         """
         for output in [output for output in self.outputs if output.pending or output.staged]:
             if is_wanted(output.route):

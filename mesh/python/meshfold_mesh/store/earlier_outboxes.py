@@ -47,7 +47,7 @@ class _NotedRoute(msgspec.Struct):
     description: bytes
     secrecy: Secrecy
     shreddable: bool
-    contract: str
+    delivery: str
     retention: Retention
     outbox_bytes: int
     #: the name of the outbox, if it has the output of a consumer
@@ -83,7 +83,7 @@ class EarlierOutboxes:
         store = self._committer.store
         outboxes = self._log.outboxes
         routes = [msgspec.msgpack.decode(note, type=_NotedRoute) for note in await store.notes(_PREFIX)]
-        for noted in (noted for noted in routes if noted.contract != "latest"):
+        for noted in (noted for noted in routes if noted.delivery != "latest"):
             rows = outboxes.get(store, noted.name, Address.parse(noted.address))
             await load_rows(rows, noted.retention)
             outboxes.offer(rows)
@@ -150,7 +150,7 @@ class EarlierOutboxes:
     def _writer(self, scope: Scope, noted: _NotedRoute) -> RouteWriter:
         schema = Schema.from_description(noted.description)
         route = Route(Address.parse(noted.address), schema, noted.secrecy, noted.shreddable)
-        options = ShareOptions(noted.contract, noted.retention, noted.outbox_bytes, None)
+        options = ShareOptions(noted.delivery, noted.retention, noted.outbox_bytes, None)
         return RouteWriter(self._me, scope, self._log, self._committer, route, options, noted.name)
 
     async def hand_over(self, route: Route[Any], options: ShareOptions, output: str = "") -> None:
@@ -165,7 +165,7 @@ class EarlierOutboxes:
             route.schema.description,
             route.secrecy,
             route.shreddable,
-            options.contract,
+            options.delivery,
             options.retention,
             options.outbox_bytes,
             output,

@@ -58,7 +58,7 @@ class GraphReader(DurableRead):
         while True:
             if not is_checked and follower.entries.is_open:
                 is_checked = True
-                self._check_contract(follower)
+                self._check_delivery(follower)
             if follower.caught_up:
                 self._working()
                 self.read_until_s = follower.read_until_s or self.read_until_s

@@ -101,17 +101,17 @@ class DurableRead(Bridge):
     async def _open(self, follower: Follower) -> None:
         """Get a consumer.
 
-        :raises WiringError: if the route's contract does not give what this reader asks for
+        :raises WiringError: if the route's delivery guarantee does not give what this reader asks for
         """
         await follower.entries.open()
-        self._check_contract(follower)
+        self._check_delivery(follower)
 
-    def _check_contract(self, follower: Follower) -> None:
+    def _check_delivery(self, follower: Follower) -> None:
         state = follower.entries.following.routes.get(self.route.address)
-        if state is not None and state.contract == "latest" != self.options.contract:
+        if state is not None and state.delivery == "latest" != self.options.delivery:
             raise WiringError(
                 f"{self.route.text} keeps only its latest values",
-                fix="declare it with latest=True instead of keep=",
+                fix="declare it with latest=True instead of retention=",
                 item=self.route.text,
             )
 
@@ -157,7 +157,7 @@ class DurableRead(Bridge):
             self._delivered += count
             self._frames += 1
             self._sealed_ms = batch.hlc >> 16
-        if self.options.contract != "latest":
+        if self.options.delivery != "latest":
             self._working()
         while taken.held and self._inlet.held:
             await self._credit.wait()

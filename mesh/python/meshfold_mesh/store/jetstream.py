@@ -81,7 +81,7 @@ def _error(code: int | None, description: str) -> MeshfoldError:
     if code in NO_SPACE or "insufficient storage" in description:
         return StoreUnavailable(
             f"the broker's store is full: {description}",
-            fix="give it more space, or free some with `meshfold route keep` or `meshfold route purge`",
+            fix="give it more space, or free some with `meshfold route retention` or `meshfold route purge`",
             path="jetstream",
             because="full",
             err_code=code,

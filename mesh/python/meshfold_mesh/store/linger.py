@@ -1,7 +1,7 @@
 """`Linger`: lets the events of a durable route wait in memory, so that they share a frame,
 a write and an entry.
 
-They wait for the route's `delay`. Without one, single events go at once,
+They wait for the route's `linger`. Without one, single events go at once,
 and only those of a busy route wait for a moment.
 
 Invariants
@@ -37,7 +37,7 @@ ENOUGH_EVENTS: Final = 2048
 class Linger:
     """The timer of one route. Use it in the node's event loop.
 
-    :param delay: that of the route
+    :param linger: that of the route
     :param pending: returns the number of events that wait
     :param is_awaited: returns whether somebody waits for one of them
     :param release: has them written
@@ -46,13 +46,13 @@ class Linger:
     def __init__(
         self,
         scope: Scope,
-        delay: str | None,
+        linger: str | None,
         pending: Callable[[], int],
         is_awaited: Callable[[], bool],
         release: Callable[[], None],
     ) -> None:
         self._scope = scope
-        self._delay_s = 0.0 if delay is None else to_seconds(delay, "delay")
+        self._linger_s = 0.0 if linger is None else to_seconds(linger, "linger")
         self._pending = pending
         self._is_awaited = is_awaited
         self._release = release
@@ -64,7 +64,7 @@ class Linger:
     @property
     def holds(self) -> bool:
         """Whether the events should stay out of a write that happens anyway."""
-        return self._timer is not None and self._delay_s > 0
+        return self._timer is not None and self._linger_s > 0
 
     def arrived(self) -> None:
         """Note that an event has come to the empty queue."""
@@ -73,8 +73,8 @@ class Linger:
         now = self._scope.loop.time()
         self._quick_writes = self._quick_writes + 1 if now - self._released_at < LINGER_S else 0
         is_busy = self._quick_writes >= BUSY_WRITES and now >= self._rests_until
-        if (self._delay_s or is_busy) and not self._is_awaited():
-            self._look(now + (self._delay_s or LINGER_S), self._pending())
+        if (self._linger_s or is_busy) and not self._is_awaited():
+            self._look(now + (self._linger_s or LINGER_S), self._pending())
         else:
             self._end()
 
@@ -88,7 +88,7 @@ class Linger:
     def _look(self, until: float, first_events: int) -> None:
         pending = self._pending()
         left_s = until - self._scope.loop.time()
-        look_s = min((self._delay_s or LINGER_S) / LOOKS, LOOK_S_MAX)
+        look_s = min((self._linger_s or LINGER_S) / LOOKS, LOOK_S_MAX)
         if pending >= ENOUGH_EVENTS:
             self._end()
         elif left_s > look_s / 2:

@@ -193,7 +193,7 @@ class DurableLog:
     async def declare(
         self,
         route: Route[Any],
-        contract: str,
+        delivery: str,
         retention: Retention,
         token: Token | None = None,
     ) -> Declared:
@@ -204,7 +204,7 @@ class DurableLog:
         :raises GrantDenied: if this node holds no grant with OWN on the route
         :raises ConfigError: if the server has no JetStream
         :raises StoreUnavailable: if it cannot create the stream
-        :raises WiringError: if the route is stored with a contract or election that does not fit
+        :raises WiringError: if the route is stored with a delivery guarantee or election that does not fit
         :raises SchemaMismatch: if its schema is not compatible with an earlier one of the same version
         :raises Fenced: if a writer has shown a newer token
         :raises TooLarge: if the records of this member would exceed its quota at the voters
@@ -215,7 +215,7 @@ class DurableLog:
         description = sent_description(route.schema)
         query = Declare(
             route.address,
-            contract,
+            delivery,
             WantedRetention(*structs.astuple(retention)),
             description or outline_of(route.schema.descriptor()),
             route.secrecy,
@@ -543,7 +543,7 @@ class DurableLog:
         producer: bytes,
         incarnation: bytes,
         seq: int,
-        level: Literal["read", "stored", "replicated"],
+        level: Literal["read", "processed", "replicated"],
         snapshot: int = 0,
         partitions: AcknowledgingPartitions | None = None,
     ) -> bool:
@@ -575,7 +575,7 @@ def _warn_of_other_retention(query: Declare, declared: Declared) -> None:
     differs = kept is not None and structs.astuple(kept) != structs.astuple(query.retention)
     if kept is not None and differs and not query.route.startswith(JOURNALS):
         _log.warning(
-            "%s is kept %s, and not %s; `meshfold route keep` changes that",
+            "%s is kept %s, and not %s; `meshfold route retention` changes that",
             Address.parse(query.route).short,
             kept.text,
             query.retention.text,

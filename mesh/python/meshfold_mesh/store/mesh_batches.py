@@ -213,7 +213,7 @@ class MeshBatches:
     def _may_skip(self, route: Route[Any]) -> bool:
         """The values of a `latest` route, and the journal of a task, are wrong without their beginning."""
         state = self.entries.following.routes.get(route.address)
-        return route.addr.layer != "internal" and state is not None and state.contract != "latest"
+        return route.addr.layer != "internal" and state is not None and state.delivery != "latest"
 
     def _look_ahead(self) -> None:
         """Ask for the keys of all new routes that wait, so that they come in one answer."""

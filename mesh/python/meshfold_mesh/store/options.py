@@ -19,7 +19,7 @@ __all__ = ("ReadOptions", "ShareOptions", "require_durable")
 class ShareOptions:
     """How a route is stored."""
 
-    contract: str
+    delivery: str
     retention: Retention
     outbox_bytes: int
     token: Token | None
@@ -34,14 +34,18 @@ class ShareOptions:
         """
         require_durable(route, "it is not stored")
         if route.latest and outbox_bytes is not None:
-            fix = "use keep_bytes= on the route"
+            fix = "use retention_bytes= on the route"
             raise WiringError("outbox_bytes= does not apply to latest values", fix=fix, item="outbox_bytes")
         if token is not None and not route.latest:
             raise WiringError("token= needs a route with latest=True", item="token")
         if outbox_bytes is not None and outbox_bytes < SIZE_BYTES_MIN:
             raise WiringError(f"outbox_bytes must be at least {SIZE_BYTES_MIN}", item="outbox_bytes")
-        age_s = None if route.keep is None or route.keep == "forever" else to_seconds(route.keep, "keep")
-        retention = Retention(age_s, route.keep_bytes or SIZE_BYTES, route.keep_events)
+        age_s = (
+            None
+            if route.retention is None or route.retention == "forever"
+            else to_seconds(route.retention, "retention")
+        )
+        retention = Retention(age_s, route.retention_bytes or SIZE_BYTES, route.retention_events)
         if route.latest:
             # The store must never be full before a snapshot replaces its entries.
             return cls("latest", retention, retention.size_bytes // 4, token)
@@ -56,7 +60,9 @@ def require_durable(route: Route[Any], consequence: str) -> None:
     """
     if not route.is_durable:
         raise WiringError(
-            f"{route.text} is live, so {consequence}", fix='declare the route with keep="7d"', item=route.text
+            f"{route.text} is live, so {consequence}",
+            fix='declare the route with retention="7d"',
+            item=route.text,
         )
 
 
@@ -64,15 +70,15 @@ def require_durable(route: Route[Any], consequence: str) -> None:
 class ReadOptions:
     """How a route is read from the store.
 
-    :raises WiringError: if an option is invalid, or does not apply to the contract
+    :raises WiringError: if an option is invalid, or does not apply to the delivery guarantee
     """
 
-    contract: str
+    delivery: str
     since: Literal["first", "last"] | int | datetime | None
 
     def __post_init__(self) -> None:
         since = self.since
-        if self.contract == "latest" and since is not None:
+        if self.delivery == "latest" and since is not None:
             raise WiringError("since= does not apply to latest values", fix="leave it out", item="since")
         if isinstance(since, datetime):
             valid = since.tzinfo is not None and 0 <= since.timestamp() < 2**33
@@ -87,7 +93,7 @@ class ReadOptions:
 
         :raises WiringError: if it has placeholders, and they ask for latest values
         """
-        if route.placeholders and self.contract == "latest":
+        if route.placeholders and self.delivery == "latest":
             raise WiringError(
                 f"{route.text} has placeholders, which do not work with `latest`",
                 fix="read single routes, or read all events and use `graph.latest_by_key`",

@@ -91,7 +91,7 @@ class DurableShare(Bridge):
         self.outbox.on_change = self._waiters.answer
         self._linger = Linger(
             self._scope,
-            route.delay,
+            route.linger,
             lambda: self.pending,
             lambda: not self.has_staged(self._queue.awaited_seq),
             committer.wake,
@@ -124,7 +124,7 @@ class DurableShare(Bridge):
             await asyncio.sleep(CONFIRM_S)
         self._committer.wake()
         self.writer.start(self._each_round)
-        if self.options.contract == "latest":
+        if self.options.delivery == "latest":
             snapshots = self._snapshots = Snapshots(
                 self._me,
                 keyring,
@@ -265,7 +265,7 @@ class DurableShare(Bridge):
         """Return whether a call of `reached` would return if a consumer had stored the events up
         to a number.
         """
-        return self._waiters.has("stored", seq)
+        return self._waiters.has("processed", seq)
 
     def acknowledged(
         self, level: str, seq: int, snapshot: int = 0, partitions: AcknowledgingPartitions | None = None
@@ -288,10 +288,10 @@ class DurableShare(Bridge):
     async def _wait(self, level: Level, seq: int, timeout_s: float | None) -> None:
         try:
             async with asyncio.timeout(timeout_s):
-                if self.options.token is not None and level != "queued":
-                    await self._when("durable", seq, None)
+                if self.options.token is not None and level != "local":
+                    await self._when("broker", seq, None)
                     await self._check_token()
-                    if level == "durable":
+                    if level == "broker":
                         return
                 await self._when(level, seq, None)
         except TimeoutError:
@@ -309,7 +309,7 @@ class DurableShare(Bridge):
     def _has_reached(self, waiter: Waiter) -> bool:
         """Raises as `reached`."""
         outbox = self.outbox
-        sending = waiter.level != "queued"
+        sending = waiter.level != "local"
         if waiter.row is None:
             self._queue.raise_for_lost()
             if self._queue.sealed_seq >= waiter.seq and outbox.is_open:
@@ -317,7 +317,7 @@ class DurableShare(Bridge):
         row = waiter.row
         is_acknowledged = self._acknowledged.levels.get(waiter.level, waiter.seq) >= waiter.seq
         # A consumer on this node has the events without the broker.
-        needs_broker = sending and not (waiter.level == "stored" and is_acknowledged)
+        needs_broker = sending and not (waiter.level == "processed" and is_acknowledged)
         arrived = row is not None and outbox.written >= row and (not needs_broker or outbox.sent >= row)
         if arrived and is_acknowledged:
             return True
@@ -327,7 +327,8 @@ class DurableShare(Bridge):
 
     def _late(self, level: Level, timeout_s: float | None) -> TransportTimeout:
         return TransportTimeout(
-            f"the events of {self.route.text} are not {level} after {timeout_s} s: {self._obstacle(level)}",
+            f"the events of {self.route.text} have not reached the level `{level}` after {timeout_s} s:"
+            f" {self._obstacle(level)}",
             fix="they are still on their way, so do not publish them again",
             subject=self.route.text,
             timeout_s=timeout_s,
@@ -336,7 +337,7 @@ class DurableShare(Bridge):
     def _obstacle(self, level: Level) -> object:
         if self._queue.tap.pending:
             return "the outbox is full" if self.outbox.is_full else "they wait for keys or for the disk"
-        if self.outbox.written < self.outbox.last and (level == "queued" or not self._sender.error):
+        if self.outbox.written < self.outbox.last and (level == "local" or not self._sender.error):
             return "they wait for the disk"
         if self.outbox.sent < self.outbox.last:
             return self._sender.obstacle or "the broker has not acknowledged them"
@@ -373,16 +374,16 @@ class DurableShare(Bridge):
         self.outbox.limit_bytes += sys.maxsize
         self._committer.wake()
         with contextlib.suppress(MeshfoldError):
-            await self._reached("queued", CLOSE_S)
+            await self._reached("local", CLOSE_S)
         if self._me.context.temporary_state:
             await self._flush_temporary()
         elif self._log.reachable:
             with contextlib.suppress(MeshfoldError):
-                await self._reached("durable", CLOSE_S)
+                await self._reached("broker", CLOSE_S)
 
     async def _flush_temporary(self) -> None:
         with contextlib.suppress(MeshfoldError):
-            await self._reached("durable", TEMPORARY_CLOSE_S)
+            await self._reached("broker", TEMPORARY_CLOSE_S)
         if unsent := self.writer.counters["unsent"]:
             _log.error(
                 "%s was closed with %d unsent batches, which will be lost with the temporary folder",

@@ -91,10 +91,10 @@ class PastRead:
         if state is None:
             raise WiringError(
                 f"nothing is stored of {text}",
-                fix="`meshfold route ls` lists the stored routes; a route is stored if it has `keep`",
+                fix="`meshfold route ls` lists the stored routes; a route is stored if it has `retention`",
                 item=text,
             )
-        if state.contract == "latest":
+        if state.delivery == "latest":
             raise WiringError(
                 f"{text} keeps only its latest values, so it has no history", fix="read it", item=text
             )

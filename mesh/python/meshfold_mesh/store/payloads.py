@@ -75,12 +75,12 @@ class StoredPayloads:
         if index.size > (limit := options.retention.size_bytes // 2):
             raise TooLarge(
                 f"a payload of {index.size} bytes needs more than half of the space of {route.text}",
-                fix=f"share the route with keep_bytes={2 * index.size} or more",
+                fix=f"share the route with retention_bytes={2 * index.size} or more",
                 item=route.text,
                 size_bytes=index.size,
                 limit_bytes=limit,
             )
-        declared = await self._log.declare(route, options.contract, options.retention)
+        declared = await self._log.declare(route, options.delivery, options.retention)
         # The index comes last, so that no reader begins with an incomplete payload.
         for number in (*range(index.count), INDEX):
             data = await asyncio.to_thread(fetch, number)

@@ -247,7 +247,7 @@ class Position(msgspec.Struct, array_like=True):
         return None if passed is None else state.events_after(passed.events, passed.generation)
 
     def rewound(self, since_ns: int) -> Position:
-        """Return the position after a rewind to a time. It is never ahead of this one."""
+        """Return the position after a backward seek to a time. It is never ahead of this one."""
         next_ns = self.anchor.time_ns + 1 if self.anchor.seq else self.since_ns or 0
         return Position(since_ns=min(since_ns, next_ns), missed=self.missed)
 

@@ -194,7 +194,7 @@ class DurableRoutes:
         self._trust.require(Action.META_READ, route)
         bridge = self._bridges.stored[key] = self._reads[key] = (
             LatestRead(me.graph, me.clock, self._records.refusals, self._scope, self.log, route, options)
-            if options.contract == "latest"
+            if options.delivery == "latest"
             else GraphReader(
                 me.graph, me.clock, self._records.refusals, self._scope, self.log, route, options
             )
@@ -215,7 +215,7 @@ class DurableRoutes:
         for share in list(self._shares.values()):
             if share.state != "closed" and route.addr.covers(share.route.addr):
                 # So a node finds what it has just published.
-                await share.reached("durable", timeout_s)
+                await share.reached("broker", timeout_s)
         return await PastRead(self.log, self._records.refusals.reject, route, span).run(take, timeout_s)
 
     def attributions(self) -> list[RouteAttribution]:
@@ -241,13 +241,13 @@ class DurableRoutes:
     async def store_payload(self, event: Event[Any], timeout_s: float) -> None:
         """See `Node.store_payload`."""
         shared = self._shares.get(event.route.address)
-        if shared is None or shared.state == "closed" or shared.options.contract == "latest":
+        if shared is None or shared.state == "closed" or shared.options.delivery == "latest":
             raise WiringError(
                 f"{event.route.text} does not store its events",
-                fix='declare the route with keep="7d", and share it',
+                fix='declare the route with retention="7d", and share it',
                 item=event.route.text,
             )
-        await shared.reached("durable", timeout_s)
+        await shared.reached("broker", timeout_s)
         await self.payloads.store(event, shared.options, timeout_s)
 
     def writer(

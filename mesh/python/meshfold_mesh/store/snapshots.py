@@ -151,7 +151,7 @@ class Snapshots:
         if size_bytes > limit:
             raise TooLarge(
                 f"the values of {self._route.text} have {size_bytes} bytes",
-                fix=f"share it with keep_bytes above {8 * size_bytes}",
+                fix=f"share it with retention_bytes above {8 * size_bytes}",
                 size_bytes=size_bytes,
                 limit_bytes=limit,
                 item=self._route.text,

@@ -72,7 +72,7 @@ class RouteWriter:
     async def declare(self) -> Declared:
         """Tell the voters that this node stores the route. Raises as `DurableLog.declare`."""
         options = self._options
-        return await self._log.declare(self.route, options.contract, options.retention, options.token)
+        return await self._log.declare(self.route, options.delivery, options.retention, options.token)
 
     def stage(self, events: int, writing: int = 0) -> bool:
         """Do nothing, and return True. The batches of this output are sealed before they are added."""
@@ -148,7 +148,7 @@ class RouteWriter:
         This node's consumers read them, too.
         """
         self._note_retention()
-        if self._options.contract != "latest":
+        if self._options.delivery != "latest":
             self._log.outboxes.offer(self.outbox.rows)
         self._scope.spawn("sending", self.sender.run())
         self._scope.spawn("confirming", self._maintain(each_round))
@@ -187,7 +187,7 @@ class RouteWriter:
         self.outbox.rows.age_s = longest_age_s(self._options.retention, self.outbox.declared)
 
     async def _evict(self, *, may_wait: bool = False) -> None:
-        if self._options.contract != "latest":
+        if self._options.delivery != "latest":
             await self.outbox.evict(self._options.retention, self._me.clock.now_ms(), may_wait=may_wait)
 
     @property

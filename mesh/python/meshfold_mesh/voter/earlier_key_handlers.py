@@ -93,4 +93,4 @@ class EarlierKeyHandlers:
         if address.site is None:
             return False
         record = StoreCatalog(self._control.log, self._control.rules).route(address.text)
-        return record is not None and record.contract == "latest"
+        return record is not None and record.delivery == "latest"

@@ -104,7 +104,7 @@ class SiteHandlers:
             address,
             writer.identity,
             query.key_epochs,
-            token=route.token if route.contract == "latest" else None,
+            token=route.token if route.delivery == "latest" else None,
             voters_pub=recipient.voters_pub,
             mirror=mirror_of(address, recipient.our_name).addr,
             description=description_of(query.schema_id, route.schemas),

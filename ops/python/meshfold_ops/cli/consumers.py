@@ -25,7 +25,7 @@ from meshfold_mesh.protocol.consumers import (
 )
 from meshfold_ops.cli.confirmation import Yes, confirm
 from meshfold_ops.cli.options import Invocation, on_mesh
-from meshfold_ops.cli.store_times import RewindTo, rewind_ns, time_ns
+from meshfold_ops.cli.store_times import time_ns
 from meshfold_ops.lookup.consumers import (
     ConsumerRow,
     change_letters,
@@ -80,7 +80,7 @@ def _queue_lines(queue: QueueDetails) -> list[str]:
     for group in queue.groups:
         lines.append(
             f"group {group.name}: {group.waiting} waiting, {group.leased} leased, {group.acks} acks,"
-            f" {group.redeliveries} redeliveries, {group.poisoned} given up"
+            f" {group.redeliveries} redeliveries, {group.dead_letters} given up"
         )
         lines += [f"  {member}" for member in group.members]
     return lines
@@ -173,7 +173,7 @@ def _change_letters(
         lines.append(
             f"dead letters that stay: {changed.unusable}. They have no event or no payload,"
             " or this version cannot read it;"
-            " `meshfold consumer rewind` reads stored events again"
+            " `meshfold consumer seek --to first` reads stored events again"
         )
     call.emit({"name": name, done: changed.events, "unusable": changed.unusable}, lambda _: lines)
     is_incomplete = changed.unusable or changed.letters < len(set(events or ()))
@@ -215,16 +215,19 @@ def _seek(
     counts = [result.skipped for result in results]
     # Each partition counts the events of all keys.
     skipped = max(count or 0 for count in counts) if is_applied and None not in counts else None
+    verb = action.replace("_", " ")
     if refusal:
-        line = f"{name} cannot {action}: {refusal}"
+        line = f"{name} cannot {verb}: {refusal}"
     elif not is_applied:
         line = (
-            f"{name} will {action} as soon as it runs and reaches a voter;"
+            f"{name} will {verb} as soon as it runs and reaches a voter;"
             " `meshfold consumer cancel` withdraws the command"
         )
     else:
-        line = f"{name} has done the {action}" + (
-            f"; events left out: {skipped}" if action == "skip" and skipped is not None else ""
+        line = f"{name} has applied the command {action}" + (
+            f"; events left out: {skipped}"
+            if action in ("skip", "seek_forward") and skipped is not None
+            else ""
         )
     outcome = {
         "name": name,
@@ -242,42 +245,62 @@ def _seek(
 def skip(
     call: Invocation,
     name: Name,
+    event: Annotated[str, typer.Option("--event", help="the id of the event")],
     node: OfNode = "",
-    to: Annotated[str, typer.Option("--to", help="`now`, or a time such as 2030-01-31T08:00Z")] = "",
-    event: Annotated[
-        str,
-        typer.Option("--event", help="of a handler or sink: only this event, which becomes a dead letter"),
-    ] = "",
-    yes: Yes = False,
 ) -> None:
-    """Pass one event, or all that were stored before a time. The state stays.
-    A stopped consumer does it at its next start.
+    """Skip one event of a handler or sink. The event becomes a dead letter.
+    A stopped consumer applies the command at its next start.
 
-    Example: meshfold consumer skip save --to now --yes
+    Example: meshfold consumer skip save --event ID
     """
-    if bool(to) == bool(event):
+    parse_event_id(event)
+    _seek(call, name, node, "skip", None, event)
+
+
+def _seek_target(to: str, *, forward: bool, backward: bool) -> tuple[SeekAction, int | None]:
+    """Return the action and the time in ns for the options of `seek`. None is the end of the route."""
+    since_ns = None if to == "now" else 0 if to == "first" else time_ns(to)
+    forward |= to == "now"
+    backward |= to == "first"
+    # The two directions lose different things, so the direction is never guessed from the offset.
+    if forward == backward:
         raise ConfigError(
-            "skip needs either --to or --event", fix="to skip all that is stored, pass --to now", item="to"
+            "seek needs exactly one direction",
+            fix="pass --forward or --backward with a time, and neither with `first` or `now`",
+            item="--to",
         )
-    if event:
-        parse_event_id(event)
-    since_ns = None if to in ("", "now") else time_ns(to)
-    if to:
-        confirm(f"{name} will never get the events that it skips", yes=yes)
-    _seek(call, name, node, "skip", since_ns, event)
+    return "seek_forward" if forward else "seek_backward", since_ns
 
 
 @app.command()
 @on_mesh
-def rewind(call: Invocation, name: Name, node: OfNode = "", to: RewindTo = "first", yes: Yes = False) -> None:
-    """Read the stored events again. A pipeline begins with an empty state,
-    and publishes its results as new events.
+def seek(
+    call: Invocation,
+    name: Name,
+    to: Annotated[str, typer.Option("--to", help="`first`, `now`, or a time such as 2030-01-31T08:00Z")],
+    forward: Annotated[
+        bool, typer.Option("--forward", help="with a time: skip the events that were stored before it")
+    ] = False,
+    backward: Annotated[
+        bool, typer.Option("--backward", help="with a time: read the events since then again")
+    ] = False,
+    node: OfNode = "",
+    yes: Yes = False,
+) -> None:
+    """Move the offset of a consumer. A stopped consumer applies the command at its next start.
 
-    Example: meshfold consumer rewind save --yes
+    Seeking forward skips events and keeps the state. Seeking backward reads events again: a pipeline
+    starts with an empty state, and publishes its results as new events. The offset never moves against
+    the requested direction.
+
+    Example: meshfold consumer seek save --to first --yes
     """
-    since_ns = rewind_ns(to)
-    confirm(f"{name} will lose its state, and get events that it has had before", yes=yes)
-    _seek(call, name, node, "rewind", since_ns)
+    action, since_ns = _seek_target(to, forward=forward, backward=backward)
+    if action == "seek_forward":
+        confirm(f"{name} will never get the events that it skips", yes=yes)
+    else:
+        confirm(f"{name} will lose its state, and get events that it has had before", yes=yes)
+    _seek(call, name, node, action, since_ns)
 
 
 @app.command()
@@ -294,7 +317,7 @@ def reset(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> 
 @app.command()
 @on_mesh
 def cancel(call: Invocation, name: Name, node: OfNode = "") -> None:
-    """Withdraw a pending skip, rewind or reset; exit code 1 if there is none.
+    """Withdraw a pending skip, seek or reset; exit code 1 if there is none.
     A task that has already received it still applies it.
 
     Example: meshfold consumer cancel save
@@ -306,7 +329,7 @@ def cancel(call: Invocation, name: Name, node: OfNode = "") -> None:
         return next((task.command.action for task in tasks if task.command is not None), None)
 
     action = call.run(work)
-    line = f"the {action} of {name} is cancelled" if action else f"{name} has no pending command"
+    line = f"the command {action} for {name} is cancelled" if action else f"{name} has no pending command"
     call.emit({"name": name, "cancelled": action}, lambda _: [line])
     raise typer.Exit(ExitCode.HOLDS if action else ExitCode.DOES_NOT_HOLD)
 

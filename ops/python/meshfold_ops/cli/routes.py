@@ -36,13 +36,13 @@ from meshfold_mesh.protocol.flow_totals import (
 from meshfold_mesh.protocol.node_queries import LATEST, AskLatest, QueriedEvent
 from meshfold_mesh.protocol.route_rows import AskRows
 from meshfold_mesh.protocol.store import (
-    DURABLE_KEEP,
     DURABLE_PURGE,
+    DURABLE_RETENTION,
     DURABLE_STATE,
     AskState,
-    Keep,
     Purge,
     Retention,
+    SetRetention,
     WantedRetention,
 )
 from meshfold_ops.cli.ask_all import exit_code, unanswered
@@ -90,7 +90,7 @@ class _Shown(Record, frozen=True, kw_only=True, omit_defaults=True):
     """What `route show` adds to a `MeshRoute`."""
 
     latest: bool = False
-    keep: Retention | None = None
+    retention: Retention | None = None
     stored: _StoredSize | None = None
     readers: dict[str, FlowTotals]
     outboxes: list[OutboxBacklog]
@@ -126,7 +126,7 @@ async def _show(node: Node, text: str) -> tuple[MeshRoute, _Shown]:
     if stored is not None:
         size = _StoredSize(stored.events, stored.size_bytes)
         shown = msgspec.structs.replace(
-            shown, latest=stored.contract == "latest", keep=stored.retention, stored=size
+            shown, latest=stored.delivery == "latest", retention=stored.retention, stored=size
         )
     return route, shown
 
@@ -221,9 +221,9 @@ def show(call: Invocation, route: RouteText) -> None:
     raise typer.Exit(exit_code(shown.silent))
 
 
-@app.command()
+@app.command("retention")
 @on_mesh
-def keep(
+def set_retention(
     call: Invocation,
     route: RouteText,
     age: Annotated[
@@ -239,7 +239,7 @@ def keep(
 
     This is the only way to shorten a retention.
 
-    Example: meshfold route keep edge/line/counts --for 2d --yes
+    Example: meshfold route retention edge/line/counts --for 2d --yes
     """
     address = Address.parse(route).text
     limits: dict[str, float | None] = {}
@@ -267,7 +267,7 @@ def keep(
         )
         if is_shorter:
             confirm(f"this can remove stored events of {route}", yes=yes)
-        return await node.query(DURABLE_KEEP, Keep(address, None if unpin else retention))
+        return await node.query(DURABLE_RETENTION, SetRetention(address, None if unpin else retention))
 
     call.emit(call.run(change), lambda retention: [f"{route} is kept {retention.text}"])
 
@@ -468,7 +468,7 @@ async def _outgoing(node: Node, text: str, schema: str | None, first: Any) -> Ro
     if address.variant != "request" and await stored_if_known(node, address.text):
         raise ConfigError(
             f"{address.short} is durable, and this command does not store events",
-            fix="publish from a program that declares the route with keep= or latest=True",
+            fix="publish from a program that declares the route with retention= or latest=True",
             item=address.short,
         )
     if known := (await catalog_of(node, address)).routes:

@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime
-from typing import Annotated
-
-import typer
 
 from meshfold_core.errors import ConfigError
 
-__all__ = ("RewindTo", "rewind_ns", "time_ns")
-
-RewindTo = Annotated[str, typer.Option("--to", help="`first`, or a time such as 2030-01-31T08:00Z")]
+__all__ = ("time_ns",)
 
 
 def time_ns(text: str) -> int:
@@ -28,8 +23,3 @@ def time_ns(text: str) -> int:
     if time > datetime.now(UTC):
         raise ConfigError(f"--to {text} is in the future", fix="check its time zone", item="--to")
     return int(time.timestamp() * 10**6) * 1000
-
-
-def rewind_ns(text: str) -> int:
-    """Like `time_ns`, but `first` is 0."""
-    return 0 if text == "first" else time_ns(text)

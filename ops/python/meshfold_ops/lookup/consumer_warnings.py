@@ -66,7 +66,8 @@ def _overdue(task: ListedTask) -> Problem:
         task.node,
         f"command of {task.name}",
         (
-            f"{task.node}: the consumer {task.name} runs, but its {task.command.action} has been pending"
+            f"{task.node}: the consumer {task.name} runs, but its command {task.command.action} has"
+            " been pending"
             " for more than a minute"
         ),
         (

@@ -231,5 +231,5 @@ async def find_route(node: Node, text: str) -> tuple[Route[Any], ReadArguments]:
 
 def read_arguments(stored: RouteState) -> ReadArguments:
     """Return the arguments with which `Node.read` gives the current values of a durable route."""
-    is_short = stored.contract == "latest" or stored.size_bytes <= SEARCH_BYTES_MAX
+    is_short = stored.delivery == "latest" or stored.size_bytes <= SEARCH_BYTES_MAX
     return {"latest": True} if is_short else {"since": "last"}

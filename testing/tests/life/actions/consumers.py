@@ -31,7 +31,7 @@ from testing.tests.life.world import MOVABLE
 PIPELINES: Final = (PIPELINE, SUMMARIES, TOTALS, BALANCE)
 _WITH_RETRIES: Final = (*PIPELINES, *SINKS, BILLING, STOCK)
 FAILING: Final = (*_WITH_RETRIES, QUEUE)
-REWINDABLE: Final = (*_WITH_RETRIES, TABLE)
+SEEKABLE: Final = (*_WITH_RETRIES, TABLE)
 
 
 async def _kill_between_attempts(plant: Plant, dice: Random, consumer: str) -> None:
@@ -140,12 +140,12 @@ async def sink_loses_its_peer(plant: Plant, dice: Random) -> None:
         peer.loses_answers = False
 
 
-async def consumer_is_rewound(plant: Plant, dice: Random) -> None:
-    if (consumer := plant.choose(dice, REWINDABLE)) is None:
+async def consumer_seeks_backward(plant: Plant, dice: Random) -> None:
+    if (consumer := plant.choose(dice, SEEKABLE)) is None:
         return
     await burst(plant, dice, dice.randint(0, 8))
-    with plant.trouble("rewind", only=consumer):
-        await plant.consumers.run("rewind", consumer, check=False)
+    with plant.trouble("seek", only=consumer):
+        await plant.consumers.run("seek", consumer, check=False)
         await plant.mesh.advance(dice.uniform(0, 0.3))
     if dice.random() < 0.3:
         await plant.restart(*plant.nodes_of(consumer), kill=True)

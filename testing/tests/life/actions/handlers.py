@@ -10,7 +10,7 @@ from typing import Final
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
 from testing.tests.life.actions.durations import LASTING, a_moment, a_while, until_it_shows
-from testing.tests.life.gateway import KEEP_BYTES, TICK_S
+from testing.tests.life.gateway import RETENTION_BYTES, TICK_S
 from testing.tests.life.model.history import QUEUE, SUMMARIES, TABLE
 from testing.tests.life.model.recovery import REPETITIONS
 from testing.tests.life.model.violation import CATCH_UP_S
@@ -205,17 +205,17 @@ async def event_too_large_for_a_state(plant: Plant, dice: Random) -> None:
         await plant.consumers.run("discard", SUMMARIES)
 
 
-async def _run_script(plant: Plant, foreign: bool, keep: str) -> None:
+async def _run_script(plant: Plant, foreign: bool, retention: str) -> None:
     """Run a script that shares the route of the readings. The mesh may refuse it."""
 
     async def script(node: Node, stop: asyncio.Event) -> None:
         with contextlib.suppress(MeshfoldError):
             route = FOREIGN_READINGS if foreign else READINGS[plant.release.schema]
-            bridge = node.share(route.with_options(keep=keep, keep_bytes=KEEP_BYTES))
+            bridge = node.share(route.with_options(retention=retention, retention_bytes=RETENTION_BYTES))
             await bridge.ready()
             if foreign:
                 node.graph.publish(route, 2.5)
-                await bridge.reached("durable")
+                await bridge.reached("broker")
 
     with plant.trouble("script"):
         name = plant.new_name("script")
@@ -225,7 +225,7 @@ async def _run_script(plant: Plant, foreign: bool, keep: str) -> None:
 
 
 async def foreign_event(plant: Plant, dice: Random) -> None:
-    await _run_script(plant, True, plant.release.keep)
+    await _run_script(plant, True, plant.release.retention)
 
 
 async def second_producer_keeps_less(plant: Plant, dice: Random) -> None:

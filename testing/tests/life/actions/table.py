@@ -55,7 +55,7 @@ class Action:
 
 
 _PREFETCHING: Final = only(QUEUE, release=Release(prefetch=256))
-_SHORT_STORE: Final = only(TABLE, SUMMARIES, release=Release(keep_events=20))
+_SHORT_STORE: Final = only(TABLE, SUMMARIES, release=Release(retention_events=20))
 _COUNTING: Final = replace(only(SUMMARIES, release=Release(has_counts=True)), gateways=2)
 #: A longer grace period gives longer logins, so that months pass in fewer steps.
 _FOR_MONTHS: Final = only(TABLE, grace="7d")
@@ -88,7 +88,7 @@ _TABLE: Final = (
     Action(consumers.window_function_raises, 2, needs=(SUMMARIES,)),
     Action(consumers.killed_after_a_result, 3, needs_one_of=consumers.PIPELINES),
     Action(consumers.sink_loses_its_peer, 2, needs_one_of=SINKS),
-    Action(consumers.consumer_is_rewound, 5, needs_one_of=consumers.REWINDABLE),
+    Action(consumers.consumer_seeks_backward, 5, needs_one_of=consumers.SEEKABLE),
     Action(consumers.consumer_is_added, 2),
     Action(consumers.failover_is_added_or_removed, 8, needs_one_of=MOVABLE),
     # Handlers, backlogs and bad events
@@ -115,7 +115,9 @@ _TABLE: Final = (
     Action(handlers.event_too_large_for_a_job, 0.5, layout=only(TABLE, QUEUE)),
     Action(handlers.event_too_large_for_a_state, 0.5, layout=only(SUMMARIES)),
     Action(handlers.foreign_event, 0.5, alone=True),
-    Action(handlers.second_producer_keeps_less, 0.5, layout=only(TABLE, release=Release(keep="forever"))),
+    Action(
+        handlers.second_producer_keeps_less, 0.5, layout=only(TABLE, release=Release(retention="forever"))
+    ),
     Action(handlers.events_expire, 0.5, layout=_SHORT_STORE),
     Action(handlers.events_of_a_new_run_expire, 0.5, layout=_SHORT_STORE),
     Action(handlers.events_come_late, 0.5, layout=_COUNTING),

@@ -59,7 +59,7 @@ def owed(history: History, consumer: str) -> dict[int, float]:
 
 def _begun_at(history: History, consumer: str) -> float:
     """Return when a consumer last had to begin at the first reading."""
-    commands = history.commands_for(consumer, "add", "rewind")
+    commands = history.commands_for(consumer, "add", "seek")
     return max((command.at for command in commands if command.is_confirmed), default=0.0)
 
 
@@ -100,9 +100,9 @@ def not_stored(history: History) -> list[int]:
 
 
 def _may_have_expired(history: History, number: int) -> bool:
-    if history.now - history.readings[number].at > history.keep_s:
+    if history.now - history.readings[number].at > history.retention_s:
         return True
-    return history.keep_events is not None and max(history.readings) - number >= history.keep_events
+    return history.retention_events is not None and max(history.readings) - number >= history.retention_events
 
 
 def _check_missing(history: History, consumer: str) -> Iterator[Violation]:

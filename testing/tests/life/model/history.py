@@ -101,7 +101,7 @@ class DeadLetter(NamedTuple):
     is_result: bool = False
 
 
-ConsumerAction = Literal["add", "redrive", "discard", "rewind"]
+ConsumerAction = Literal["add", "redrive", "discard", "seek"]
 
 
 @dataclass
@@ -252,8 +252,8 @@ class History:
     # What the plant has promised.
     consumers: tuple[str, ...] = ()
     has_setpoint: bool = False
-    keep_s: float = math.inf
-    keep_events: int | None = None
+    retention_s: float = math.inf
+    retention_events: int | None = None
     #: when the sensor of each gateway had something to record
     sensors: dict[str, Period] = field(default_factory=dict)
 

@@ -50,13 +50,13 @@ def check_results(history: History) -> Iterator[Violation]:
 
 
 def _passes(history: History, consumer: str, rows: list[Handled]) -> list[list[Handled]]:
-    """Split rows by their kilns, and where a rewind has made the consumer begin again."""
-    rewinds = len(history.commands_for(consumer, "rewind"))
+    """Split rows by their kilns, and where a backward seek has made the consumer begin again."""
+    seeks = len(history.commands_for(consumer, "seek"))
     by_kiln: dict[str, list[list[Handled]]] = defaultdict(lambda: [[]])
     for row in rows:
         reading = history.readings[row.reading]
         passes = by_kiln[reading.kiln]
-        if len(passes) <= rewinds and passes[-1]:
+        if len(passes) <= seeks and passes[-1]:
             is_first = consumer in _SUMMING and row.grams == reading.grams
             if is_first or any(row.reading == earlier.reading for earlier in passes[-1]):
                 passes.append([])
@@ -153,7 +153,7 @@ def _check_repeats(history: History, consumer: str, rows: list[Handled]) -> Iter
 
     That of another consumer is none.
     """
-    if history.commands_for(consumer, "rewind"):
+    if history.commands_for(consumer, "seek"):
         return
     troubles = [trouble for trouble in history.troubles if trouble.only in (None, consumer)]
     handled_at: dict[int, float] = {}

@@ -163,7 +163,7 @@ def window(
     gap: str | None = None,
     size: Count | None = None,
     closed: Literal["end", "start"] = "end",
-    disorder: str = "0s",
+    out_of_orderness: str = "0s",
     grace: str = "0s",
     idle: str | None = None,
 ) -> _Operator:
@@ -179,7 +179,7 @@ def window(
     require(named, "a window needs an aggregate", "name one")
     aggregates = tuple(map(_aggregate, named.values()))
     options: dict[str, Any] = {"width": width, "slide": slide, "every": every, "zone": zone, "gap": gap}
-    options |= {"closed": closed, "disorder": disorder, "grace": grace, "idle": idle}
+    options |= {"closed": closed, "out_of_orderness": out_of_orderness, "grace": grace, "idle": idle}
 
     def build(values: Pipeline[Any], routes: _Routes) -> Pipeline[Any]:
         if isinstance(aggregate, str):
@@ -198,13 +198,13 @@ def window(
     "left value, right value", "out object", state={"within": _same_duration, "by_key": None}, within="2s"
 )
 def join(
-    within: str | None = None, by_key: bool = True, disorder: str = "0s", idle: str | None = None
+    within: str | None = None, by_key: bool = True, out_of_orderness: str = "0s", idle: str | None = None
 ) -> _Operator:
     """Emits `{left, right}` for values with the same key:
     for each pair whose times are at most `within` apart.
 
     Without `within` it emits the latest value of both sides when one changes. `by_key = false` ignores keys,
-    as for two different tags or values without a key. `disorder` and `idle` are those of
+    as for two different tags or values without a key. `out_of_orderness` and `idle` are those of
     `Pipeline.interval_join`.
     """
     pair = record({"left": value[0], "right": value[1]})
@@ -213,7 +213,12 @@ def join(
         if within is None:
             return left.join_latest(routes["right"], combine=pair, partition_by=by_key)
         return left.interval_join(
-            routes["right"], within, pair, unsafe_cross=not by_key, disorder=disorder, idle=idle
+            routes["right"],
+            within,
+            pair,
+            unsafe_cross=not by_key,
+            out_of_orderness=out_of_orderness,
+            idle=idle,
         )
 
     return _Operator(build, dict)

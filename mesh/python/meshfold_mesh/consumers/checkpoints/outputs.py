@@ -132,7 +132,7 @@ class Outputs:
                 continue
             publisher: Graph | RouteAttribution = self._graph
             if (share := self._durable.shared(route.address)) is not None:
-                # They have already waited for the route's `delay`, before their checkpoint.
+                # They have already waited for the route's `linger`, before their checkpoint.
                 latest.add(route.address)
                 publisher = share.attribution
             for event in batch_events(

@@ -135,7 +135,7 @@ class FailoverConsumer(TaskConsumer):
 
     async def _declare_routes(self) -> None:
         for route in self._inputs:
-            if (stored := await self._log.state(route)) is not None and stored.contract == "latest":
+            if (stored := await self._log.state(route)) is not None and stored.delivery == "latest":
                 raise incomplete_input(route)
         for writer in self._outboxes.writers.values():
             await writer.declare()
@@ -161,7 +161,8 @@ class FailoverConsumer(TaskConsumer):
                 "keys",
                 f"`by` of {self.name} gives other keys on {', '.join(nodes)} than here,"
                 " so events may be skipped or repeated: "
-                "let it depend only on the value, not on `hash` or the node, and then rewind the consumer",
+                "let it depend only on the value, not on `hash` or the node,"
+                " and then seek the consumer to its first event",
             )
 
     def _follow_roster(self) -> None:

@@ -156,7 +156,7 @@ class HandlerInputs:
         else:
             return None
         stored = follower.entries.following.routes.get(self._route.address)
-        if stored is not None and stored.contract == "latest":
+        if stored is not None and stored.delivery == "latest":
             raise incomplete_input(self._route)
         if anchored is not None and anchored[0].schema_id != SNAPSHOT_SCHEMA:
             return await self._open(*anchored)

@@ -504,9 +504,9 @@ class HandlerRunner(TaskRunner):
         skipped = skipped_events(position, self.definition.inputs, command)
         if (target := moved(position, command)) is not position:
             self._given_up.clear()
-            self._inputs.move_to(target, exact=command.action != "rewind")
+            self._inputs.move_to(target, exact=command.action != "seek_backward")
             self._state.head.skipped = []
-            if self._state.partition is not None and command.action != "skip":
+            if self._state.partition is not None and not command.is_forward:
                 self._state.partition.forget_earlier()
         if command.action == "reset":
             self.dead.remove(self.dead.find())

@@ -25,7 +25,7 @@ from meshfold_mesh.store.seeking import Seeking
 
 __all__ = ("LocalPartitions",)
 
-#: Seconds between two questions whether a producer waits for `until="stored"`.
+#: Seconds between two questions whether a producer waits for `until="processed"`.
 ASK_S: Final = 1.0
 
 

@@ -84,10 +84,14 @@ class _UnsavedOffset:
     """How far an offset has moved since its last checkpoint."""
 
     def __init__(self, inputs: Sequence[Route[Any]]) -> None:
-        ages_s = [to_seconds(r.keep, "keep") for r in inputs if r.keep is not None and r.keep != "forever"]
+        ages_s = [
+            to_seconds(r.retention, "retention")
+            for r in inputs
+            if r.retention is not None and r.retention != "forever"
+        ]
         self._interval_s = min(IDLE_CHECKPOINT_S, RETENTION_PART * min(ages_s, default=math.inf))
-        self._bytes_max = RETENTION_PART * min(route.keep_bytes or SIZE_BYTES for route in inputs)
-        self._events_max = RETENTION_PART * min(route.keep_events or math.inf for route in inputs)
+        self._bytes_max = RETENTION_PART * min(route.retention_bytes or SIZE_BYTES for route in inputs)
+        self._events_max = RETENTION_PART * min(route.retention_events or math.inf for route in inputs)
         self._now = asyncio.get_running_loop().time
         self.clear()
 

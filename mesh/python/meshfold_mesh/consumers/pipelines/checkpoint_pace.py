@@ -2,7 +2,7 @@
 and what it tells its producers.
 
 Its inputs can be read again, so such a checkpoint only shortens the recovery after a crash.
-The more it writes, the rarer it is. It is taken sooner if a producer waits for `until="stored"`.
+The more it writes, the rarer it is. It is taken sooner if a producer waits for `until="processed"`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class CheckpointPace:
     :param routes: the inputs whose producers get acknowledgements
     :param position: returns the events that are done
     :param request_checkpoint: called when a producer waits
-    :param delay_s: the least interval, because a checkpoint also ends the `delay` of the outputs
+    :param linger_s: the least interval, because a checkpoint also ends the `linger` of the outputs
     """
 
     def __init__(
@@ -40,14 +40,14 @@ class CheckpointPace:
         routes: Sequence[Route[Any]],
         position: Callable[[], Position],
         request_checkpoint: Callable[[], object],
-        delay_s: float,
+        linger_s: float,
     ) -> None:
         self._position = position
         self._saved = [Acknowledger(log, route) for route in routes]
         self._unsaved = [Acknowledger(log, route, on_awaited=request_checkpoint) for route in routes]
         self._is_postponed = asyncio.Event()
         #: the present interval, in seconds
-        self.quiet_s = max(QUIET_S_MIN, delay_s)
+        self.quiet_s = max(QUIET_S_MIN, linger_s)
         self._least_s = self.quiet_s
 
     def postpone(self) -> float:

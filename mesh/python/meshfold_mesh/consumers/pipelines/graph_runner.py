@@ -86,7 +86,7 @@ class GraphRunner(TaskRunner):
             graph.spec.inputs if graph.spec.kind == "pipeline" and context.partitions is None else ()
         )
         self._pace = CheckpointPace(
-            context.log, acknowledged, inputs.position, self._commit_now, graph.shortest_delay_s
+            context.log, acknowledged, inputs.position, self._commit_now, graph.shortest_linger_s
         )
 
     @property
@@ -184,9 +184,9 @@ class GraphRunner(TaskRunner):
         if letters and read_ns < self.commands.rewound_from_ns and not self.inputs.caught_up:
             name = self.spec.name.work
             raise WiringError(
-                f"{name} is reading events again after a rewind, so a redrive could count them twice",
+                f"{name} is reading events again after a backward seek, so a redrive could count them twice",
                 fix="wait until it has caught up. If its dead-letter store is full,"
-                " discard the letters that the rewind covers",
+                " discard the letters that the backward seek covers",
                 item=name,
             )
         redriven = self.task.redrive([letter for letter in letters if self._can_take(letter)])
@@ -211,12 +211,12 @@ class GraphRunner(TaskRunner):
         return list(letters)
 
     async def seek(self, command: ConsumerCommand) -> None:
-        """See `TaskRunner.seek`. A rewind and a reset empty the operators."""
+        """See `TaskRunner.seek`. A backward seek and a reset empty the operators."""
         state = self.state
         async with self.changing():
             position = self.position()
             skipped = skipped_events(position, self.spec.inputs, command)
-            if command.action == "skip":
+            if command.is_forward:
                 state.counters["skipped"] += skipped or 0
             else:
                 state.clear("all" if command.action == "reset" else "state")
@@ -377,8 +377,8 @@ class GraphRunner(TaskRunner):
                 self._commit_in(max(TIMER_COMMIT_S, self._pace.quiet_s))
             if self._has_new_dead_letters:
                 self._commit_in(QUIET_S_MIN)
-            if (delay_s := self.state.output_delay_s) is not None:
-                self._commit_in(delay_s)
+            if (linger_s := self.state.output_linger_s) is not None:
+                self._commit_in(linger_s)
             self._wake.clear()
             self.check_room()
             commit_s = None if self._commit_at is None else self._commit_at - loop.time()

@@ -119,7 +119,7 @@ class OperatorWiring:
             if live and not inputs and not actors.has_sources:
                 raise WiringError(
                     f"{live[0].text} has no history, so {name} would have no offset",
-                    fix='declare the route with keep="7d"',
+                    fix='declare the route with retention="7d"',
                     item=live[0].text,
                 )
             if not inputs and not actors.has_sources:

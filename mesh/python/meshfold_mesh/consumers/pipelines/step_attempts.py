@@ -226,7 +226,7 @@ class StepAttempts:
         digest = hashlib.sha256(repr((failure.name, result)).encode()).hexdigest()
         reason = (
             f"{failure.name}: {failure.why[:_ERROR_CHARS_MAX]} ({what} was skipped, and cannot be redriven: "
-            "rewind the consumer to compute it again)"
+            "seek the consumer to its first event to compute it again)"
         )
         self._context.dead.add_without_event(
             RESULT_PREFIX + digest[:24], self._route, reason, events=count, attempts=attempts

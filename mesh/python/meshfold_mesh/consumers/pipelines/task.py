@@ -31,7 +31,7 @@ __all__ = (
 #: The shortest time between two commits of a graph, in seconds. Outputs of this time share a commit.
 COMMIT_S: Final = 0.02
 
-#: What a task forgets in a rewind or a reset: the state of its operators, or its dead letters too.
+#: What a task forgets in a backward seek or a reset: the state of its operators, or its dead letters too.
 Clearing = Literal["state", "all"]
 
 

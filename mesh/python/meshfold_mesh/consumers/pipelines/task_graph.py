@@ -147,8 +147,8 @@ class TaskGraph:
         self.leave_room(sum(map(len, saved.values())))
         #: the mean size of an event in the last commit that had some, by route
         self._event_bytes = dict.fromkeys(spec.outputs, UNKNOWN_EVENT_BYTES)
-        self._delays_s = {
-            route: to_seconds(route.delay or 0, "delay") if route.is_durable else 0.0
+        self._lingers_s = {
+            route: to_seconds(route.linger or 0, "linger") if route.is_durable else 0.0
             for route in spec.outputs
         }
         self._clock.step()
@@ -184,14 +184,14 @@ class TaskGraph:
         return any(tap.pending for tap in self._taps.values())
 
     @property
-    def output_delay_s(self) -> float | None:
-        """How long they may wait, by the `delay` of their routes. None if there are none."""
-        return min((self._delays_s[route] for route, tap in self._taps.items() if tap.pending), default=None)
+    def output_linger_s(self) -> float | None:
+        """How long they may wait, by the `linger` of their routes. None if there are none."""
+        return min((self._lingers_s[route] for route, tap in self._taps.items() if tap.pending), default=None)
 
     @property
-    def shortest_delay_s(self) -> float:
-        """The shortest `delay` of its outputs."""
-        return min(self._delays_s.values(), default=0.0)
+    def shortest_linger_s(self) -> float:
+        """The shortest `linger` of its outputs."""
+        return min(self._lingers_s.values(), default=0.0)
 
     @property
     def output_bytes(self) -> int:

@@ -40,7 +40,8 @@ __all__ = ("BatchInHand", "TaskInputs")
 #: Seconds between two checks of a full dead-letter store.
 FULL_S: Final = 0.2
 TOO_LATE: Final = (
-    "it was redriven after its window had closed: `meshfold consumer rewind` computes the windows anew"
+    "it was redriven after its window had closed: `meshfold consumer seek --to first` computes the"
+    " windows anew"
 )
 
 

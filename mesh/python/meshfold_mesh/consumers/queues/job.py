@@ -56,7 +56,9 @@ class Lease:
                 self.settlement = self._settlements.add(self.incarnation, outcome, self.event)
             return self.settlement
 
-    def fail(self, how: Literal["retry", "poison"], reason: str, delay_s: float | None = None) -> Settlement:
+    def fail(
+        self, how: Literal["retry", "dead_letter"], reason: str, delay_s: float | None = None
+    ) -> Settlement:
         """Send a failure, unless there is an outcome already."""
         text = reason[:REASON_CHARS_MAX].encode(errors="replace").decode()
         return self.settle(Outcome(self.ticket, how, None, text, delay_s))
@@ -134,7 +136,7 @@ class Job(Generic[T]):
         :raises TransportClosed: if the consumer is closed
         """
         delay_s = None if delay is None else checked_seconds(delay)
-        return self._lease.fail("retry" if retryable else "poison", reason, delay_s)
+        return self._lease.fail("retry" if retryable else "dead_letter", reason, delay_s)
 
     def postpone(self, delay: Duration) -> Settlement:
         """Return the job for later, without using up an attempt.

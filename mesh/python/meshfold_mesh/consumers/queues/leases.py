@@ -117,7 +117,7 @@ class Leases(Generic[T]):
             try:
                 lease.event = converted(event, self._expected_description, route)
             except DecodeError as error:
-                lease.fail("poison", error.what)
+                lease.fail("dead_letter", error.what)
             else:
                 self._waiting.append(_Waiting(lease, now_s, given.doubtful))
 

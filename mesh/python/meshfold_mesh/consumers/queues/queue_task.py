@@ -359,7 +359,7 @@ class QueueTask(Task):
                 continue
             attempt, job = held.pop(ticket)
             self._members.end(ticket)
-            if outcome.how == "poison":
+            if outcome.how == "dead_letter":
                 self._rejected[job.id, query.group] = attempt
             if outcome.how != "ack":
                 self._give_back(outcome, now)

@@ -68,7 +68,7 @@ async def _read_new_events(node: Node, r: Route[Any]) -> Bridge:
         stored = (await node.query(DURABLE_STATE, AskState(r.address))).state
     if stored is None:
         return node.read(r)
-    return node.read(stored.declare(r), since=None if stored.contract == "latest" else "last")
+    return node.read(stored.declare(r), since=None if stored.delivery == "latest" else "last")
 
 
 async def _shared(node: Node, wanted: Collection[str]) -> dict[str, Route[Any]]:

@@ -3,7 +3,7 @@
 | key below `store/` | record |
 |---|---|
 | `head` | the stream, and how far it was counted |
-| `route/ADDRESS` | contract, retention and fencing token |
+| `route/ADDRESS` | delivery guarantee, retention and fencing token |
 | `usage/ADDRESS` | what the route has in the stream |
 | `writer/ADDRESS/TAG` | a node that declared it |
 | `capacity`, `quotas` | what the broker can hold, and the quotas that an operator has fixed |
@@ -52,7 +52,7 @@ class StreamHead(msgspec.Struct, frozen=True):
 class RouteRecord(msgspec.Struct, frozen=True):
     """A durable route."""
 
-    contract: str
+    delivery: str
     retention: Retention
     secrecy: Literal["sealed", "group", "none"]
     #: the writers' tickets are derived from it; it decrypts nothing
@@ -105,7 +105,7 @@ def task_key(name: str, node: str, task: str) -> str:
 
 def is_compacted(address: str, record: RouteRecord) -> bool:
     """Whether a route holds a state, whose writer removes the entries that it has replaced."""
-    return record.contract == "latest" or address.startswith(JOURNALS)
+    return record.delivery == "latest" or address.startswith(JOURNALS)
 
 
 class StoreCatalog:

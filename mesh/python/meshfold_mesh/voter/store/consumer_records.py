@@ -335,7 +335,7 @@ class ConsumerRecords:
                 _require_support(record.kind, query)
                 if (waiting := self._command(key)) is not None and waiting.id != query.id:
                     raise WiringError(
-                        f"the consumer {name} has not done its {waiting.action} yet",
+                        f"the consumer {name} has not applied the command {waiting.action} yet",
                         fix="start it first, or withdraw that command with `meshfold consumer cancel`",
                         item=name,
                     )
@@ -379,9 +379,10 @@ def _require_support(kind: ConsumerKind, query: SubmitCommand) -> None:
     if kind == "queue" and query.event:
         fix = f"remove the job with `meshfold queue cancel {name} --job ID`"
         raise WiringError(f"{name} is a queue, whose jobs have no order", fix=fix, item=name)
-    if kind == "queue" and query.action != "skip":
+    if kind == "queue" and query.action in ("seek_backward", "reset"):
         raise WiringError(
-            f"{name} is a queue, so it cannot {query.action}: its workers may hold jobs that it would"
+            f"{name} is a queue, so it cannot {query.action.replace('_', ' ')}:"
+            " its workers may hold jobs that it would"
             " deliver again",
             fix="empty it with `meshfold queue purge`, or declare it under a new name with since=",
             item=name,
@@ -389,6 +390,7 @@ def _require_support(kind: ConsumerKind, query: SubmitCommand) -> None:
     if kind == "pipeline" and query.event:
         raise WiringError(
             f"{name} is a pipeline, which cannot skip a single event",
-            fix="an event that fails becomes a dead letter after its retries; to skip a backlog, pass --to",
+            fix="an event that fails becomes a dead letter after its retries; to skip a backlog,"
+            " run `meshfold consumer seek`",
             item=name,
         )

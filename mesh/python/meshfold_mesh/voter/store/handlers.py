@@ -259,7 +259,7 @@ class StoreHandlers:
         if known is not None:
             retention = known.retention if known.pinned else known.retention.longest(retention)
         return RouteRecord(
-            query.contract,
+            query.delivery,
             retention,
             query.secrecy,
             secret,
@@ -353,7 +353,7 @@ class StoreHandlers:
         return self._catalog.usage(address, "" if head is None else head.generation)
 
     async def state(self, sender: Identity, query: AskState) -> StateAnswer:
-        """Answer `durable_state`: contract, retention and usage of a route."""
+        """Answer `durable_state`: delivery guarantee, retention and usage of a route."""
         address = self._require(sender, Action.META_READ, query.route)
         await self._catalog.lead()
         state = self._stored.state(address.text)
@@ -455,7 +455,7 @@ class StoreHandlers:
             if address in ledger.routes and not is_compacted(address, ledger.routes[address]):
                 raise WiringError(
                     f"only its retention removes events of {query.route}",
-                    fix="see `meshfold route keep`",
+                    fix="see `meshfold route retention`",
                     item=query.route,
                 )
             end = (await self._stream.info(ledger.head.stream)).state.last_seq + 1
@@ -509,9 +509,9 @@ class StoreHandlers:
 
 
 def _check_fits(query: Declare, token: Token, known: RouteRecord) -> None:
-    if (query.contract == "latest") != (known.contract == "latest") and not is_mirror(query.route):
-        stored_with = "latest=True" if known.contract == "latest" else "keep="
-        declared_with = "latest=True" if query.contract == "latest" else "keep="
+    if (query.delivery == "latest") != (known.delivery == "latest") and not is_mirror(query.route):
+        stored_with = "latest=True" if known.delivery == "latest" else "retention="
+        declared_with = "latest=True" if query.delivery == "latest" else "retention="
         raise WiringError(
             f"{query.route} is stored with {stored_with}, but declared with {declared_with}",
             fix="declare it as it is stored, or remove its events with `meshfold route purge`",

@@ -17,16 +17,16 @@ from meshfold_mesh.member.authorization import require_admin
 from meshfold_mesh.protocol.call import Nothing
 from meshfold_mesh.protocol.site_names import account_of
 from meshfold_mesh.protocol.store import (
-    DURABLE_KEEP,
     DURABLE_QUOTA,
+    DURABLE_RETENTION,
     DURABLE_SET_QUOTA,
     DURABLE_USAGE,
     AskGeneration,
-    Keep,
     NodeUsage,
     Quota,
     Retention,
     SetQuota,
+    SetRetention,
     StoreUsage,
 )
 from meshfold_mesh.rpc.responder import Handlers
@@ -66,7 +66,7 @@ class LimitHandlers:
         handlers.serve(DURABLE_QUOTA, self.quota)
         handlers.serve(DURABLE_USAGE, self.usage)
         handlers.serve(DURABLE_SET_QUOTA, self.set_quota)
-        handlers.serve(DURABLE_KEEP, self.keep)
+        handlers.serve(DURABLE_RETENTION, self.set_retention)
 
     async def quota(self, sender: Identity, query: AskGeneration) -> Quota:
         """Answer `durable_quota`, for a writer whose credit is used up."""
@@ -110,17 +110,17 @@ class LimitHandlers:
             quotas.fixed = fixed
             return _usage_of(quotas, query.node)
 
-    async def keep(self, sender: Identity, query: Keep) -> Retention:
-        """Answer `durable_keep`: an administrator pins the retention of a route, or unpins it.
+    async def set_retention(self, sender: Identity, query: SetRetention) -> Retention:
+        """Answer `durable_retention`: an administrator pins the retention of a route, or unpins it.
 
         :raises WiringError: if the route is not durable, or holds a state
         """
         address = Address.parse(query.route)
         require_admin(self._book, sender, "set the retention of a route", (address.text,))
         await self._catalog.lead()
-        _check_keepable(address, self._catalog)
+        _check_retention_is_settable(address, self._catalog)
         async with self._keeper.checked(address.text) as ledger:
-            _check_keepable(address, self._catalog)
+            _check_retention_is_settable(address, self._catalog)
             known = ledger.routes[address.text]
             retention = Retention(*structs.astuple(query.retention or known.retention))
             if retention.size_bytes < known.retention.size_bytes:
@@ -137,7 +137,7 @@ def _usage_of(quotas: Quotas, node: str) -> NodeUsage:
     return NodeUsage(node, quotas.used[node], quotas.limit_bytes(node), node in quotas.fixed)
 
 
-def _check_keepable(address: Address, catalog: StoreCatalog) -> None:
+def _check_retention_is_settable(address: Address, catalog: StoreCatalog) -> None:
     record = catalog.route(address.text)
     if record is None:
         raise WiringError(f"{address.short} is not a durable route", item=address.short)

@@ -23,7 +23,7 @@ STATES_MAX: Final = 64
 
 
 def _state(record: RouteRecord, usage: RouteUsage) -> RouteState:
-    declared = record.contract, record.retention, record.listed_schema(), record.secrecy, record.token
+    declared = record.delivery, record.retention, record.listed_schema(), record.secrecy, record.token
     return RouteState(
         *declared,
         usage.events,
@@ -60,7 +60,7 @@ class StoredRoutes:
             return None
         usages = [usage for _, usage in routes]
         return structs.replace(
-            _state(*max(routes, key=lambda match: (match[0].contract != "latest", match[1].newest.seq))),
+            _state(*max(routes, key=lambda match: (match[0].delivery != "latest", match[1].newest.seq))),
             events=sum(usage.events for usage in usages),
             size_bytes=sum(usage.size_bytes for usage in usages),
             expired_seq=max(usage.expired_seq for usage in usages),
@@ -90,5 +90,5 @@ class StoredRoutes:
                 return RoutePage(listed, more=True)
             if (record := self._catalog.route(address)) is not None:
                 state = self._state_of_single(address) if query.states else None
-                listed.append(ListedRoute(address, record.contract, record.secrecy, state))
+                listed.append(ListedRoute(address, record.delivery, record.secrecy, state))
         return RoutePage(listed, more=False)

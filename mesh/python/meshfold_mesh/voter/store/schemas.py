@@ -10,7 +10,7 @@ from meshfold_core.errors import SchemaMismatch
 from meshfold_core.model.address import Address
 from meshfold_core.schema.changes import StepBudget
 from meshfold_core.schema.codec import canonical, identity_of, said
-from meshfold_core.schema.contract import check_successor
+from meshfold_core.schema.compatibility import check_successor
 from meshfold_core.schema.descriptor import parse_description
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX, outline_of
 from meshfold_mesh.protocol.store import Declare
