@@ -315,6 +315,8 @@ class SharedReader:
         batches: list[SplitBatch] = []
         for split in self._recent.batches:
             batch = split.batch
+            if position.is_of_earlier_run(batch.source, batch.hlc):
+                continue
             first = batch.first_seq + batch.seen
             seen = position.sources.get(batch.source)
             known = 0 if seen is None else seen.leading(first, batch.last_seq)
