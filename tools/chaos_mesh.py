@@ -121,7 +121,7 @@ class ChaosMesh:
     ) -> None:
         self.folder = folder
         self._proxied = proxied
-        _FORKS.set_forkserver_preload([f"meshfold.{name}" for name in _PRELOADED])
+        _FORKS.set_forkserver_preload([f"meshfold_{name}" for name in _PRELOADED])
         lock = RootLock(key=os.urandom(32))
         init_mesh(
             folder / "v1", lock, mesh="chaos", voters=("v1",), url="nats://127.0.0.1:4222", is_open=True
