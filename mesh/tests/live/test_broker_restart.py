@@ -100,7 +100,7 @@ async def test_a_reader_that_was_cut_off_alone_fetches_what_it_missed(
         bridge = await panel.read(LEVEL).ready(WAIT_S)
         for number in range(300):
             if number == 10:
-                panel.transport._connection.client._abort()
+                panel.transport._connection.client._transport.close()
             elif number == 100:
                 await until(lambda: panel.transport.connected)
             edge.graph.publish(LEVEL, number)
@@ -126,7 +126,7 @@ async def test_a_node_that_stops_while_it_connects_again_sends_its_last_events_a
             await until(lambda: bridge.counters["delivered"] == 1)
             await until(lambda: parts_of(edge).trust.directory.users("d", LEVEL.address))
             # As after a network has healed: the connection has ended, and the node does not know yet.
-            edge.transport._connection.client._abort()
+            edge.transport._connection.client._transport.close()
             edge.graph.publish(LEVEL, 2)
         await until(lambda: any(member.left for member in parts_of(hub).trust.directory.members()))
         await until(lambda: bridge.counters["delivered"] == 2)

@@ -43,7 +43,7 @@ def sizes(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
     Has the bytes of the largest heartbeat, and of the largest request or answer of each call.
     """
     for module in ("protocol.paging", "presence.introductions", "live.retained_client"):
-        monkeypatch.setattr(f"meshfold.mesh.{module}.PAGE_ROUTES_MAX", 8)
+        monkeypatch.setattr(f"meshfold_mesh.{module}.PAGE_ROUTES_MAX", 8)
     largest = Counter[str]()
 
     def measuring(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -79,7 +79,7 @@ async def test_no_message_grows_with_the_number_of_routes(
             readers = await asyncio.gather(*[panel.read(r).ready(WAIT_S) for r in ROUTES])
             await publish_on_all(edge, panel, 1.0)
             for value, node in ((2.0, edge), (3.0, panel)):
-                node.transport._connection.client._abort()
+                node.transport._connection.client._transport.close()
                 await publish_on_all(edge, panel, value)
         directory = parts_of(panel).trust.directory
         await until(lambda: (last := directory.last(edge.graph.producer)) is None or last.closing)

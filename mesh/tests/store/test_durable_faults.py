@@ -595,7 +595,7 @@ async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> 
             label = Label(parts.me.identity.tag, 1, number, 1, bytes(32)).encode(declared.ticket, subject, 1)
             block = f"NATS/1.0\r\n{LABEL_HEADER}: {label}\r\nNats-Msg-Size: 1\r\n{end}\r\n"
             command = f"HPUB {subject} {len(block)} {len(block) + 900_000}\r\n{block}{'x' * 900_000}\r\n"
-            transport._checked(subject, b"", "", None).client._write(command.encode())
+            transport._checked(subject, b"", "", None).client._transport.write(command.encode())
         rejected = parts_of(hub).records.refusals.rejected
         counted = 0
         async with asyncio.timeout(WAIT_S):

@@ -10,6 +10,7 @@ import shutil
 import time
 from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
+from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -68,9 +69,9 @@ async def send_burst(mesh: LocalMesh, subject: Callable[[int], str], count: int)
     """Store empty messages. Their subjects are not checked."""
     assert mesh.context is not None
     async with any_login(mesh) as transport:
-        client = transport._checked("a", b"", "", None).client
+        socket: Any = transport._checked("a", b"", "", None).client._transport
         for number in range(count):
-            client._write(f"PUB {subject(number)} 0\r\n\r\n".encode("latin-1"))
+            socket.write(f"PUB {subject(number)} 0\r\n\r\n".encode("latin-1"))
             if not number % 100:
                 await transport.barrier()
         await transport.request(f"{Subjects(mesh.context.cluster).root}.s.last", b"", timeout_s=WAIT_S)
@@ -228,7 +229,7 @@ async def test_an_expired_owner_keeps_what_it_stored_while_no_voter_ran_and_eras
     # The grant ends now.
     ended_ms = time.time_ns() // 10**6 + 1
     for module in ("mesh.voter.store.owners", "security.grant_book"):
-        monkeypatch.setattr(f"meshfold.{module}.SKEW_MS", ended_ms - owning.not_after_ms)
+        monkeypatch.setattr(f"meshfold_{module}.SKEW_MS", ended_ms - owning.not_after_ms)
     await eventually(lambda: time.time_ns() // 10**6 > ended_ms)
     await contractor.send_junk()
     async with mesh.node("hub") as hub:

@@ -184,7 +184,7 @@ async def test_acknowledgement_subjects_of_both_forms_are_reply_subjects(
         transport: Any = parts_of(store.hub).connection.transport
         client = transport._connection.client
         read = parts_of(store.hub).connection.subjects.route_any_site("d", SECRET.addr)
-        sid = next(sid for sid, one in client._subscribers.items() if one.subject == read)
+        sid = next(b"%d" % sid for sid, subscription in client._subs.items() if subscription.subject == read)
         for number in range(VARIANTS):
             fields = [str(store.rng.choice((number, 2**64, "x", "-1"))) for _ in range(6)]
             old = ["$JS", "ACK", "KEEP", "c", *fields[:5]]

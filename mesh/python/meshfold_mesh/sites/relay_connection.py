@@ -218,8 +218,6 @@ class RelayConnection:
     def _on_message(self, message: Message) -> None:
         self._arrivals += 1
         self._unanswered = False
-        if self._connection is not None:
-            self._connection.client.note_alive()
         name = message.subject.rpartition(".")[2]
         if end := self._ends.get(name):
             end.take(message.data)

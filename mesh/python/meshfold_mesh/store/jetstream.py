@@ -1,7 +1,8 @@
 """`JetStream`: sends requests to the broker's store, and turns its refusals into errors.
 
-The JetStream client of nats-py is not used: its ordered consumers lose messages silently, and its requests
-wait for their whole timeout after a reconnect.
+The JetStream client and manager of nats-py are not used. Their requests wait for the whole timeout after a
+reconnect, their reply subjects can be guessed, and they drop the nanoseconds that identify a stored message.
+`mesh/tests/transport/test_nats_py.py` shows each of these.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""A nats-py client with fixes for its faults.
+"""The client of nats-py, with workarounds for its faults. No other module uses private names of nats-py.
 
-Each override names the fault, so that it can be removed when nats-py is fixed.
-
-nats-py connects, logs in, pings and reconnects. Messages take a shorter way:
-they are written to the socket at once, and read by `MessageReader`.
+nats-py connects, logs in, publishes, subscribes, pings and reconnects. Each override gives its reason, and
+the test that shows it. Unless another file is named, the test is in `mesh/tests/transport/test_nats_py.py`,
+and asserts the fault on the unmodified client. When it fails after an upgrade, delete the override.
 """
 
 from __future__ import annotations
@@ -14,31 +13,30 @@ import ipaddress
 import os
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from types import MappingProxyType
+from typing import Any, Final
 from urllib.parse import ParseResult, urlparse
 
 import msgspec
 from nats import errors
 from nats.aio.client import Client
-from nats.aio.transport import TcpTransport
+from nats.aio.subscription import Subscription
+from nats.aio.transport import TcpTransport, WebSocketTransport
+from nats.protocol.parser import AWAITING_CONTROL_LINE, PING, Parser
 
 from meshfold_core.concurrency.scope import OnFailure
-from meshfold_core.errors import MeshfoldError
+from meshfold_core.errors import MeshfoldError, TransportClosed
 from meshfold_core.ports.transport import Message, MessageHandler
 from meshfold_mesh.base.forks import register_after_fork
 from meshfold_mesh.transport.arrivals import ArrivalTimes
 from meshfold_mesh.transport.dialing import WEBSOCKET_SCHEMES, ask_proxy
-from meshfold_mesh.transport.reader import MessageReader
 from meshfold_mesh.transport.tls_files import TlsFiles
 
-if TYPE_CHECKING:
-    from meshfold_mesh.transport.websocket import WebSocket
+__all__ = ("HardenedClient", "MessageParser")
 
-__all__ = ("HardenedClient", "NoTlsOffered")
-
-#: Bytes of commands that wait for nats-py.
-READ_BYTES = 32 * 1024
+#: Reading pauses while twice as many bytes wait for the parser. Also the longest greeting of a server.
+READ_BYTES = 256 * 1024
 #: Bytes that may wait for the socket. Above the first number publishers wait, above the second messages are
 #: dropped. The chunks of the largest event, 64 MiB, fit between them.
 UNSENT_BYTES = 8 * 1024 * 1024
@@ -50,11 +48,15 @@ COLLECTED_BYTES_MAX = 16 * 1024
 #: Seconds before the next address of a host name is tried,
 #: without waiting for the last one to fail (RFC 8305).
 NEXT_ADDRESS_S = 0.25
-
-
-class _Subscriber(NamedTuple):
-    subject: str
-    handler: MessageHandler
+#: The largest frame that is accepted. A server joins what waits for a client into one.
+FRAME_BYTES_MAX: Final = 16 * 1024 * 1024
+#: The longest command, and the largest message. No server sends more.
+LINE_BYTES_MAX: Final = 1024 * 1024
+MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
+#: Larger headers of a stored message are padding, which would take space in the store without being counted.
+STORED_HEADERS_BYTES_MAX = 512
+_VERSION: Final = "NATS/1.0"
+_NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 class _Info(msgspec.Struct):
@@ -65,10 +67,6 @@ class _Info(msgspec.Struct):
     connect_urls: list[str] | None = None
 
 
-class NoTlsOffered(errors.Error):
-    """The server does not offer TLS, and this client sends no plaintext."""
-
-
 def _is_address(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
@@ -77,18 +75,40 @@ def _is_address(host: str) -> bool:
     return True
 
 
+def _sid(subscription: Subscription) -> bytes:
+    return b"%d" % subscription._id  # pyright: ignore[reportPrivateUsage]  # nats-py has no property for it
+
+
+def _run_now(call: Coroutine[Any, Any, None]) -> None:
+    """Run a coroutine of the client from synchronous code. With our `_flush_pending`, it never waits."""
+    for _ in call.__await__():
+        call.close()
+        raise RuntimeError(f"{call!r} of nats-py has waited")
+
+
 class _Socket(TcpTransport):
-    """Tries all addresses of a host name. nats-py waits for the first one until the timeout,
-    and knows no proxy.
+    """A TCP transport. That of nats-py has these faults:
+
+    - It has no proxy: `test_options_are_missing`.
+    - It waits for the first address of a host name until the timeout: `test_only_the_first_address_is_tried`.
+    - Closing waits until the system has sent all bytes or given up, which takes 16 minutes if the server is
+      silent: `test_unsent_bytes_block_the_reconnect`.
     """
 
-    proxy: str | None = None
+    def __init__(self, proxy: str | None) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]  # nats-py has no types there
+        self._proxy = proxy
+        self._loop = asyncio.get_running_loop()
+        self._collected: list[bytes] = []
+        self._collected_bytes = 0
+        #: whether something was written in this step of the event loop
+        self._collecting = False
 
     async def connect(self, uri: ParseResult, buffer_size: int, connect_timeout: int) -> None:
-        if self.proxy is None:
+        if self._proxy is None:
             await self._open(uri, buffer_size, connect_timeout)
             return
-        proxy = urlparse(self.proxy)
+        proxy = urlparse(self._proxy)
         reader, writer = await self._open(proxy, buffer_size, connect_timeout)
         await asyncio.wait_for(ask_proxy(reader, writer, proxy, uri), connect_timeout)
 
@@ -121,7 +141,42 @@ class _Socket(TcpTransport):
         if number >= 0:
             os.close(number)
 
-    def abort(self) -> None:
+    def write(self, payload: bytes) -> None:
+        """Write the first command of a step of the event loop at once, and collect the others."""
+        self._collected.append(payload)
+        self._collected_bytes += len(payload)
+        if not self._collecting:
+            self._collecting = True
+            self._write_collected()
+            self._loop.call_soon(self._end_step)
+        elif len(self._collected) >= COLLECTED_MAX or self._collected_bytes >= COLLECTED_BYTES_MAX:
+            self._write_collected()
+
+    def writelines(self, payload: Iterable[bytes]) -> None:
+        self.write(b"".join(payload))
+
+    def _end_step(self) -> None:
+        self._write_collected()
+        self._collecting = False
+
+    def _write_collected(self) -> None:
+        # A signal handler that publishes can add a command meanwhile.
+        while collected := self._collected:
+            self._collected = []
+            self._collected_bytes = 0
+            if self._io_writer is not None and not self._io_writer.is_closing():
+                self._io_writer.write(b"".join(collected))
+
+    def unsent_bytes(self) -> int:
+        if self._io_writer is None or self._io_writer.is_closing():
+            return 0
+        return self._collected_bytes + self._io_writer.transport.get_write_buffer_size()
+
+    async def drain(self) -> None:
+        self._write_collected()
+        await super().drain()  # type: ignore[no-untyped-call]  # nats-py has no types there
+
+    def close(self) -> None:
         """Close at once. Bytes that were not sent are lost."""
         if self._io_writer is not None and not self._io_writer.is_closing():
             self._io_writer.transport.abort()
@@ -131,8 +186,162 @@ class _Socket(TcpTransport):
             self._bare_io_writer.transport.abort()
 
 
+class _WebSocket(WebSocketTransport):
+    """A WebSocket transport. It needs aiohttp.
+
+    That of nats-py has no proxy and no limit for frames: `test_options_are_missing`.
+    """
+
+    async def open(self, url: str, proxy: str | None, tls: ssl.SSLContext | None, timeout_s: float) -> None:
+        import aiohttp
+
+        try:
+            async with asyncio.timeout(timeout_s):
+                self._ws = await self._client.ws_connect(
+                    url, proxy=proxy, ssl=tls or True, max_msg_size=FRAME_BYTES_MAX
+                )
+        except aiohttp.ClientConnectorCertificateError as error:
+            raise error.certificate_error from None
+        except aiohttp.ClientResponseError as error:
+            # Its text would have the URL of the proxy, with the password.
+            who = "proxy" if isinstance(error, aiohttp.ClientHttpProxyError) else "server"
+            raise ConnectionError(
+                f"the {who} answers {error.status} to the request for a WebSocket"
+            ) from None
+        except aiohttp.ClientError as error:
+            raise ConnectionError(str(error)) from None
+
+    def close(self) -> None:
+        """Do nothing. nats-py would wait for the server's answer, and `wait_closed` follows."""
+
+    async def wait_closed(self) -> None:
+        """Close at once. Bytes that were not sent are lost."""
+        await self._client.close()
+        if self._ws is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(0):
+                    await self._ws.close()
+
+
+class MessageParser(Parser):
+    """Delivers the messages of one connection, and leaves the other commands to the parser of nats-py.
+
+    With nats-py alone, any client that may publish can stop the read loop of all subscribers
+    (`test_a_malformed_message_ends_the_read_loop`), and choose the subscription that gets its message
+    (`test_a_subject_can_name_another_subscription`). Each subscription has its own task, so messages lose the
+    order of the connection (`test_subscriptions_overtake_each_other`).
+
+    :param deliver: gets the id of the subscription and the message; it must not raise
+    :param malformed: called for a message that a peer made unreadable; only this message is lost
+    """
+
+    def __init__(
+        self, client: Client, deliver: Callable[[bytes, Message], None], malformed: Callable[[str], None]
+    ) -> None:
+        super().__init__(client)
+        self._client: Any = client
+        self.arrivals = ArrivalTimes()
+        self._deliver = deliver
+        self._malformed = malformed
+        #: the start of an incomplete command, and how many bytes it lacks at least
+        self._partial = bytearray()
+        self._missing = 0
+
+    async def parse(self, data: bytes = b"") -> None:
+        """Handle the next bytes of the connection.
+
+        :raises nats.errors.ProtocolError: if the server breaks the protocol
+        """
+        # A pong may wait behind these bytes: `test_a_busy_connection_counts_as_stale`.
+        self._client._pings_outstanding = 0
+        self.arrivals.note_bytes()
+        if self._partial:
+            self.arrivals.note_part()
+            self._partial += data
+            self._missing -= len(data)
+            if self._missing > 0:
+                return
+            data = bytes(self._partial)
+            self._partial = bytearray()
+        try:
+            self._partial += data[await self._commands(data) :]
+        except ValueError:
+            raise errors.ProtocolError from None
+
+    async def _commands(self, data: bytes) -> int:
+        """Handle the complete commands, and return where the rest begins.
+
+        :raises ValueError: if it is unknown where a command ends
+        """
+        at = self._missing = 0
+        while (line_end := data.find(b"\r\n", at)) >= 0:
+            body = line_end + 2
+            # Only spaces separate: a peer may put other white space in a subject.
+            words = data[at:line_end].split(b" ")
+            if words[0] not in (b"MSG", b"HMSG"):
+                await super().parse(data[at:body])
+                if self.buf or self.state != AWAITING_CONTROL_LINE:
+                    raise ValueError("an unknown command")
+                at = body
+                continue
+            size = int(words.pop())
+            if not 0 <= size <= MESSAGE_BYTES_MAX:
+                raise ValueError("impossible size")
+            if body + size + 2 > len(data):
+                self._missing = body + size + 2 - len(data)
+                self.arrivals.begin()
+                return at
+            self._message(words, data[body : body + size])
+            at = body + size + 2
+        if len(data) - at > LINE_BYTES_MAX:
+            raise ValueError("a line without end")
+        return at
+
+    def _message(self, words: list[bytes], body: bytes) -> None:
+        try:
+            headers = _NO_HEADERS
+            size = 0
+            if words[0] == b"HMSG" and (size := int(words.pop())):
+                if size > STORED_HEADERS_BYTES_MAX and words[-1].startswith(b"$JS.ACK."):
+                    raise ValueError("headers that no entry has")
+                headers = _parse_headers(body[:size])
+                body = body[size:]
+            sid = words[2]
+            reply = words[3].decode() if len(words) > 3 else ""
+            message = Message(words[1].decode(), body, reply, headers, size)
+        except (ValueError, IndexError) as error:
+            self._malformed(f"malformed message dropped: {type(error).__name__}")
+            if len(words) > 3 and words[3].startswith(b"$JS.ACK."):
+                # It is stored, so a reader that misses its number would ask for it without end.
+                self._deliver(words[2], Message("", b"", words[3].decode("latin-1")))
+        else:
+            self._deliver(sid, message)
+
+
+def _parse_headers(block: bytes) -> dict[str, str]:
+    """Parse a header block. The status in its first line becomes `Status` and `Description`.
+
+    :raises ValueError: if it is malformed
+    """
+    first, *lines = block.decode().split("\r\n")
+    if not first.startswith(_VERSION) or len(lines) < 2:
+        raise ValueError("malformed header block")
+    fields = (line.partition(":") for line in lines if line)
+    headers = {key.strip(): value.strip() for key, _, value in fields}
+    status, _, description = first.removeprefix(_VERSION).strip().partition(" ")
+    if status:
+        headers["Status"] = status
+    if description:
+        headers["Description"] = description
+    return headers
+
+
 class HardenedClient(Client):
-    """A client whose read loop survives every message, and that never falls back to plaintext."""
+    """A client that survives every message and every greeting, and can be used from synchronous code.
+
+    :param malformed: see `MessageParser`
+    :param failed: called when a task of the client has ended with an error
+    """
 
     #: None for a connection without TLS
     tls_files: TlsFiles | None = None
@@ -141,203 +350,181 @@ class HardenedClient(Client):
     #: the seconds that TLS and the login may take beyond `connect_timeout`,
     #: once a server has sent its greeting
     login_s = 0.0
-    #: the transport, if it is a WebSocket. Then nats-py writes what is pending
-    _websocket: WebSocket | None = None
 
     def __init__(self, malformed: Callable[[str], None], failed: OnFailure) -> None:
         super().__init__()
         self._malformed = malformed
         self._failed = failed
-        self._loop = asyncio.get_running_loop()
-        self._subscribers: dict[bytes, _Subscriber] = {}
-        #: the socket, from the login until it is aborted
-        self._wire: asyncio.Transport | None = None
-        #: whether something was written in this step of the event loop,
-        #: so that further commands are collected
-        self._collecting = False
-        #: whether the socket did not accept all of the last write
-        self._behind = False
+        #: by the id of their subscription
+        self._handlers: dict[bytes, MessageHandler] = {}
         self._has_hung_up = False
         self.arrivals = ArrivalTimes()
 
-    @property
-    def ssl_context(self) -> ssl.SSLContext:
-        """The context for the next handshake. nats-py would reconnect with the certificate of its
-        first connect.
-        """
-        return super().ssl_context if self.tls_files is None else self.tls_files.context()
+    async def listen(self, subject: str, handler: MessageHandler) -> Subscription:
+        """Subscribe. `MessageParser` calls the handler, which must not raise.
 
-    async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
-        if initial_connection:
-            msgspec.convert(info, _Info)
-            # nats-py has one timeout for all steps.
-            # It has to be short for a silent server, and long for a large login.
-            self.options["connect_timeout"] += self.login_s
-        await super()._process_info(info, initial_connection)
+        :raises TransportClosed: if the client is closed
+        """
+        if self.is_closed:
+            raise TransportClosed("the connection is closed", because="closed")
+        subscription = await self.subscribe(subject)
+        self._handlers[_sid(subscription)] = handler
+        return subscription
+
+    def stop_listening(self, subscription: Subscription, *, drain: bool = False) -> None:
+        """Unsubscribe. Idempotent.
+
+        With `drain`, messages that are under way are delivered until it is called again without.
+        """
+        with contextlib.suppress(errors.ConnectionClosedError, errors.BadSubscriptionError):
+            _run_now(subscription.unsubscribe())
+        if not drain:
+            self._handlers.pop(_sid(subscription), None)
+
+    def _deliver(self, sid: bytes, message: Message) -> None:
+        handler = self._handlers.get(sid)
+        if handler is not None:
+            handler(message)
+
+    def send(self, subject: str, data: bytes, reply: str, headers: Mapping[str, str] | None) -> bool:
+        """Publish a checked message. Return False if the client is closed, or its buffer is full."""
+        if self.unsent_bytes() > UNSENT_BYTES_MAX:
+            return False
+        try:
+            _run_now(self.publish(subject, data, reply, dict(headers) if headers else None))
+        except (errors.ConnectionClosedError, errors.OutboundBufferLimitError, errors.MaxPayloadError):
+            return False
+        return True
+
+    def unsent_bytes(self) -> int:
+        """Bytes that wait for the socket."""
+        socket = self._transport
+        return self.pending_data_size + (socket.unsent_bytes() if isinstance(socket, _Socket) else 0)
+
+    async def drained(self) -> None:
+        """Return when the socket has accepted most of what waits, or the connection is lost."""
+        if self.is_connected and isinstance(self._transport, _Socket):
+            with contextlib.suppress(OSError):
+                await self._transport.drain()
+
+    def ping(self, answered: asyncio.Future[bool]) -> None:
+        """Send a PING after all published messages.
+
+        Its PONG sets `answered` to True, and `hang_up` to False.
+        """
+        _run_now(self._send_ping(answered))
+
+    async def hang_up(self) -> None:
+        """Close at once. `close` leaves pings waiting: `test_close_does_not_end_a_flush`."""
+        self._has_hung_up = True
+        # `close` would wait until the server has accepted the pending bytes, and it may be silent.
+        self._pending = []
+        self._pending_data_size = 0
+        for waiting in self._pongs:
+            if not waiting.done():
+                waiting.set_result(False)
+        await self._close_transport()
+        await self.close()
+        # asyncio closes the socket in the next iteration of the loop.
+        await asyncio.sleep(0)
+
+    async def _close_transport(self) -> None:
+        if isinstance(self._transport, _Socket):
+            self._transport.close()
+        elif isinstance(self._transport, _WebSocket):
+            await self._transport.wait_closed()
+
+    def use_nkey(self, public: str) -> None:
+        """Log in with this public key, which the signature callback proves.
+
+        nats-py accepts only a seed, and then needs nkeys and PyNaCl: `test_options_are_missing`.
+        """
+        self._public_nkey = public
+
+    def server_info(self) -> dict[str, Any]:
+        """The INFO of the server. nats-py shows few of its fields: `test_options_are_missing`."""
+        return dict(self._server_info)
+
+    def server_version(self) -> str:
+        """The version of the server."""
+        return str(self._server_info.get("version", "0.0.0"))
+
+    # Overrides
+
+    async def _flush_pending(self, force_flush: bool = False) -> None:
+        """nats-py writes in a task, so a message is late if its publisher then blocks the event loop:
+        `test_publish_only_fills_a_buffer`. Its callers also wait for that task, and ours cannot.
+        """
+        if not self.is_connected:
+            return
+        if isinstance(self._transport, _Socket):
+            if pending := self._pending:
+                self._pending = []
+                self._pending_data_size = 0
+                self._transport.writelines(pending)
+        elif self._flush_queue is not None and self._flush_queue.empty():
+            self._flush_queue.put_nowait(asyncio.get_running_loop().create_future())
+
+    async def _send_ping(self, future: asyncio.Future[bool] | None = None) -> None:
+        """A PING overtakes buffered messages: `test_flush_is_not_a_barrier`."""
+        self._pongs.append(asyncio.get_running_loop().create_future() if future is None else future)
+        # A reconnect clears `_pongs`. The PONG of a buffered PING would then answer a later one.
+        if self.is_connected:
+            await self._send_command(PING)
+            await self._flush_pending()
+
+    async def _send_subscribe(self, sub: Subscription) -> None:
+        """During an outage, a SUB is buffered and its UNSUB is not: `test_an_outage_leaks_a_subscription`."""
+        # Each reconnect sends all subscriptions.
+        if self.is_connected:
+            await super()._send_subscribe(sub)
+
+    async def _connect_to_server(self, s: Any) -> None:
+        """No option selects a transport or replaces a certificate: `test_options_are_missing`."""
+        if self._has_hung_up:
+            # `wait_for` loses a cancellation that comes together with its result,
+            # and nats-py would then reconnect for ever.
+            raise asyncio.CancelledError
+        s.last_attempt = time.monotonic()
+        await self._close_transport()
+        self._transport_encrypted = False
+        timeout_s = self.options["connect_timeout"]
+        tls = None
+        if self.tls_files is not None:
+            tls = self.options["tls"] = self.tls_files.context()
+        if s.uri.scheme in WEBSOCKET_SCHEMES:
+            uri = s.uri if tls is None else s.uri._replace(scheme="wss")
+            websocket = self._transport = _WebSocket()
+            await websocket.open(uri.geturl(), self.proxy, tls, timeout_s)
+            self._transport_encrypted = tls is not None
+        else:
+            socket = self._transport = _Socket(self.proxy)
+            await socket.connect(s.uri, READ_BYTES, timeout_s)
 
     async def _process_connect_init(self) -> None:
+        """An invalid greeting ends all reconnects: `test_an_error_ends_the_reconnects_silently`."""
         step_s = self.options["connect_timeout"]
         try:
             await super()._process_connect_init()
         except (OSError, MeshfoldError):
             raise
         except (ValueError, TypeError, msgspec.ValidationError) as error:
-            # nats-py would never reconnect after these.
             raise errors.Error(f"an invalid INFO message: {error}") from None
         finally:
             self.options["connect_timeout"] = step_s
-        if self._websocket is not None:
-            self._websocket.read_messages(self._deliver, self._malformed)
-            return
-        streams: Any = self._transport
-        wire = streams._io_writer.transport
-        if wire.is_closing():
-            return
-        reader = MessageReader(
-            wire.get_protocol(), self._deliver, self._malformed, self._abort, self.note_alive
-        )
-        wire.set_protocol(reader)
-        self.arrivals = reader.arrivals
-        self._wire = wire
-        # Before anything else, so that whoever hears of this client again knows that it has subscribed.
-        wire.write(b"".join(_sub(sid, subscriber.subject) for sid, subscriber in self._subscribers.items()))
-        if not streams._io_reader._eof:
-            early = bytes(streams._io_reader._buffer)
-            streams._io_reader._buffer.clear()
-            reader.feed(early)
+        parser = self._ps = MessageParser(self, self._deliver, self._malformed)
+        self.arrivals = parser.arrivals
 
-    def _deliver(self, sid: bytes, message: Message) -> None:
-        subscriber = self._subscribers.get(sid)
-        if subscriber is not None:
-            subscriber.handler(message)
-
-    def listen(self, subject: str, handler: MessageHandler) -> bytes:
-        """Subscribe, also after each reconnect.
-
-        Return the id of the subscription. The handler must not raise.
+    async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
+        """nats-py has one timeout for all steps. It must be short for a silent server, and long for a login:
+        `test_a_node_logs_in_over_a_very_slow_connection` in `mesh/tests/store/test_slow_connections.py`.
         """
-        self._sid += 1
-        sid = b"%d" % self._sid
-        self._subscribers[sid] = _Subscriber(subject, handler)
-        if self.is_connected:
-            self._write(_sub(sid, subject))
-        return sid
-
-    def stop_listening(self, sid: bytes, *, drain: bool = False) -> None:
-        """Unsubscribe.
-
-        With `drain`, messages that are under way are delivered until it is called again without.
-        """
-        if sid in self._subscribers and self.is_connected:
-            self._write(b"UNSUB %b\r\n" % sid)
-        if not drain:
-            self._subscribers.pop(sid, None)
-
-    def send(self, subject: str, data: bytes, reply: str, headers: Mapping[str, str] | None) -> bool:
-        """Publish a checked message. Return False if the client is closed, or its buffer is full."""
-        limit = UNSENT_BYTES_MAX if self._status == Client.CONNECTED else UNSENT_BYTES
-        if self._status == Client.CLOSED or self.unsent_bytes() > limit:
-            return False
-        if headers:
-            fields = "".join(f"{key}: {value}\r\n" for key, value in headers.items())
-            block = f"NATS/1.0\r\n{fields}\r\n".encode()
-            head = f"HPUB {subject} {reply} {len(block)} {len(block) + len(data)}\r\n".encode() + block
-        else:
-            head = f"PUB {subject} {reply} {len(data)}\r\n".encode()
-        self._write(b"".join((head, data, b"\r\n")))
-        return True
-
-    def _write(self, command: bytes) -> None:
-        """Write the first command of a step of the event loop at once, and collect the others."""
-        self._pending.append(command)
-        self._pending_data_size += len(command)
-        if not self._collecting:
-            self._collecting = True
-            self._write_pending()
-            self._loop.call_soon(self._end_step)
-        elif len(self._pending) >= COLLECTED_MAX or self._pending_data_size >= COLLECTED_BYTES_MAX:
-            self._write_pending()
-
-    def _end_step(self) -> None:
-        self._write_pending()
-        self._collecting = False
-
-    def _write_pending(self) -> None:
-        if self._websocket is not None and self._flush_queue is not None and self._flush_queue.empty():
-            self._flush_queue.put_nowait(self._loop.create_future())
-        # A signal handler that publishes can add a command meanwhile.
-        while self._pending and self._wire is not None:
-            pending = self._pending
-            self._pending = []
-            self._pending_data_size = 0
-            if not self._wire.is_closing():
-                self._wire.write(b"".join(pending))
-                self._behind = self._wire.get_write_buffer_size() > 0
-
-    def unsent_bytes(self) -> int:
-        """Bytes that wait for the socket."""
-        wire = self._wire if self._behind else None
-        buffered = 0 if wire is None or wire.is_closing() else wire.get_write_buffer_size()
-        return self._pending_data_size + buffered
-
-    async def drained(self) -> None:
-        """Return when the socket has accepted most of what waits, or the connection is lost."""
-        self._write_pending()
-        if self._wire is not None and self._transport is not None:
-            with contextlib.suppress(OSError):
-                await self._transport.drain()  # type: ignore[no-untyped-call]  # nats-py has no types there
-
-    def note_alive(self) -> None:
-        """Note that bytes have arrived, so that pings which wait behind other bytes do not end
-        the connection.
-        """
-        self._pings_outstanding = 0
-
-    async def _process_pong(self) -> None:
-        # A PONG for a flush that was cancelled or timed out ended the read loop.
-        self._pings_outstanding = 0
-        self._pongs_received += 1
-        if self._pongs:
-            waiting = self._pongs.pop(0)
-            if not waiting.done():
-                waiting.set_result(True)
-
-    async def _send_ping(self, future: Any = None) -> None:
-        # PING overtook buffered messages. In the pending queue it is a barrier.
-        self.ping(asyncio.get_running_loop().create_future() if future is None else future)
-
-    async def _connect_to_server(self, s: Any) -> None:
-        if self._has_hung_up:
-            # `wait_for` loses a cancellation that comes together with its result,
-            # and nats-py would then reconnect for ever.
-            raise asyncio.CancelledError
-        s.last_attempt = time.monotonic()
-        self._abort()
-        self._transport_encrypted = False
-        timeout_s = self.options["connect_timeout"]
-        if s.uri.scheme in WEBSOCKET_SCHEMES:
-            await self._connect_websocket(s.uri, timeout_s)
-            return
-        socket = self._transport = _Socket()  # type: ignore[no-untyped-call]  # nats-py has no types there
-        socket.proxy = self.proxy
-        await socket.connect(s.uri, READ_BYTES, timeout_s)
-
-    async def _connect_websocket(self, uri: ParseResult, timeout_s: int) -> None:
-        from meshfold_mesh.transport.websocket import WebSocket
-
-        if self._websocket is not None:
-            await self._websocket.wait_closed()
-        websocket = self._transport = self._websocket = WebSocket(self.proxy)
-        if self.tls_files is None:
-            await websocket.connect(uri, READ_BYTES, timeout_s)
-        else:
-            await websocket.connect_tls(uri._replace(scheme="wss"), self.ssl_context, READ_BYTES, timeout_s)
-            self._transport_encrypted = True
+        if initial_connection:
+            msgspec.convert(info, _Info)
+            self.options["connect_timeout"] += self.login_s
+        await super()._process_info(info, initial_connection)
 
     async def _attempt_reconnect(self) -> None:
-        # nats-py closes the old socket and waits until the system has sent its bytes or given up, which takes
-        # 16 minutes if the address has changed or the server is silent.
-        self._abort()
         await self._watched("reconnecting", super()._attempt_reconnect())
 
     async def _ping_interval(self) -> None:
@@ -347,68 +534,8 @@ class HardenedClient(Client):
         await self._watched("flushing", super()._flusher())
 
     async def _watched(self, name: str, work: Awaitable[None]) -> None:
-        """nats-py never looks at how its tasks end."""
+        """nats-py ignores the errors of its tasks: `test_an_error_ends_the_reconnects_silently`."""
         try:
             await work
         except Exception as error:  # noqa: BLE001 - the owner of the transport gets it
             self._failed(name, error)
-
-    def _abort(self) -> None:
-        self._wire = None
-        if isinstance(self._transport, _Socket):
-            self._transport.abort()
-
-    def _connect_command(self) -> bytes:
-        # nats-py falls back to plaintext, with credentials, if the server does not offer TLS.
-        if (
-            self.tls_files is not None
-            and self._websocket is None
-            and not self._server_info.get("tls_required")
-        ):
-            raise NoTlsOffered("the server offers no TLS")
-        return super()._connect_command()
-
-    def ping(self, answered: asyncio.Future[bool]) -> None:
-        """Send a PING after all published messages.
-
-        Its PONG sets `answered` to True, and `hang_up` to False.
-        """
-        self._pongs.append(answered)
-        # `_send_command` would wait until the socket accepts the buffered bytes,
-        # and a silent server accepts none.
-        self._write(b"PING\r\n")
-
-    def use_nkey(self, public: str) -> None:
-        """Log in with this public key.
-
-        The signature callback proves it. nats-py would need another library for that.
-        """
-        self._public_nkey = public
-
-    async def hang_up(self) -> None:
-        """Close at once, including the socket of a failed first connect, which `close` leaves open."""
-        self._has_hung_up = True
-        # `close` would wait until the server has accepted the pending bytes, and it may be silent.
-        self._pending = []
-        self._pending_data_size = 0
-        self._abort()
-        for waiting in self._pongs:
-            if not waiting.done():
-                waiting.set_result(False)
-        if self._websocket is not None:
-            await self._websocket.wait_closed()
-        await self.close()
-        # asyncio closes the socket in the next iteration of the loop.
-        await asyncio.sleep(0)
-
-    def server_info(self) -> dict[str, Any]:
-        """The INFO of the server."""
-        return dict(self._server_info)
-
-    def server_version(self) -> str:
-        """The version of the server."""
-        return str(self._server_info.get("version", "0.0.0"))
-
-
-def _sub(sid: bytes, subject: str) -> bytes:
-    return b"SUB %b %b\r\n" % (subject.encode(), sid)

@@ -15,12 +15,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from nats import errors
+from nats.aio.subscription import Subscription
 
 from meshfold_core.concurrency.scope import OnFailure
 from meshfold_core.errors import ConfigError, MeshfoldError, TransportClosed, TransportTimeout
 from meshfold_core.logs import get_logger
 from meshfold_core.ports.transport import Message, MessageHandler
-from meshfold_mesh.transport.client import HardenedClient, NoTlsOffered
+from meshfold_mesh.transport.client import UNSENT_BYTES, HardenedClient
 from meshfold_mesh.transport.dialing import Dialing
 from meshfold_mesh.transport.login import Login, jwt_expiry_s
 from meshfold_mesh.transport.server_order import is_local, local_first
@@ -54,14 +55,14 @@ class Interest:
     """A subscription on one connection."""
 
     client: HardenedClient
-    sid: bytes
+    subscription: Subscription
 
     def end(self, *, drain: bool = False) -> None:
         """Unsubscribe.
 
         With `drain`, messages that are under way are delivered until it is called again without.
         """
-        self.client.stop_listening(self.sid, drain=drain)
+        self.client.stop_listening(self.subscription, drain=drain)
 
 
 @dataclass(slots=True, eq=False)
@@ -181,7 +182,8 @@ class NatsConnection:
             reconnect_time_wait=RECONNECT_WAIT_S,  # type: ignore[arg-type]  # seconds, fractions allowed
             ping_interval=self._dialing.ping_s,
             max_outstanding_pings=PINGS_OUT_MAX,
-            pending_size=0,
+            pending_size=UNSENT_BYTES,
+            skip_subject_validation=True,  # `check_subject` has done it
             **self._login.options(),
         )
 
@@ -193,7 +195,7 @@ class NatsConnection:
             text = str(cause)
             if isinstance(cause, errors.SecureConnWantedError):
                 text = "the server offers no TLS"
-            if isinstance(cause, (ssl.SSLError, errors.SecureConnWantedError, NoTlsOffered)) or "TLS" in text:
+            if isinstance(cause, (ssl.SSLError, errors.SecureConnWantedError)) or "TLS" in text:
                 return ConfigError(
                     f"no safe connection to {where}: {getattr(cause, 'verify_message', '') or text}",
                     fix="check the server's certificate and --ca; there is no fallback to plaintext",
@@ -269,10 +271,10 @@ class NatsConnection:
         :raises TransportClosed: if the connection is closed
         :raises TransportTimeout: if the server does not answer
         """
+        interest = Interest(self.client, await self.client.listen(subject, deliver))
         asked = _Asked()
         waiting = self._asked.setdefault(subject.lower(), [])
         waiting.append(asked)
-        interest = Interest(self.client, self.client.listen(subject, deliver))
         try:
             # The error for a refused SUB arrives before the PONG of the barrier.
             await self.barrier(timeout_s)
@@ -293,9 +295,10 @@ class NatsConnection:
     ) -> Message:
         """Send a checked request and return the first answer. Raises as `NatsTransport.request`."""
         if not self._listens:
-            self.client.listen(f"{self._inbox}.*", self._on_answer)
+            await self.client.listen(f"{self._inbox}.*", self._on_answer)
             self._listens = True
         # Random, because every member may publish to this inbox, and only the first answer counts.
+        # The reply subjects of `Client.request` can be guessed: `test_reply_subjects_are_predictable`.
         reply = f"{self._inbox}.{os.urandom(8).hex()}"
         answer: Message | None = None
         if self.client.send(subject, data, reply, headers):
@@ -325,7 +328,7 @@ class NatsConnection:
         """
         subject = f"{self._inbox}.{os.urandom(8).hex()}.probe"
         arrived = asyncio.Event()
-        interest = Interest(other.client, other.client.listen(subject, lambda _: arrived.set()))
+        interest = Interest(other.client, await other.client.listen(subject, lambda _: arrived.set()))
         try:
             # Repeated, because the subscription needs a moment to reach this server.
             for _ in range(PROBES):

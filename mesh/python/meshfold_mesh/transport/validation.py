@@ -16,8 +16,8 @@ HEADERS_BYTES_MAX = 16 * 1024
 HEADER_FIXED_BYTES = len(b"NATS/1.0\r\n\r\n")
 #: Most subjects are like this, and need no further check.
 _PLAIN = re.compile(r"[\w$-]++(?:\.[\w$-]++)*+", re.ASCII)
-#: Printable ASCII without the colon.
-_HEADER_KEY = re.compile(r"[!-9;-~]+")
+#: A token of HTTP, as nats-py requires.
+_HEADER_KEY = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 
 
 @lru_cache(SUBJECTS_KEPT_MAX)

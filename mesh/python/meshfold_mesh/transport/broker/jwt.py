@@ -1,5 +1,7 @@
 """NATS JWTs and key texts, made from raw Ed25519 keys without another library.
 
+The package `nkeys` makes no JWTs, and encodes a public key only from its seed, which voters do not have.
+
 A key's text is base32 of a prefix byte, the 32 bytes and a CRC-16 (XMODEM polynomial, little-endian).
 A JWT is signed with algorithm `ed25519-nkey`; its id is base32 of SHA-256 of the claims with an empty id.
 """

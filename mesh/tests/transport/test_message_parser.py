@@ -2,36 +2,33 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from nats.aio.client import Client
+from nats.errors import ProtocolError
 
 from meshfold.core.ports import Message
-from meshfold_mesh.transport.reader import LINE_BYTES_MAX, MessageReader
+from meshfold_mesh.transport.client import LINE_BYTES_MAX, MessageParser, _run_now
 
 
-class Seen(asyncio.Protocol):
-    """Everything that a reader passes on, in order."""
+class Seen(Client):
+    """Everything that a parser passes on, in order."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.all: list[object] = []
         note = self.all.append
-        self.reader = MessageReader(
-            self,
-            lambda sid, message: note((sid, message)),
-            lambda _: note("malformed"),
-            lambda: note("abort"),
+        self.parser = MessageParser(
+            self, lambda sid, message: note((sid, message)), lambda _: note("malformed")
         )
 
-    def data_received(self, data: bytes) -> None:
-        """Note another command."""
-        self.all.append(data)
+    async def _process_ping(self) -> None:
+        self.all.append("ping")
 
 
 COMMANDS: dict[bytes, object] = {
-    b"PING\r\n": b"PING\r\n",
+    b"PING\r\n": "ping",
     b"MSG a 1 0\r\n\r\n": (b"1", Message("a", b"")),
     b"MSG a\x0b7 2 r 8\r\n\r\nPING\r\n\r\n": (b"2", Message("a\x0b7", b"\r\nPING\r\n", "r")),
     b"HMSG a 3  16 16\r\nNATS/1.0 503\r\n\r\n\r\n": (b"3", Message("a", b"", "", {"Status": "503"}, 16)),
@@ -46,12 +43,24 @@ def test_any_cut_gives_the_same_messages(commands: list[bytes], size: int) -> No
     seen = Seen()
     data = b"".join(commands)
     for at in range(0, len(data), size):
-        seen.reader.feed(data[at : at + size])
+        _run_now(seen.parser.parse(data[at : at + size]))
     assert seen.all == [COMMANDS[one] for one in commands]
 
 
-@pytest.mark.parametrize("size", [b"-1\r\n", b"x\r\n", b"99999999999\r\n", b""])
-def test_a_command_without_a_known_end_closes_the_connection(size: bytes) -> None:
+@pytest.mark.parametrize(
+    "command",
+    [
+        *(b"MSG a 1 " + size for size in (b"-1\r\n", b"x\r\n", b"99999999999\r\n", b"")),
+        b"MSG\ta 1 99999999999\r\n",
+        b"INFO {\r\n",
+        b"x" * 5000 + b"\r\n",
+    ],
+    ids=range(7),
+)
+async def test_a_command_without_a_known_end_closes_the_connection(command: bytes) -> None:
     seen = Seen()
-    seen.reader.feed(b"MSG a 1 " + size + bytes(LINE_BYTES_MAX))
-    assert seen.all == ["abort"]
+    with pytest.raises(ProtocolError):
+        await seen.parser.parse(command)
+        assert not command.endswith(b"\r\n")
+        await seen.parser.parse(bytes(LINE_BYTES_MAX))
+    assert not seen.all
