@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from functools import partial
 from time import process_time
-from typing import Any
 
 from benchmarks.growth import apart, resident
 from benchmarks.reference import Case, Figure
@@ -50,11 +48,12 @@ def _chain(kind: Addable, length: int, run: Run | None = None, port: str = "in")
 
 
 def _seconds(net: Network, items: int) -> float:
-    """Publish values one by one, and return the processor time until the last result."""
+    """Publish values one by one, and return the processor time until an observer has the last result."""
     net.start()
     graph = net.graph
     first = net.route("in")
     last = net.route("out")
+    graph.observe(last, id)
     before = graph.flow.published(last)
     begin = process_time()
     for number in range(items):
@@ -65,26 +64,20 @@ def _seconds(net: Network, items: int) -> float:
     return seconds
 
 
-def _rate(
-    kind: Addable, length: int, run: Run | None = None, observer: Callable[[Any], Any] | None = None
-) -> Callable[[int], float]:
+def _rate(kind: Addable, length: int, run: Run | None = None) -> Callable[[int], float]:
     def rate(items: int) -> float:
         with _chain(kind, length, run) as net:
-            if observer is not None:
-                net.graph.observe(net.route("out"), observer)
             return items / _seconds(net, items)
 
     return rate
 
 
-def _native_hop(quick: bool, *, observed: bool) -> float:
+def _native_hop(quick: bool) -> float:
     """Return the ns that one more template and its connection add to a chain."""
     items = 5_000 if quick else 100_000
 
     def seconds(length: int) -> float:
         with _chain(template("multiply", b=2.0), length, port="a") as net:
-            if observed:
-                net.graph.observe(net.route("out"), id)
             return _seconds(net, items)
 
     return (seconds(1 + _HOPS) - seconds(1)) / _HOPS / items * 1e9
@@ -122,21 +115,13 @@ def _growth(ticks: int) -> float:
 
 
 ACTOR_CASES = (
-    Case("three function actors", "events/s", 100_000, _rate(_increment, 3), clock=process_time),
-    Case(
-        "three function actors, observed",
-        "events/s",
-        50_000,
-        _rate(_increment, 3, observer=id),
-        clock=process_time,
-    ),
+    Case("three function actors", "events/s", 50_000, _rate(_increment, 3), clock=process_time),
     Case("three actors with ticks", "events/s", 50_000, _rate(_Increment, 3), clock=process_time),
     Case("two actors in threads", "events/s", 30_000, _rate(_Increment, 2, "thread"), clock=process_time),
 )
 
 ACTOR_FIGURES = (
-    Figure("hop of a template, observed", "ns", 500.0, partial(_native_hop, observed=True)),
-    Figure("hop of a template, not observed", "ns", 20.0, partial(_native_hop, observed=False)),
+    Figure("hop of a template", "ns", 500.0, _native_hop),
     Figure("start of 10,000 actors", "s", 2.0, _start),
     Figure(
         "memory of an actor", "KB", 10.0, lambda quick: apart(__name__, "each", 1_000 if quick else _MANY)

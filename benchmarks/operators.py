@@ -1,4 +1,4 @@
-"""One process: what operators cost, one value at a time and in batches."""
+"""One process: what operators cost, one value at a time and in batches. Every result is read."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from benchmarks.local import publish_rate
 from benchmarks.reference import Case
-from meshfold.core import Graph, Pipeline, Route, Schema, mean, route, value
+from meshfold.core import Event, Graph, Pipeline, Route, Schema, mean, route, value
 
 __all__ = ("OPERATOR_CASES",)
 
@@ -44,14 +44,19 @@ def _lookup(graph: Graph, source: Route[float], combine: Any) -> Pipeline[Any]:
     return graph.pipe(source).lookup_join(state, combine=combine)
 
 
+def _observe(event: Event[float]) -> None:
+    """Do nothing, like the observers of the peers."""
+
+
 def one_at_a_time(plan: Plan) -> Callable[[int], float]:
-    """Publish floats one by one through a plan into a route."""
+    """Publish floats one by one through a plan to an observer."""
 
     def run(items: int) -> float:
         graph = Graph()
         source = _route("source")
         sink = _route("sink")
         plan(graph, source).into(sink)
+        graph.observe(sink, _observe)
         rate = publish_rate(graph, source, items)
         assert graph.flow.published(sink) > 0
         return rate
@@ -64,7 +69,7 @@ def _starts(rounds: int) -> range:
 
 
 def batched(plan: Plan) -> Callable[[int], float]:
-    """Publish a buffer of doubles, in slices, through a plan into a route."""
+    """Publish a buffer of doubles, in slices, through a plan, and read the results as columns."""
 
     def run(items: int) -> float:
         graph = Graph()
@@ -75,11 +80,14 @@ def batched(plan: Plan) -> Callable[[int], float]:
         rounds = max(2, items // SLICE)
         # A value each 100 ns of device time.
         times = [array("q", range(begin, begin + 100 * SLICE, 100)) for begin in _starts(rounds)]
-        begin = perf_counter()
-        for of_round in times:
-            graph.publish_many(source, values, times=of_round)
-        rate = rounds * SLICE / (perf_counter() - begin)
-        assert graph.flow.published(sink) > 0
+        results = 0
+        with graph.stream(sink, capacity=2 * SLICE) as stream:
+            begin = perf_counter()
+            for of_round in times:
+                graph.publish_many(source, values, times=of_round)
+                results += sum(map(len, stream.columns(0)))
+            rate = rounds * SLICE / (perf_counter() - begin)
+        assert results == graph.flow.published(sink) > 0
         return rate
 
     return run
@@ -91,6 +99,7 @@ def capacitor(items: int) -> float:
     source = _route("source")
     sink = _route("sink")
     graph.capacitor(source, sink, capacity=16, immediate=True)
+    graph.observe(sink, _observe)
     rate = publish_rate(graph, source, items)
     assert graph.flow.published(sink) == items
     return rate
@@ -105,6 +114,7 @@ def capacitor_demand(items: int) -> float:
     sink = _route("sink")
     demand = _route("demand")
     graph.capacitor(source, sink, demand=demand)
+    graph.observe(sink, _observe)
     begin = perf_counter()
     for i in range(items):
         graph.publish(source, float(i))

@@ -74,7 +74,7 @@ def _reactivex() -> dict[str, Run]:
     return {
         "publish to one observer": through(),
         "map/filter/map of lambdas": lambdas,
-        "three function actors, observed": through(*[ops.map(lambda x: x + 1.0)] * 3),
+        "three function actors": through(*[ops.map(lambda x: x + 1.0)] * 3),
         "mean of the last 100": rolling,
         "lookup join": join,
     }

@@ -8,7 +8,7 @@
 pub mod message;
 pub mod raft;
 
-/// Return the CRC32C (Castagnoli) checksum of bytes. It protects every record on disk.
+/// Return the CRC32C (Castagnoli) checksum of bytes. It protects snapshots in transit, and records on disk.
 pub fn checksum(data: &[u8]) -> u32 {
     crc32c::crc32c(data)
 }

@@ -27,7 +27,6 @@ use crate::trace::{Outside, Tracer};
 use crate::value::{Codec, Value};
 use bound::Bound;
 use credit::Reservation;
-use defer::Deferred;
 use held::Held;
 use history::History;
 use newest::Newest;
@@ -41,7 +40,6 @@ mod adopt;
 mod blame;
 mod bound;
 mod credit;
-mod defer;
 mod downstream;
 mod ephemeral;
 mod event_time;
@@ -66,7 +64,6 @@ mod vectorized;
 mod waiting;
 
 pub use credit::{CreditRow, Lane, Spent};
-pub use defer::{DEFERRED_MAX, Waits};
 pub use downstream::Downstream;
 pub use install::Uninstallable;
 pub use mail::Mail;
@@ -284,8 +281,6 @@ pub struct Engine {
     next: Option<Step>,
     /// A run that waits for the result of a call.
     execution: Option<Box<Execution>>,
-    /// Events whose turn is deferred.
-    deferred: Deferred,
     failures: VecDeque<(u32, String)>,
     /// The input event whose consequences are being worked on. None for timers, mail and late results.
     origin: Option<(usize, EventId)>,
@@ -342,7 +337,6 @@ impl Engine {
             transcript: None,
             next: None,
             execution: None,
-            deferred: Deferred::default(),
             failures: VecDeque::new(),
             origin: None,
             supervision: None,
@@ -366,7 +360,6 @@ impl Engine {
 
     /// Continue as a new incarnation. Numbers start at 1 again, and retained events stay.
     pub fn begin_anew(&mut self, incarnation: Tag) {
-        self.settle();
         self.incarnation = incarnation;
         for route in &mut self.routes {
             (route.next_seq, route.next_link) = (1, 1);

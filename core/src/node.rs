@@ -11,7 +11,6 @@ use crate::event::EventId;
 use crate::operator::lookout::Lookout;
 use crate::operator::{self, BuildError, Operator, Upstream, is_prompt, may_drop};
 use crate::registry::DROP_REASONS;
-use crate::value::Value;
 
 /// Maximum number of stages of a node.
 pub const STAGES_MAX: usize = 64;
@@ -317,21 +316,6 @@ impl Node {
     pub(crate) fn foreign(&self) -> usize {
         let foreign = |stage: &&Stage| matches!(stage.run, Run::Foreign(_));
         self.stages.iter().filter(foreign).count()
-    }
-
-    /// Return the index of the callback, if the node has nothing else except one operator before it, which may be a
-    /// join.
-    pub(crate) fn only_function(&self) -> Option<usize> {
-        let (Run::Foreign(number), 1..=2) = (&self.stages.last()?.run, self.stages.len()) else {
-            return None;
-        };
-        Some(*number).filter(|_| self.foreign() == 1)
-    }
-
-    /// Return the value that the join before `only_function` adds to each item. None if there is no join, or if its
-    /// next results are not known.
-    pub(crate) fn beside(&self) -> Option<&Value> {
-        self.native().next()?.1.beside()
     }
 
     pub(crate) fn operator(&mut self, stage: usize) -> Option<&mut Box<dyn Operator>> {

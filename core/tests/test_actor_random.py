@@ -1,4 +1,4 @@
-"""Random networks give the results of a reference, and deferred chains those of single turns."""
+"""Random networks give the results of a reference, whether or not their ports are observed."""
 
 from __future__ import annotations
 

@@ -36,18 +36,6 @@ impl Callback {
         }
     }
 
-    /// The function of a stage, if all that the stage does is to map a value.
-    #[inline]
-    pub(crate) fn map(&self, stage: usize) -> Option<&Py<PyAny>> {
-        let Self::Node(functions) = self else {
-            return None;
-        };
-        match &functions.stages.get(stage)?[..] {
-            [only] if only.way == CallKind::Map => Some(&only.call),
-            _ => None,
-        }
-    }
-
     /// Show every reference to a Python object to the garbage collector.
     pub(crate) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
         match self {

@@ -7,8 +7,6 @@ use crate::graph::{GraphBase, locked};
 /// Return failures as (count, [(name of the edge or operator, error)]). Only the newest errors are kept.
 #[pyfunction]
 pub(crate) fn failure_rows(graph: &GraphBase) -> (u64, Vec<(String, String)>) {
-    // Work on deferred events first, because they may fail.
-    drop(graph.state());
     let failures = locked(&graph.failures);
     (failures.0, failures.1.iter().cloned().collect())
 }
@@ -17,7 +15,6 @@ pub(crate) fn failure_rows(graph: &GraphBase) -> (u64, Vec<(String, String)>) {
 #[pyfunction]
 #[pyo3(signature = (graph, call))]
 pub(crate) fn on_failure(graph: &GraphBase, call: Option<Py<PyAny>>) {
-    graph.state().tells = call.is_some();
     let before = std::mem::replace(&mut *locked(&graph.failed), call);
     drop(before);
 }

@@ -48,8 +48,6 @@ pub(crate) struct State {
     pub(crate) readers: Vec<Option<Readers>>,
     /// Whether a thread has begun to wait for `changed` since the last turn signalled it.
     pub(crate) sleepers: bool,
-    /// Whether a function is called with each failure.
-    pub(crate) tells: bool,
     pub(crate) exceptions: crate::savepoint::Exceptions,
     /// The number of turns that have ended.
     pub(crate) turns: u64,
@@ -152,39 +150,14 @@ pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl GraphBase {
-    /// Lock the state after working on all deferred events. Use this to read or change the graph.
+    /// Lock the state, to read or change the graph.
     #[inline]
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.settled(self.unsettled())
-    }
-
-    /// Lock the state without working on deferred events. Use this only to defer another event.
-    #[inline]
-    pub(crate) fn unsettled(&self) -> MutexGuard<'_, State> {
         let mut state = locked(&self.state);
         if state.process != process() {
             self.begin_anew(&mut state);
         }
         state
-    }
-
-    #[inline]
-    pub(crate) fn settled<'a>(&'a self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
-        if state.engine.settle() {
-            return state;
-        }
-        self.finish(state)
-    }
-
-    /// The slow path: Python has to encode a result, or a failure has to be reported.
-    fn finish<'a>(&'a self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
-        drop(state);
-        Python::attach(|py| {
-            if let Err(failure) = self.run(py) {
-                failure.write_unraisable(py, None);
-            }
-        });
-        locked(&self.state)
     }
 
     /// Return the time of the steady clock in ns. Deadlines use this clock.
@@ -257,7 +230,6 @@ impl GraphBase {
                 callbacks: IdMap::default(),
                 readers: Vec::new(),
                 sleepers: false,
-                tells: false,
                 exceptions: crate::savepoint::Exceptions::new(),
                 turns: 0,
                 threads: Threads::default(),
@@ -301,7 +273,7 @@ impl GraphBase {
     /// Called by the garbage collector when only reference cycles keep the graph alive.
     fn __clear__(&self) {
         let listed = self.held.take();
-        let mut state = self.unsettled();
+        let mut state = self.state();
         let callbacks = std::mem::take(&mut state.callbacks);
         state.readers.clear();
         let spare = std::mem::take(&mut state.spare);
@@ -322,7 +294,7 @@ impl GraphBase {
     /// The 8 bytes that identify the current incarnation of the graph in the ids of its events.
     #[getter]
     fn incarnation<'py>(&self, py: Python<'py>) -> Bound<'py, PyBytes> {
-        drop(self.unsettled());
+        drop(self.state());
         PyBytes::new(py, &self.life())
     }
 

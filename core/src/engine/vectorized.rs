@@ -216,19 +216,6 @@ impl Engine {
         true
     }
 
-    /// Retain events whose direct observers were already called, and count them.
-    pub(super) fn land_observed(&mut self, route: usize, chunk: Chunk, landing: Landing) {
-        let (first, events) = (landing.first, chunk.len() as u64);
-        self.keep_loads(route, &[Load::Chunk(chunk, landing)], false, |_, _| {});
-        for id in &self.routes[route].edges {
-            if let Some(edge) = self.edges.get_mut(id) {
-                let row = edge.ledger.row(first.producer, first.incarnation);
-                row.offered += events;
-                row.delivered += events;
-            }
-        }
-    }
-
     /// Add events to the history of a route. With `all`, every event object is created and passed to `with`.
     fn keep_loads(
         &mut self,

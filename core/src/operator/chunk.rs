@@ -108,27 +108,6 @@ impl Column {
         }
     }
 
-    /// Build a column from the payloads of a route.
-    pub(crate) fn decoded(payloads: &[Payload], codec: Codec, route: usize) -> Self {
-        let eight = |payload: &Payload| payload.first_chunk::<8>().copied();
-        let words = || payloads.iter().map(eight);
-        let found = match codec {
-            Codec::Float => {
-                let floats = words().map(|word| word.map(f64::from_le_bytes));
-                floats.collect::<Option<_>>().map(Self::Floats)
-            }
-            Codec::Int => {
-                let ints = words().map(|word| word.map(i64::from_le_bytes));
-                ints.collect::<Option<_>>().map(Self::Ints)
-            }
-            _ => None,
-        };
-        found.unwrap_or_else(|| {
-            let value = |payload| Value::decode(codec, Some(payload), route);
-            Self::of(payloads.iter().map(value).collect())
-        })
-    }
-
     /// Build the most compact column for these values.
     pub fn of(values: Vec<Value>) -> Self {
         let float = |value: &Value| match value {
@@ -320,8 +299,6 @@ pub struct Chunk {
     pub times: Times,
     /// Partition keys, if there are any.
     pub keys: Option<Vec<Arc<str>>>,
-    /// The ingest time of each row, if the times differ.
-    pub(crate) ingests: Option<Vec<i64>>,
     /// The index of the value in the run that caused each row.
     rows: Steps,
     pub(crate) ids: Ids,
@@ -408,7 +385,6 @@ impl Chunk {
             values,
             times,
             keys,
-            ingests: None,
             rows: Steps::default(),
             trace: ids.clone(),
             causality: ids.clone(),
@@ -483,12 +459,6 @@ impl Chunk {
         self.rows.at(row)
     }
 
-    /// The ingest time of a row.
-    pub(crate) fn ingest(&self, row: usize) -> i64 {
-        let own = self.ingests.as_ref().map(|ingests| ingests[row]);
-        own.unwrap_or(self.common.ingest)
-    }
-
     /// Return a row as a single item.
     pub fn item(&self, row: usize) -> Item {
         self.item_with(row, self.values.get(row))
@@ -504,7 +474,7 @@ impl Chunk {
                 None => self.common.cause,
             },
             time: self.times.get(row),
-            ingest: self.ingest(row),
+            ingest: self.common.ingest,
             key: self.keys.as_ref().map(|keys| keys[row].clone()),
             lineage: Lineage {
                 trace: self.trace_of(row),
@@ -563,9 +533,6 @@ impl Chunk {
         if let Some(keys) = &mut self.keys {
             *keys = pick(keys, &picks);
         }
-        if let Some(ingests) = &mut self.ingests {
-            *ingests = pick(ingests, &picks);
-        }
         let picks: Arc<[u32]> = picks.into();
         self.rows.keep(&picks);
         for ids in [&mut self.ids, &mut self.trace, &mut self.causality] {
@@ -588,7 +555,6 @@ impl Chunk {
                 Times::Each(times) => Times::Each(times.split_off(at)),
             },
             keys: self.keys.as_mut().map(|keys| keys.split_off(at)),
-            ingests: self.ingests.as_mut().map(|ingests| ingests.split_off(at)),
             rows: self.rows.split_off(at, len),
             ids: self.ids.split_off(at, len),
             trace: self.trace.split_off(at, len),
@@ -707,7 +673,7 @@ impl Chunk {
             seq,
             seq_link: on.link.map_or(0, |link| link + row as u64),
             time: self.times.get(row),
-            ingest: self.ingest(row),
+            ingest: self.common.ingest,
             taints: self.taints_on(on),
             sampled: false,
             payload: self.values.encoded(row, on.codec, on.index),
@@ -719,7 +685,7 @@ impl Chunk {
     pub(crate) fn table(&self, on: &Landing) -> Option<Table> {
         let roots =
             on.operator.is_none() && self.trace.first == on.first && self.trace.steps.0.is_none();
-        if self.len < 2 || !roots || self.keys.is_some() || self.ingests.is_some() {
+        if self.len < 2 || !roots || self.keys.is_some() {
             return None;
         }
         let (buffer, places) = match &self.values {

@@ -96,7 +96,6 @@ fn each(
     for row in 0..chunk.len() {
         item.value = chunk.values.get(row);
         item.time = chunk.times.get(row);
-        item.ingest = chunk.ingest(row);
         item.key = chunk.keys.as_ref().map(|keys| keys[row].clone());
         match holds(&item) {
             Ok(true) => picks.push(row as u32),

@@ -337,7 +337,7 @@ impl Operator for Lookup {
     }
 
     fn on_chunk(&mut self, port: usize, mut chunk: Chunk, out: &mut Out) -> Ran {
-        self.on_time(chunk.ingest(0), out);
+        self.on_time(chunk.common.ingest, out);
         let known = self.right.get(&None);
         let known = known.filter(|_| port == 0 && !self.settings.keyed);
         let Some(right) = known.and_then(|known| known.state.as_ref()) else {
@@ -355,12 +355,6 @@ impl Operator for Lookup {
         let left = std::mem::replace(&mut chunk.values, Column::Same(Value::None));
         chunk.values = Column::Zip(vec![left, Column::Same(right.value.clone())]);
         Ran::Done(chunk)
-    }
-
-    fn beside(&self) -> Option<&Value> {
-        let known = self.right.get(&None)?;
-        let plain = !self.settings.keyed && self.state.waiting.is_empty();
-        Some(&known.state.as_ref().filter(|_| plain)?.value)
     }
 
     fn timed(&self) -> bool {

@@ -117,7 +117,7 @@ impl Lookout {
                 marked.push(Batch::Chunk(chunk.split_off(row + 1)));
             }
             let (id, time) = (chunk.ids.at(row), chunk.times.get(row));
-            marked.push(self.batch(chunk.row(row), progress(0, id, time, chunk.ingest(row))));
+            marked.push(self.batch(chunk.row(row), progress(0, id, time, chunk.common.ingest)));
         }
         marked.push(Batch::Chunk(chunk));
         marked[begin..].reverse();

@@ -11,7 +11,6 @@ use serde_json::Value as Config;
 
 use crate::event::{EventId, Tag};
 use crate::registry::DropReason;
-use crate::value::Value;
 
 mod ahead;
 mod await_ack;
@@ -152,12 +151,6 @@ pub trait Operator: Send {
     /// Correct the times in a loaded state. It may come from a machine whose steady clock was ahead, and no wait may
     /// become longer than configured. Implement this if the state contains times of the steady clock.
     fn resume(&mut self, _now: i64) {}
-
-    /// The value that will be joined with every item of the main port, as long as no other port gets an item. None if
-    /// items may be handled in another way.
-    fn beside(&self) -> Option<&Value> {
-        None
-    }
 
     /// Whether results start a turn of their own. Such an operator may be part of a cycle.
     fn boundary(&self) -> bool {

@@ -534,11 +534,6 @@ impl Watermark {
         }
     }
 
-    /// Whether the watermark depends on no more than one source.
-    pub(super) fn has_one_source(&self) -> bool {
-        self.sources.len() <= 1
-    }
-
     /// Whether further items of a source on the first port, which arrive at `now`, change nothing but its time.
     pub fn is_steady(&self, clock: &Clock, id: &EventId, now: i64) -> bool {
         let source = self.sources.get(&(0, id.producer, id.route));

@@ -33,8 +33,6 @@ _REPORTS_MAX: Final = 1024
 _REASON_MAX: Final = 2000
 #: A port that stays full is reported this often, in seconds.
 _FULL_EVERY_S: Final = 10.0
-#: How often a reader looks at the graph, in seconds. Deferred events fail only when somebody does.
-_LOOK_S: Final = 0.25
 #: The subject of the problem of an actor that has stopped.
 _STOPPED: Final = "stopped by a failure"
 _RETRYING: Final = "retrying"
@@ -148,16 +146,8 @@ class Reports:
 
     def read(self, timeout: float | None) -> Iterator[NetworkEvent]:
         """Iterate over the reports, until there was none for `timeout` seconds or the graph is closed."""
-        left = timeout
-        while True:
-            wait = _LOOK_S if left is None else min(left, _LOOK_S)
-            began = time.monotonic()
-            event = next(self._queue.blocking(wait), None)
-            if event is not None:
-                left = timeout
-                yield event.value
-            elif time.monotonic() - began < wait / 2 or (left is not None and (left := left - wait) <= 0):
-                return
+        for event in self._queue.blocking(timeout):
+            yield event.value
 
     @property
     def missed(self) -> int:

@@ -36,10 +36,6 @@ impl<P: Panes> Windowed<P> {
         if !known || !(self.clock.watermark || watermark.is_steady(&self.clock, &source, now)) {
             return Ran::Alone(1, chunk);
         }
-        // Another source may become idle between two rows.
-        if chunk.ingests.is_some() && !watermark.has_one_source() {
-            return Ran::Alone(chunk.len(), chunk);
-        }
         let rows = self.in_time(&chunk, &source, now);
         let held = rows * usize::from(self.content.keeps_all());
         // For few rows this is not faster.
@@ -54,8 +50,7 @@ impl<P: Panes> Windowed<P> {
             source,
             len: chunk.len(),
             times: chunk.times.clone(),
-            common: chunk.common.ingest,
-            ingests: chunk.ingests.clone(),
+            ingest: chunk.common.ingest,
             steps: chunk.steps(),
         };
         let panes = &mut self.keys.touch(&None).state.panes;
@@ -79,13 +74,13 @@ impl<P: Panes> Windowed<P> {
         let (mut results, mut row) = (Vec::new(), 0);
         while row < run.len && !self.clock.watermark {
             let due = self.due.first().map(|(due, _)| *due);
-            let (due, now) = (due.into_iter().chain(self.passes_at).min(), run.ingest(row));
+            let (due, now) = (due.into_iter().chain(self.passes_at).min(), run.ingest);
             let watermark = &mut self.state.watermark;
             let at =
                 due.and_then(|due| watermark.reached_at(&self.clock, 0, &run.source, now, due));
             let reached = at.map_or(run.len, |at| first_from(&run.times, run.len, at));
             let until = reached.clamp(row, run.len - 1);
-            let (now, time) = (run.ingest(until), run.times.get(until));
+            let time = run.times.get(until);
             if watermark.advance(&self.clock, 0, &run.source, now, time) {
                 self.sweep(now, out);
                 let made = out.items.drain(..);
@@ -102,14 +97,6 @@ struct Run {
     source: EventId,
     len: usize,
     times: Times,
-    common: i64,
-    ingests: Option<Vec<i64>>,
+    ingest: i64,
     steps: Steps,
-}
-
-impl Run {
-    fn ingest(&self, row: usize) -> i64 {
-        let own = self.ingests.as_ref();
-        own.map_or(self.common, |ingests| ingests[row])
-    }
 }

@@ -1,4 +1,4 @@
-"""The engine may delay events that nothing observes yet. No reader can notice the delay."""
+"""A single event is processed before `publish` returns, also if callbacks fail or use the graph."""
 
 from __future__ import annotations
 
@@ -6,67 +6,9 @@ import threading
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
-from core.tests.plans import ASIDE, IN, MID, OTHER, OUT, PLANS, Plan, all_of, plain, wired
-from meshfold.core import Event, Graph, LogClock, mean, value
-
-#: As `DEFERRED_MAX` of the engine.
-WAITING_MAX = 1024
-
-#: What is published: on IN or OTHER, a value, how much later than the one before,
-#: and whether somebody looks after it.
-STEPS = st.lists(
-    st.tuples(
-        st.sampled_from([True, True, True, False]),
-        st.one_of(st.integers(-5, 50).map(float), st.sampled_from([float("inf"), float("nan"), 0.5])),
-        st.integers(0, 40),
-        st.sampled_from([False, False, False, True]),
-    ),
-    min_size=1,
-    max_size=40,
-)
-
-
-def _publish(
-    graph: Graph, clock: LogClock, steps: list[tuple[bool, float, int, bool]], *, always: bool
-) -> Any:
-    """Publish; with `always` somebody looks after each event, so that none waits."""
-    made: list[Event[float]] = []
-    for on_in, number, later, look in steps:
-        clock.wall_ns += later
-        made.append(graph.publish(IN if on_in else OTHER, number))
-        if look or always:
-            graph.flow.published(OUT)
-    return [plain(event) for event in made]
-
-
-@pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan.__name__)
-@settings(max_examples=25, deadline=None)
-@given(steps=STEPS, history=st.sampled_from([10_000, 2]))
-def test_nobody_can_tell_whether_an_event_waited(
-    plan: Plan, steps: list[tuple[bool, float, int, bool]], history: int
-) -> None:
-    found = []
-    for always in (True, False):
-        graph, clock = wired(plan, history=history)
-        made = _publish(graph, clock, steps, always=always)
-        clock.wall_ns += 10_000_000_000
-        graph.advance()
-        found.append((made, all_of(graph)))
-    assert found[1] == found[0]
-
-
-@pytest.mark.parametrize("plan", PLANS, ids=lambda plan: plan.__name__)
-def test_more_than_may_wait_are_worked_on_in_order(plan: Plan) -> None:
-    steps = [(True, float(i % 11), 3, False) for i in range(3 * WAITING_MAX + 7)]
-    found = []
-    for always in (True, False):
-        graph, clock = wired(plan, history=500)
-        made = _publish(graph, clock, steps, always=always)
-        found.append((made, all_of(graph)))
-    assert found[1] == found[0]
+from core.tests.plans import ASIDE, IN, MID, OTHER, OUT
+from meshfold.core import Event, Graph, mean, value
 
 
 def test_an_observer_sees_what_is_published_from_then_on_and_the_latest_before() -> None:
@@ -81,25 +23,7 @@ def test_an_observer_sees_what_is_published_from_then_on_and_the_latest_before()
     assert seen == [20.0, 21.0]
 
 
-def test_every_way_to_look_shows_what_waited() -> None:
-    looks: dict[str, Any] = {
-        "latest": lambda graph: graph.latest(OUT).value,
-        "history": lambda graph: graph.replay(OUT).events[-1].value,
-        "published": lambda graph: float(graph.flow.published(OUT)),
-        "replay": lambda graph: graph.replay(OUT).events[-1].value,
-        "query": lambda graph: graph.query("latest", route=OUT.text).rows[0].event["value"],
-        "counters": lambda graph: float(graph.flow.edges()[0].counters.delivered),
-        "operators": lambda graph: float(graph.operators()[0].emitted),
-    }
-    for name, look in looks.items():
-        graph = Graph()
-        graph.pipe(IN).map(value + 1).into(OUT)
-        for number in range(9):
-            graph.publish(IN, float(number))
-        assert look(graph) == 9.0, name
-
-
-def test_failures_of_what_waited_are_there_when_somebody_asks() -> None:
+def test_failures_are_counted_and_reported_at_once() -> None:
     graph = Graph()
     graph.pipe(IN).map(1 / value).into(OUT)
     for number in (1.0, 0.0, 2.0, 0.0):
