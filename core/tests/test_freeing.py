@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 
 from meshfold.core import Graph, Schema, WiringError, route
-from meshfold_native import on_failure
 
 READING = route("kiln-7", "thermal", "temperature", schema=Schema.float())
 OTHER = route("kiln-7", "thermal", "other", schema=Schema.float())
@@ -51,10 +50,6 @@ def mailbox(app: Any) -> None:
 
 def timed(app: Any) -> None:
     app.graph.pipe(READING).debounce(3600).observe(app.take)
-
-
-def told(app: Any) -> None:
-    on_failure(app.graph, lambda *_: app.take(None))
 
 
 def rolled(app: Any) -> None:
@@ -102,7 +97,7 @@ def others() -> set[threading.Thread]:
 
 @pytest.mark.parametrize(
     "build",
-    [direct, queued, mapped, computed, read, mailbox, timed, told, rolled, tapped, asked, described],
+    [direct, queued, mapped, computed, read, mailbox, timed, rolled, tapped, asked, described],
 )
 def test_an_object_that_observes_with_its_own_method_is_collected(build: Callable[[Any], None]) -> None:
     before = others()

@@ -23,7 +23,7 @@ def test_an_observer_sees_what_is_published_from_then_on_and_the_latest_before()
     assert seen == [20.0, 21.0]
 
 
-def test_failures_are_counted_and_reported_at_once() -> None:
+def test_failures_are_counted_at_once() -> None:
     graph = Graph()
     graph.pipe(IN).map(1 / value).into(OUT)
     for number in (1.0, 0.0, 2.0, 0.0):

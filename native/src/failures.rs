@@ -1,4 +1,4 @@
-//! Failures of observers and operators. All are counted, the newest are kept, and a function can be called with each.
+//! Failures of observers and operators. All are counted, and the newest are kept.
 
 use pyo3::prelude::*;
 
@@ -9,14 +9,6 @@ use crate::graph::{GraphBase, locked};
 pub(crate) fn failure_rows(graph: &GraphBase) -> (u64, Vec<(String, String)>) {
     let failures = locked(&graph.failures);
     (failures.0, failures.1.iter().cloned().collect())
-}
-
-/// Set the function that is called with each failure as (name, route, error). None removes it.
-#[pyfunction]
-#[pyo3(signature = (graph, call))]
-pub(crate) fn on_failure(graph: &GraphBase, call: Option<Py<PyAny>>) {
-    let before = std::mem::replace(&mut *locked(&graph.failed), call);
-    drop(before);
 }
 
 /// Count a failure that happened outside the engine. `edge` is the number of the edge.

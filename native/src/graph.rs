@@ -111,8 +111,6 @@ pub(crate) struct GraphBase {
     pub(crate) alarmed: AtomicBool,
     /// Called once, when the first operator waits for time.
     pub(crate) starter: Mutex<Option<Py<PyAny>>>,
-    /// Called with each failure of an observer or operator: (name, route, error).
-    pub(crate) failed: Mutex<Option<Py<PyAny>>>,
     pub(crate) clock: Clock,
     pub(crate) producer: Tag,
     pub(crate) incarnation: AtomicU64,
@@ -247,7 +245,6 @@ impl GraphBase {
             wakeup: Arc::default(),
             alarmed: AtomicBool::new(false),
             starter: Mutex::default(),
-            failed: Mutex::default(),
             clock: Clock::of(py, clock)?,
             producer,
             incarnation: AtomicU64::new(u64::from_ne_bytes(incarnation)),
@@ -262,7 +259,6 @@ impl GraphBase {
             calls.iter().try_for_each(|call| visit.call(call))
         })?;
         show(&self.starter, |start| visit.call(start))?;
-        show(&self.failed, |call| visit.call(call))?;
         visit.call(self.changed.host())?;
         match &self.clock {
             Clock::Given(clock, _) => visit.call(clock),
@@ -282,7 +278,6 @@ impl GraphBase {
         self.deferred_drops.clear();
         drop(std::mem::take(&mut *locked(&self.rooms)));
         drop(locked(&self.starter).take());
-        drop(locked(&self.failed).take());
     }
 
     /// The 8 bytes that identify this graph in the ids of its events.

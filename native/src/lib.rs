@@ -89,7 +89,7 @@ mod meshfold_native {
     #[pymodule_export]
     use crate::event_time::{end_input, tell_progress, wants_progress};
     #[pymodule_export]
-    use crate::failures::{failure_rows, note_failure, on_failure};
+    use crate::failures::{failure_rows, note_failure};
     #[pymodule_export]
     use crate::fork::{end_in_child, forked};
     #[pymodule_export]

@@ -376,11 +376,7 @@ impl GraphBase {
     }
 
     pub(crate) fn keep_failure(&self, py: Python<'_>, id: u32, text: &str) {
-        let state = self.state();
-        let name = state.engine.name(id);
-        let route = state.engine.edge(id).map(|edge| edge.route);
-        let route = route.map(|index| state.routes[index].get().text.clone());
-        drop(state);
+        let name = self.state().engine.name(id);
         let mut failures = locked(&self.failures);
         failures.0 += 1;
         if failures.1.len() >= FAILURES_MAX {
@@ -392,11 +388,6 @@ impl GraphBase {
             && let Err(error) = host.call_method1(py, "failed", (&name, text))
         {
             error.write_unraisable(py, None);
-        }
-        let call = locked(&self.failed).as_ref().map(|call| call.clone_ref(py));
-        if let Some(call) = call {
-            // An exception of the function that receives failures is ignored: there is nobody left to report it to.
-            let _ = call.call1(py, (&name, route.unwrap_or_default(), text));
         }
     }
 
