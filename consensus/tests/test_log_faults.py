@@ -174,6 +174,16 @@ async def test_a_log_file_that_is_gone_truncated_or_a_folder_is_named(tmp_path: 
         RaftLog.alone(tmp_path)
 
 
+def test_opening_writes_the_write_ahead_log_again(tmp_path: Path) -> None:
+    """After a failed sync, Linux returns pages that it will never write."""
+    with contextlib.closing(LogStore(tmp_path)) as store:
+        store.append([Entry(1, 1, Kind.COMMAND, b"only in memory")])
+        crashed = read_files(tmp_path)
+    assert b"only in memory" not in crashed[DATABASE]
+    with contextlib.closing(LogStore(write_files(tmp_path, crashed))):
+        assert b"only in memory" in (tmp_path / DATABASE).read_bytes()
+
+
 def test_nothing_is_acknowledged_after_the_write_ahead_log_was_deleted(tmp_path: Path) -> None:
     """Another program that opens the database does that when it ends."""
     with contextlib.closing(LogStore(tmp_path)) as store:
@@ -194,7 +204,7 @@ async def test_a_compaction_keeps_state_versions_and_the_ids_of_commands(
     first = await log.submit(once)
     for at in range(100):
         await log.put(f"k{at % 3}", bytes(50))
-    assert log._store.base_index > first and log._store.log_bytes < 3000
+    assert first is not None and log._store.base_index > first and log._store.log_bytes < 3000
     expected = dict(await log.snapshot())
     await log.close()
     log = RaftLog.alone(disk.folder)
