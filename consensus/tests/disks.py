@@ -1,134 +1,127 @@
-"""Faults of the disk under a `LogStore`: see `FaultyDisk`."""
+"""A simulated disk in memory, with the faults of real disks: see `SimDisk`."""
 
 from __future__ import annotations
 
 import errno
 import os
 import random
-import shutil
-from collections.abc import Callable, Iterator
-from pathlib import Path
-from typing import Any
+from collections.abc import Callable
 
-import pytest
-
-from meshfold_consensus import log_database
-from meshfold_consensus.commit_marker import SLOT_BYTES, Commit, CommitMarker
-from meshfold_consensus.log_database import LogDatabase, WriteRefused
-from meshfold_consensus.log_store import DATABASE, MARKER
-
-__all__ = ("WAL", "FaultyDisk", "PowerCut", "flipped", "read_files", "write_files")
-
-WAL = f"{DATABASE}-wal"
-SECTOR_BYTES = 512
-Files = dict[str, bytes]
+__all__ = ("PowerCut", "SimDisk")
 
 
 class PowerCut(Exception):
-    """Raised when the machine loses power during a call."""
+    """Raised when the simulated machine loses power during a call."""
 
 
-def read_files(folder: Path) -> Files:
-    """Return the files of a log. If it is open, they are what a crash would leave."""
-    return {path.name: path.read_bytes() for path in folder.iterdir()}
+def _os_error(number: int) -> OSError:
+    return OSError(number, os.strerror(number))
 
 
-def write_files(folder: Path, files: Files) -> Path:
-    """Replace the content of a folder."""
-    shutil.rmtree(folder, ignore_errors=True)
-    folder.mkdir()
-    for name, content in files.items():
-        (folder / name).write_bytes(content)
-    return folder
+class _SimFile:
+    def __init__(self, disk: SimDisk, name: str) -> None:
+        self._disk = disk
+        self._name = name
+        self.durable = b""
+        self.content = b""
+        #: the file's existence is durable
+        self.kept = False
 
+    def read(self) -> bytes:
+        self._disk.step("read", self._name)
+        return self.content
 
-def flipped(files: Files, samples: int) -> Iterator[Files]:
-    """Yield copies with one flipped bit: in each byte of the marker, and in samples of the database."""
-    rng = random.Random(1)
-    places = [(MARKER, slot + offset) for slot in (0, SLOT_BYTES) for offset in range(29)]
-    for name in sorted(files.keys() & {DATABASE, WAL}):
-        size = len(files[name])
-        places += [(name, place) for place in rng.sample(range(size), min(samples, size))]
-    for name, place in places:
-        content = bytearray(files[name])
-        content[place] ^= 1 << place % 8
-        yield {**files, name: bytes(content)}
+    def write(self, data: bytes, at: int) -> None:
+        full = self._disk.free is not None and at + len(data) - len(self.content) > self._disk.free
+        if full:
+            assert self._disk.free is not None
+            data = data[: max(0, len(self.content) - at + self._disk.free)]
+        before = self.content
+        self.content = before[:at].ljust(at, b"\0") + data + before[at + len(data) :]
+        if self._disk.free is not None:
+            self._disk.free -= max(0, len(self.content) - len(before))
+        self._disk.step("write", self._name)
+        if full:
+            raise _os_error(errno.ENOSPC)
 
+    def truncate(self, size: int) -> None:
+        if self._disk.free is not None:
+            self._disk.free += max(0, len(self.content) - size)
+        self.content = self.content[:size].ljust(size, b"\0")
+        self._disk.step("truncate", self._name)
 
-class FaultyDisk:
-    """Interferes with the log in a folder.
+    def sync(self) -> None:
+        self._disk.step("sync", self._name)
+        self.durable = self.content
 
-    `on_step` may block or raise. It is called with "write" before a transaction, with "commit" in place of
-    the sync of the transaction, and with "mark" in place of the sync of the marker.
-    """
-
-    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.folder = folder
-        self.is_full = False
-        self.on_step: Callable[[str], None] = lambda step: None
-        self._synced: Files = {}
-        self._written: Files = {}
-        write_database = LogDatabase.write
-        write_marker = CommitMarker.write
-
-        def commit(database: LogDatabase, *arguments: Any, **options: Any) -> None:
-            if database.path.parent == folder:
-                self.on_step("write")
-                if self.is_full:
-                    raise WriteRefused(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            self._step("commit", database.path, lambda: write_database(database, *arguments, **options))
-
-        def mark(marker: CommitMarker, acknowledged: Commit) -> None:
-            self._step("mark", marker.path, lambda: write_marker(marker, acknowledged))
-
-        monkeypatch.setattr(LogDatabase, "write", commit)
-        monkeypatch.setattr(CommitMarker, "write", mark)
-        # The write-ahead log is then overwritten even in a short test.
-        settings = log_database._SETTINGS + "PRAGMA wal_autocheckpoint = 16;"
-        monkeypatch.setattr(log_database, "_SETTINGS", settings)
-
-    def _step(self, step: str, path: Path, write: Callable[[], None]) -> None:
-        if path.parent != self.folder:
-            write()
-            return
-        self._synced = read_files(self.folder)
-        write()
-        self._written = read_files(self.folder)
-        self.on_step(step)
-
-    def cut_power_after(self, steps: int) -> None:
-        """Raise `PowerCut` in place of a sync."""
-
-        def count(step: str) -> None:
-            nonlocal steps
-            if step != "write":
-                steps -= 1
-                if steps <= 0:
-                    raise PowerCut(step)
-
-        self.on_step = count
+    def close(self) -> None:
+        return
 
     def crash(self, rng: random.Random) -> None:
-        """Put back what was on the disk at the power cut. Close the log first.
+        """Keep what was synced, and of the rest any mixture of old and new, cut anywhere."""
+        if rng.random() < 0.5:
+            self.content = self.durable
+            return
+        length = rng.choice((len(self.durable), len(self.content), rng.randint(0, len(self.content))))
+        # Synced bytes that were not written since stay; those that differ may be old or new, block by block.
+        mixed = bytearray(self.content[:length].ljust(min(length, len(self.durable)), b"\0"))
+        for at in range(0, min(len(mixed), len(self.durable)), 512):
+            if rng.random() < 0.5:
+                mixed[at : at + 512] = self.durable[at : at + 512]
+        if len(self.content) >= len(self.durable):
+            mixed[len(mixed) :] = self.durable[len(mixed) :]
+        self.content = self.durable = bytes(mixed)
 
-        Each sector that was not synced has its old content, its new content, or garbage.
-        """
-        files = dict(self._written)
-        # SQLite changes the main file only after it has synced the write-ahead log.
-        torn = (WAL, MARKER) if files[DATABASE] == self._synced[DATABASE] else ()
-        for name in torn:
-            old = self._synced.get(name, b"")
-            new = files.get(name, b"")
-            content = bytearray(new)
-            for start in range(0, len(new), SECTOR_BYTES):
-                end = min(start + SECTOR_BYTES, len(new))
-                if new[start:end] != old[start:end] and rng.random() < 0.4:
-                    # As SQLite does, assume that a write never damages bytes outside of its range.
-                    garbage = name == MARKER and rng.random() < 0.5
-                    before = old[start:end].ljust(end - start, b"\0")
-                    content[start:end] = rng.randbytes(end - start) if garbage else before
-            files[name] = bytes(
-                content[: rng.choice((len(new), rng.randint(len(old), max(len(old), len(new)))))]
-            )
-        write_files(self.folder, files)
-        self.on_step = lambda step: None
+
+class SimDisk:
+    """A folder in memory. `on_step` is called before an operation takes effect durably and may raise.
+
+    A crash (`crash`) loses what was not synced, in any mixture, and files whose folder entry was not synced.
+    """
+
+    def __init__(self) -> None:
+        self.files: dict[str, _SimFile] = {}
+        self._removed: dict[str, _SimFile] = {}
+        self.steps = 0
+        #: bytes left, None for no limit
+        self.free: int | None = None
+        self.on_step: Callable[[str, str], None] = lambda kind, name: None
+
+    def step(self, kind: str, name: str) -> None:
+        """Count an operation, and let the test interfere."""
+        self.steps += 1
+        self.on_step(kind, name)
+
+    def open(self, name: str) -> _SimFile:
+        self.step("open", name)
+        return self.files.setdefault(name, _SimFile(self, name))
+
+    def names(self) -> set[str]:
+        return set(self.files)
+
+    def remove(self, name: str) -> None:
+        self.step("remove", name)
+        if name in self.files:
+            self._removed[name] = self.files.pop(name)
+
+    def sync_folder(self) -> None:
+        self.step("sync_folder", "")
+        self._removed.clear()
+        for file in self.files.values():
+            file.kept = True
+
+    def close(self) -> None:
+        return
+
+    def crash(self, rng: random.Random) -> None:
+        """Simulate a power failure."""
+        for name, file in self._removed.items():
+            if rng.random() < 0.5:
+                self.files.setdefault(name, file)
+        self._removed.clear()
+        for name, file in list(self.files.items()):
+            if not file.kept and rng.random() < 0.5:
+                del self.files[name]
+            else:
+                file.crash(rng)
+        self.on_step = lambda kind, name: None

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
+import errno
+import os
 import random
 from pathlib import Path
 
 import pytest
 
-from consensus.tests.disks import FaultyDisk, PowerCut, flipped, read_files, write_files
+from consensus.tests.disks import PowerCut, SimDisk
 from meshfold.core.errors import StoreDamaged
 from meshfold_consensus.log_store import LogStore, Owner
 from meshfold_consensus.raft_disk import open_raft, persist
 from meshfold_consensus.timing import RaftTiming
+from meshfold_consensus.wal import Entry, Kind
 from meshfold_native import Raft
 
 FOUNDERS = (1, 2, 3)
@@ -21,19 +23,11 @@ FOUNDERS = (1, 2, 3)
 class Voter:
     """Voter 3 without a network and a clock. The test sends it requests for votes and entries of a leader."""
 
-    def __init__(self, folder: Path) -> None:
-        self.store = LogStore(folder, owner=Owner(3, FOUNDERS, str))
-        try:
-            self.raft: Raft = open_raft(self.store, 3, FOUNDERS, RaftTiming(), 1)
-        except PowerCut:
-            self.store.close()
-            raise
+    def __init__(self, disk: SimDisk) -> None:
+        self.store = LogStore(Path("control"), disk, owner=Owner(3, FOUNDERS, str))
+        self.raft: Raft = open_raft(self.store, 3, FOUNDERS, RaftTiming(), 1)
         #: what it said
         self.said: list[bytes] = []
-
-    def close(self) -> None:
-        """Close its log."""
-        self.store.close()
 
     def take(self, kind: int, sender: int, term: int, body: bytes) -> None:
         """Process a message, and do what the state machine asks for."""
@@ -67,41 +61,72 @@ class Voter:
         self.take(5, leader, term, head + count.to_bytes(4, "big") + entries)
 
 
-@pytest.mark.parametrize("crashed", [False, True], ids=["closed", "crashed"])
-@pytest.mark.covers("HF3")
-def test_a_flipped_bit_undoes_no_vote_and_no_entry(tmp_path: Path, crashed: bool) -> None:
-    with contextlib.closing(Voter(tmp_path)) as voter:
-        assert voter.votes(1, term=5)
-        voter.follow(1, term=5, count=40)
-        assert voter.votes(1, term=9)
-        running = read_files(tmp_path)
-    refused = []
-    for files in flipped(running if crashed else read_files(tmp_path), samples=100):
-        try:
-            again = Voter(write_files(tmp_path, files))
-        except StoreDamaged:
-            refused.append(True)
-            continue
-        refused.append(False)
-        with contextlib.closing(again):
-            assert not again.votes(2, term=9)
-            assert (again.store.snapshot, again.store.entries) == (voter.store.snapshot, voter.store.entries)
-    assert any(refused) and not all(refused)
+def copy_of(disk: SimDisk, name: str = "", place: int = 0) -> SimDisk:
+    """Return a copy of a disk with one flipped bit in a file."""
+    copy = SimDisk()
+    for each, file in disk.files.items():
+        content = bytearray(file.content)
+        if each == name:
+            content[place] ^= 1 << place % 8
+        made = copy.open(each)
+        made.content = made.durable = bytes(content)
+        made.kept = True
+    return copy
 
 
-@pytest.mark.parametrize("seed", range(10))
-@pytest.mark.covers("HF9")
-def test_power_cuts_undo_no_vote_and_no_entry_that_was_promised(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
-) -> None:
+def test_a_bit_that_turned_anywhere_undoes_no_vote() -> None:
+    disk = SimDisk()
+    voter = Voter(disk)
+    assert voter.votes(1, term=5)
+    voter.follow(1, term=5, count=4)
+    assert voter.votes(1, term=9)
+    length = len(voter.store.entries)
+    tried = refused = 0
+    for name, file in disk.files.items():
+        for place in range(len(file.content)):
+            if not file.content[place] and name == "state" and place % 4096 > 80:
+                continue  # never read
+            tried += 1
+            try:
+                again = Voter(copy_of(disk, name, place))
+            except StoreDamaged:
+                refused += 1
+                continue
+            assert not again.votes(2, term=9), f"byte {place} of {name}"
+            assert len(again.store.entries) == length, f"byte {place} of {name}"
+    # A damaged promise is healed from its second copy; damaged entries are not.
+    assert 0 < refused < tried
+
+
+def test_a_lost_state_file_is_damage_and_no_new_beginning() -> None:
+    disk = SimDisk()
+    assert Voter(disk).votes(1, term=9)
+    for content in (b"", bytes(2 * 4096)):
+        copy = copy_of(disk)
+        copy.files["state"].content = content
+        with pytest.raises(StoreDamaged, match="lost or damaged"):
+            Voter(copy)
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_power_cuts_at_any_operation_undo_no_vote_and_no_entry_that_was_promised(seed: int) -> None:
     rng = random.Random(seed)
-    disk = FaultyDisk(tmp_path, monkeypatch)
+    disk = SimDisk()
     voted: dict[int, int] = {}
     term = 1
     promised = 1
-    for _ in range(12):
-        disk.cut_power_after(rng.randint(1, rng.choice((5, 30))))
-        with contextlib.suppress(PowerCut), contextlib.closing(Voter(tmp_path)) as voter:
+    for _ in range(20):
+        left = rng.randint(1, 40)
+
+        def cut(kind: str, name: str) -> None:
+            nonlocal left
+            left -= 1
+            if left == 0:
+                raise PowerCut(kind)
+
+        disk.on_step = cut
+        try:
+            voter = Voter(disk)
             assert voter.raft.last_index >= promised, f"seed {seed}: lost entries"
             while True:
                 term += rng.randint(0, 1)
@@ -111,4 +136,30 @@ def test_power_cuts_undo_no_vote_and_no_entry_that_was_promised(
                 if voted.get(term) == candidate:
                     voter.follow(candidate, term, rng.randint(1, 3))
                     promised = voter.raft.last_index
-        disk.crash(rng)
+        except PowerCut:
+            disk.crash(rng)
+
+
+def test_what_a_failed_sync_left_in_memory_is_written_anew_before_it_counts() -> None:
+    """After a failed sync, Linux considers pages written:
+    they can be read, but the next sync does not write them.
+    """
+    disk = SimDisk()
+    store = LogStore(Path("control"), disk)
+    store.append([Entry(1, 1, Kind.COMMAND, b"kept")])
+
+    def fail(kind: str, name: str) -> None:
+        if kind == "sync":
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    disk.on_step = fail
+    with pytest.raises(OSError, match="Input/output error"):
+        store.append([Entry(2, 1, Kind.COMMAND, b"unknown")])
+    assert store.poisoned
+    steps: list[tuple[str, str]] = []
+    disk.on_step = lambda kind, name: steps.append((kind, name))
+    assert LogStore(Path("control"), disk).last_index == 2
+    assert steps.index(("write", "log.0")) < steps.index(("sync", "log.0"))
+    steps.clear()
+    assert LogStore(Path("control"), disk).last_index == 2
+    assert ("write", "log.0") not in steps

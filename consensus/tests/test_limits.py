@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from consensus.tests.disks import SimDisk
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import TooLarge
 from meshfold_consensus import Command, Op
@@ -15,6 +16,7 @@ from meshfold_consensus.applied_commands import AppliedCommands
 from meshfold_consensus.key_values import KeyValues
 from meshfold_consensus.usage import APPS_BYTES_MAX, Usage
 
+FOLDER = Path("control")
 SIZE = 512 * 1024
 
 
@@ -27,8 +29,9 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("small")
-async def test_an_owner_that_fills_its_share_leaves_room_for_others_and_for_the_mesh(tmp_path: Path) -> None:
-    log = RaftLog.alone(tmp_path)
+async def test_an_owner_that_fills_its_share_leaves_room_for_others_and_for_the_mesh() -> None:
+    disk = SimDisk()
+    log = RaftLog.alone(FOLDER, disk=disk)
     await log.put("app/greedy/a", bytes(800))
     with pytest.raises(TooLarge, match="greedy"):
         await log.put("app/greedy/b", bytes(200))
@@ -42,7 +45,7 @@ async def test_an_owner_that_fills_its_share_leaves_room_for_others_and_for_the_
     await log.close()
     # What takes up more than a newer version allows stays readable, may shrink,
     # and stops nothing of the mesh's own.
-    log = RaftLog.alone(tmp_path)
+    log = RaftLog.alone(FOLDER, disk=disk)
     await log.snapshot()
     assert log.state.usage.of("greedy") == (800 + 12 + 4 * 12, 5)
     await log.put("app/greedy/a", bytes(10))
@@ -79,8 +82,8 @@ async def test_many_owners_that_take_all_they_can_leave_room_for_the_next() -> N
 
 
 @pytest.mark.usefixtures("small")
-async def test_commands_that_wait_together_take_no_more_than_one_after_the_other(tmp_path: Path) -> None:
-    log = RaftLog.alone(tmp_path)
+async def test_commands_that_wait_together_take_no_more_than_one_after_the_other() -> None:
+    log = RaftLog.alone(FOLDER, disk=SimDisk())
     puts = [log.put(f"app/greedy/{at}", bytes(300)) for at in range(5)]
     found = await asyncio.gather(*puts, return_exceptions=True)
     assert [isinstance(one, TooLarge) for one in found] == [False, False, True, True, True]

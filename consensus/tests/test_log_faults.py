@@ -5,7 +5,6 @@ no acknowledged entry is lost.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import os
 import random
@@ -14,23 +13,22 @@ from pathlib import Path
 
 import pytest
 
-from consensus.tests.disks import WAL, FaultyDisk, PowerCut, read_files, write_files
+from consensus.tests.disks import PowerCut, SimDisk
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import ConfigError, NoQuorum, StoreDamaged
-from meshfold_consensus.commit_marker import SLOT_BYTES
-from meshfold_consensus.entries import Entry, Kind, Snapshot
-from meshfold_consensus.log_store import DATABASE, MARKER, LogStore
+from meshfold_consensus.hard_state import SLOT_BYTES
+from meshfold_consensus.log_store import UNKNOWN_INDEXES, LogStore
+from meshfold_consensus.repair import discard_damage
+from meshfold_consensus.wal import Entry, Kind, Snapshot
+
+FOLDER = Path("control")
 
 
-@pytest.fixture
-def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FaultyDisk:
-    """The disk under the log in `tmp_path`."""
-    return FaultyDisk(tmp_path, monkeypatch)
-
-
-def limit_pages(log: RaftLog, pages: int) -> None:
-    """Let SQLite report a full disk if the database grows beyond this size, or beyond its present one."""
-    log._store._database._db.execute(f"PRAGMA max_page_count = {pages}").fetchall()
+def on(disk: SimDisk, recover_to: int | None = None) -> RaftLog:
+    """Open a log on a disk."""
+    if recover_to is not None:
+        discard_damage(FOLDER, recover_to, disk=disk)
+    return RaftLog.alone(FOLDER, disk=disk)
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
@@ -38,21 +36,30 @@ def limit_pages(log: RaftLog, pages: int) -> None:
 @pytest.mark.covers("HF9")
 @pytest.mark.soak
 async def test_power_cut_at_any_operation_keeps_what_was_acknowledged(
-    disk: FaultyDisk, seed: int, monkeypatch: pytest.MonkeyPatch
+    seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This includes compactions, and recoveries from an earlier power cut."""
     monkeypatch.setattr("meshfold_consensus.raft_log.COMPACT_BYTES", 600)
     rng = random.Random(seed)
+    disk = SimDisk()
     acked: dict[str, bytes] = {}
     #: what a cut left open: it may be there or not, but not anything else
     maybe: dict[str, bytes | None] = {}
     highest = 0
     terms = 0
     for _ in range(12):
-        disk.cut_power_after(rng.randint(1, 40))
+        left = rng.randint(1, 60)
+
+        def cut(kind: str, name: str) -> None:
+            nonlocal left
+            left -= 1
+            if left == 0:
+                raise PowerCut(kind)
+
+        disk.on_step = cut
         log = None
         try:
-            log = RaftLog.alone(disk.folder)
+            log = on(disk)
             stored = {key: saved.value for key, saved in (await log.snapshot()).items()}
             for key, value in stored.items():
                 assert value == acked.get(key) or (key in maybe and value == maybe[key]), f"seed {seed}"
@@ -78,46 +85,48 @@ async def test_power_cut_at_any_operation_keeps_what_was_acknowledged(
                 assert index > highest, f"seed {seed}: index {index} twice"
                 highest = index
                 maybe = {}
-        except (PowerCut, NoQuorum) as error:
-            assert "PowerCut" in repr(error), f"seed {seed}: refused without a cut"
+        except (PowerCut, NoQuorum):
+            assert left <= 0, f"seed {seed}: refused without a cut"
         if log is not None:
+            disk.on_step = lambda kind, name: None
             await log.close()
         disk.crash(rng)
 
 
 @pytest.mark.covers("HF1")
 async def test_a_full_disk_is_a_typed_error_and_the_log_goes_on_when_there_is_space(
-    disk: FaultyDisk, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Meanwhile a single voter answers reads, and keeps the leases of others alive."""
     monkeypatch.setattr("meshfold_consensus.raft_log.DISK_RETRY_S", 0.001)
-    log = RaftLog.alone(disk.folder)
+    disk = SimDisk()
+    log = on(disk)
     kept = await log.put("kept", b"1")
-    limit_pages(log, 1)
+    disk.free = 40
     with pytest.raises(NoQuorum, match="No space left.*may or may not be applied.*free some disk space"):
-        await log.put("unsure", b"x" * 20_000)
+        await log.put("unsure", b"x" * 100)
     with pytest.raises(NoQuorum, match="No space left.*free some disk space"):
         await log.put("refused", b"")
     assert set(await log.snapshot()) == {"kept"}
     assert log.may_answer() and log.leader is not None
-    await asyncio.get_running_loop().run_in_executor(log._thread, limit_pages, log, 10_000)
+    disk.free = None
     await log.state.grown(kept)
     await log.put("later", b"2")
     await log.close()
-    log = RaftLog.alone(disk.folder)
+    log = on(disk)
     assert set(await log.snapshot()) == {"kept", "unsure", "later"}
     await log.close()
 
 
-@pytest.mark.parametrize("failing", ["commit", "mark"])
 @pytest.mark.covers("HF4")
-async def test_a_failed_sync_is_not_trusted_again_until_a_restart(disk: FaultyDisk, failing: str) -> None:
-    log = RaftLog.alone(disk.folder)
+async def test_a_failed_sync_is_not_trusted_again_until_a_restart() -> None:
+    disk = SimDisk()
+    log = on(disk)
     await log.put("kept", b"1")
 
-    def fail_once(step: str) -> None:
-        if step == failing:
-            disk.on_step = lambda step: None
+    def fail_once(kind: str, name: str) -> None:
+        if kind == "sync":
+            disk.on_step = lambda kind, name: None
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     disk.on_step = fail_once
@@ -130,7 +139,7 @@ async def test_a_failed_sync_is_not_trusted_again_until_a_restart(disk: FaultyDi
         await log.compare_and_set("refused", b"3", 0)
     assert "unknown" not in log.state.values
     await log.close()
-    log = RaftLog.alone(disk.folder)
+    log = on(disk)
     assert "kept" in await log.snapshot()
     assert await log.put("again", b"4") > 1
     await log.close()
@@ -138,76 +147,124 @@ async def test_a_failed_sync_is_not_trusted_again_until_a_restart(disk: FaultyDi
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS, errno.EACCES, errno.ENOSPC])
 @pytest.mark.covers("HF5")
-def test_a_disk_that_cannot_be_used_at_the_start_is_a_config_error(disk: FaultyDisk, number: int) -> None:
-    for broken in ("write", "commit", "mark"):
+async def test_a_disk_that_cannot_be_used_at_the_start_is_a_config_error(number: int) -> None:
+    for broken in range(1, 8):
+        disk = SimDisk()
 
-        def fail(step: str, broken: str = broken) -> None:
-            if step == broken:
+        def fail(kind: str, name: str, disk: SimDisk = disk, broken: int = broken) -> None:
+            if disk.steps == broken:
                 raise OSError(number, os.strerror(number))
 
         disk.on_step = fail
         with pytest.raises(ConfigError, match=os.strerror(number)):
-            LogStore(disk.folder)
-        disk.on_step = lambda step: None
-        LogStore(disk.folder).close()
+            on(disk)
+        disk.on_step = lambda kind, name: None
+        await on(disk).close()
 
 
 @pytest.mark.covers("HF5")
-async def test_a_log_file_that_is_gone_truncated_or_a_folder_is_named(tmp_path: Path) -> None:
+async def test_a_log_file_that_is_gone_or_a_folder_is_named(tmp_path: Path) -> None:
     log = RaftLog.alone(tmp_path)
     await log.put("a", b"1")
-    crashed = read_files(tmp_path)
     await log.close()
-    path = tmp_path / DATABASE
-    for size in (path.stat().st_size // 2, 0):
-        os.truncate(path, size)
-        with pytest.raises(StoreDamaged, match=r"log\.db is damaged"):
-            RaftLog.alone(tmp_path)
-    del crashed[WAL]
-    with pytest.raises(StoreDamaged, match="acknowledged changes are missing"):
-        RaftLog.alone(write_files(tmp_path, crashed))
-    path.unlink()
-    with pytest.raises(StoreDamaged, match=r"log\.db .* missing"):
+    (tmp_path / "log.1").unlink()
+    with pytest.raises(StoreDamaged, match=r"log\.1 is missing"):
         RaftLog.alone(tmp_path)
-    path.mkdir()
-    with pytest.raises(ConfigError, match="unable to open"):
+    (tmp_path / "log.1").mkdir()
+    with pytest.raises(ConfigError, match="Is a directory"):
         RaftLog.alone(tmp_path)
 
 
-def test_opening_writes_the_write_ahead_log_again(tmp_path: Path) -> None:
-    """After a failed sync, Linux returns pages that it will never write."""
-    with contextlib.closing(LogStore(tmp_path)) as store:
-        store.append([Entry(1, 1, Kind.COMMAND, b"only in memory")])
-        crashed = read_files(tmp_path)
-    assert b"only in memory" not in crashed[DATABASE]
-    with contextlib.closing(LogStore(write_files(tmp_path, crashed))):
-        assert b"only in memory" in (tmp_path / DATABASE).read_bytes()
+@pytest.mark.covers("HF3")
+async def test_a_flipped_bit_anywhere_is_found_or_harmless(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log either opens with all acknowledged entries, or reports where it is damaged."""
+    monkeypatch.setattr("meshfold_consensus.raft_log.COMPACT_BYTES", 300)
+    disk = SimDisk()
+    log = on(disk)
+    for at in range(14):
+        await log.put(f"k{at % 5}", bytes([at]) * 20)
+    expected = dict(await log.snapshot())
+    commit = log.status().commit
+    await log.close()
+    assert any(name.startswith("snapshot.") for name in disk.names())
+    whole = {name: file.content for name, file in disk.files.items()}
+    damaged = 0
+    for name, content in whole.items():
+        for place in range(len(content)):
+            if name == "state" and place % SLOT_BYTES > 80:
+                continue
+            copy = SimDisk()
+            for other, data in whole.items():
+                copy.open(other).content = data
+            flipped = bytearray(content)
+            flipped[place] ^= 1 << (place % 8)
+            copy.open(name).content = bytes(flipped)
+            try:
+                log = on(copy)
+            except StoreDamaged as error:
+                assert str(error.fields["path"]).endswith(name)
+                damaged += 1
+                continue
+            assert dict(await log.snapshot()) == expected
+            assert log.status().commit == commit + 1, "only the entry that begins the term is new"
+            await log.close()
+    assert damaged >= len(whole) * 20
 
 
-def test_nothing_is_acknowledged_after_the_write_ahead_log_was_deleted(tmp_path: Path) -> None:
-    """Another program that opens the database does that when it ends."""
-    with contextlib.closing(LogStore(tmp_path)) as store:
-        (tmp_path / WAL).unlink()
-        with pytest.raises(FileNotFoundError):
-            store.save_vote(1, 1)
-        assert store.poisoned
+async def test_indexes_given_up_in_a_recovery_are_never_handed_out_again() -> None:
+    disk = SimDisk()
+    log = on(disk)
+    first = await log.put("one", b"1")
+    length = len(disk.files["log.1"].content)
+    highest = [await log.put("two", b"2"), await log.put("three", b"3")][-1]
+    await log.close()
+    file = disk.files["log.1"]
+    file.content = file.content[: length + 3] + b"\xff" + file.content[length + 4 :]
+    with pytest.raises(StoreDamaged, match=f"--recover-to {length}"):
+        on(disk)
+    log = on(disk, recover_to=length)
+    assert set(await log.snapshot()) == {"one"}
+    assert await log.put("four", b"4") > highest > first
+    await log.close()
+    # And it stays so at the next opening, without any option.
+    log = on(disk)
+    assert set(await log.snapshot()) == {"one", "four"}
+    await log.close()
+
+
+async def test_where_nobody_knows_what_was_given_a_recovery_leaves_a_wide_gap() -> None:
+    disk = SimDisk()
+    log = on(disk)
+    highest = await log.put("one", b"1")
+    await log.close()
+    disk.files["state"].content = bytes(2 * SLOT_BYTES)
+    length = len(disk.files["log.1"].content)
+    with pytest.raises(StoreDamaged, match="it is unknown which entries"):
+        on(disk)
+    log = on(disk, recover_to=length)
+    assert await log.put("two", b"2") > highest + UNKNOWN_INDEXES
+    await log.close()
 
 
 async def test_a_compaction_keeps_state_versions_and_the_ids_of_commands(
-    disk: FaultyDisk, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     from meshfold_consensus.commands import Command, Op
 
     monkeypatch.setattr("meshfold_consensus.raft_log.COMPACT_BYTES", 2000)
-    log = RaftLog.alone(disk.folder)
+    disk = SimDisk()
+    log = on(disk)
     once = Command(Op.PUT, "once", b"1", id=b"id-1")
     first = await log.submit(once)
     for at in range(100):
         await log.put(f"k{at % 3}", bytes(50))
-    assert first is not None and log._store.base_index > first and log._store.log_bytes < 3000
+    names = {name.partition(".")[0] for name in disk.names()}
+    assert names == {"state", "log", "snapshot"}
+    assert len(disk.names()) == 3
+    assert sum(len(file.content) for file in disk.files.values()) < 2 * SLOT_BYTES + 3000
     expected = dict(await log.snapshot())
     await log.close()
-    log = RaftLog.alone(disk.folder)
+    log = on(disk)
     assert dict(await log.snapshot()) == expected
     # The retry of a command whose answer was lost, after restart and compaction, changes nothing.
     assert await log.submit(once) == first
@@ -218,38 +275,35 @@ async def test_a_compaction_keeps_state_versions_and_the_ids_of_commands(
 
 
 async def test_a_compaction_that_fails_changes_nothing(
-    disk: FaultyDisk, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("meshfold_consensus.raft_log.COMPACT_BYTES", 1000)
-    log = RaftLog.alone(disk.folder)
-    compact = log._store.compact
+    disk = SimDisk()
+    log = on(disk)
 
-    def compact_on_full_disk(snapshot: Snapshot) -> None:
-        disk.is_full = True
-        try:
-            compact(snapshot)
-        finally:
-            disk.is_full = False
+    def fail(kind: str, name: str) -> None:
+        if name.startswith(("snapshot.", "log.2")):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(log._store, "compact", compact_on_full_disk)
+    disk.on_step = fail
     for at in range(60):
         await log.put(f"k{at}", bytes(30))
     assert "cannot be compacted now: No space left on device" in caplog.text
-    monkeypatch.setattr(log._store, "compact", compact)
+    disk.on_step = lambda kind, name: None
     for at in range(60, 200):
         await log.put(f"k{at}", bytes(30))
     assert len(await log.snapshot()) == 200
     await log.close()
-    log = RaftLog.alone(disk.folder)
+    log = on(disk)
     assert len(await log.snapshot()) == 200
     await log.close()
 
 
 async def test_a_watch_that_is_behind_the_history_gets_current_values_first(
-    disk: FaultyDisk, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("meshfold_consensus.key_values.HISTORY_MAX", 4)
-    log = RaftLog.alone(disk.folder)
+    log = on(SimDisk())
     indexes = [await log.put(f"k{at % 2}", bytes([at])) for at in range(10)]
     seen = []
     async for change in log.watch("k", after=1):
@@ -261,58 +315,79 @@ async def test_a_watch_that_is_behind_the_history_gets_current_values_first(
     await log.close()
 
 
-def test_a_vote_survives_and_a_truncated_tail_does_not(tmp_path: Path) -> None:
-    store = LogStore(tmp_path)
+def test_a_vote_survives_and_a_truncated_tail_does_not() -> None:
+    disk = SimDisk()
+    store = LogStore(FOLDER, disk)
     store.save_vote(7, 3)
     store.append([Entry(index, 7, Kind.COMMAND, b"x") for index in range(1, 6)])
+    store.truncate_from(4)
     store.append([Entry(4, 8, Kind.EMPTY)])
     store.close()
-    store = LogStore(tmp_path)
+    store = LogStore(FOLDER, disk)
     assert (store.hard.term, store.hard.vote) == (8, 0)
     assert [(entry.index, entry.term) for entry in store.entries] == [(1, 7), (2, 7), (3, 7), (4, 8)]
     store.compact(Snapshot(3, 7, b"state"))
     assert [entry.index for entry in store.entries] == [4]
     store.append([Entry(5, 8, Kind.COMMAND, b"y")])
-    crashed = read_files(tmp_path)
     store.close()
-    store = LogStore(write_files(tmp_path, crashed))
+    store = LogStore(FOLDER, disk)
     assert store.snapshot == Snapshot(3, 7, b"state")
     assert [entry.index for entry in store.entries] == [4, 5]
     store.close()
 
 
-@pytest.mark.parametrize("slot", [None, 0, SLOT_BYTES])
-@pytest.mark.parametrize("index", [2, 4], ids=["replaced", "appended"])
 @pytest.mark.covers("HF3")
-def test_the_loss_of_the_last_transaction_is_damage_even_with_a_lost_slot(
-    tmp_path: Path, index: int, slot: int | None
-) -> None:
-    with contextlib.closing(LogStore(tmp_path)) as store:
-        store.append([Entry(number, 1, Kind.EMPTY) for number in range(1, 4)])
-        store.append([Entry(index, 2, Kind.EMPTY)])
-        files = read_files(tmp_path)
-    marker = bytearray(files[MARKER])
-    if slot is not None:
-        marker[slot] ^= 1
-    with pytest.raises(StoreDamaged):
-        LogStore(write_files(tmp_path, {**files, WAL: files[WAL][:-1], MARKER: bytes(marker)}))
+async def test_a_lost_slot_and_a_torn_tail_together_are_damage() -> None:
+    """A power failure causes only one of the two. With both, acknowledged entries may be lost."""
+    disk = SimDisk()
+    log = on(disk)
+    await log.put("one", b"1")
+    await log.close()
+    state = disk.files["state"]
+    entries = disk.files["log.1"]
+    newest = max((0, SLOT_BYTES), key=lambda at: int.from_bytes(state.content[at : at + 8], "big"))
+    whole_state = state.content
+    whole_log = entries.content
+    broken = bytearray(whole_state)
+    broken[newest + 20] ^= 1
+    entries.content = whole_log + b"torn"
+    LogStore(FOLDER, disk).close()
+    state.content = bytes(broken)
+    entries.content = whole_log + b"torn"
+    with pytest.raises(StoreDamaged, match="state is lost or damaged"):
+        on(disk)
+    await on(disk, recover_to=len(whole_log)).close()
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.covers("HF9")
+def test_entries_behind_a_snapshot_are_durable_with_it(seed: int) -> None:
+    disk = SimDisk()
+    store = LogStore(FOLDER, disk)
+    store.append([Entry(index, 1, Kind.COMMAND, b"x" * 20) for index in range(1, 7)])
+    store.compact(Snapshot(3, 1, b"state"))
+    disk.crash(random.Random(seed))
+    store = LogStore(FOLDER, disk)
+    assert [entry.index for entry in store.entries] == [4, 5, 6]
+    store.close()
 
 
 @pytest.mark.covers("HF10")
 async def test_behind_a_disk_that_stands_still_only_so_many_wait(
-    disk: FaultyDisk, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Further callers wait until the disk works again. Reads are still possible."""
     monkeypatch.setattr("meshfold_consensus.raft_log.WAITING_MAX", 8)
-    log = RaftLog.alone(disk.folder)
+    disk = SimDisk()
+    log = on(disk)
     before = await log.put("before", b"1")
     goes_on = threading.Event()
     stands = threading.Event()
-    batches: list[str] = []
+    batches: list[int] = []
 
-    def stand_still(step: str) -> None:
-        if step == "write":
-            batches.append(step)
+    def stand_still(kind: str, name: str) -> None:
+        if kind == "write" and name.startswith("log."):
+            batches.append(len(disk.files[name].content))
             stands.set()
             assert goes_on.wait(100)
 

@@ -4,7 +4,6 @@ processes are killed while they write, and run out of disk space.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import random
 import signal
@@ -15,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from meshfold.consensus import RaftLog
-from meshfold_consensus.log_store import LogStore, Owner
+from meshfold_consensus.disk import OsDisk
 
 #: Kills of one run; set MESHFOLD_KILLS for a longer one.
 KILLS = int(os.environ.get("MESHFOLD_KILLS", "5"))
@@ -67,7 +66,7 @@ async def main(folder):
         try:
             await log.put("large", bytes(20_000))
         except NoQuorum as error:
-            assert "refused a write" in str(error), error
+            assert "File too large" in str(error), error
             refused += 1
     resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     await log.state.grown(before)
@@ -131,65 +130,16 @@ def test_a_file_that_may_not_grow_is_refused_and_then_goes_on(tmp_path: Path) ->
     assert done.stdout == "3 ['after', 'before', 'large']\n"
 
 
-#: A forked child ends like a normal program. The parent then writes, and ends without closing the log.
-FORKED = """
-import os, sys
-from pathlib import Path
-from meshfold_consensus.log_store import LogStore
-
-store = LogStore(Path(sys.argv[1]))
-if os.fork() == 0:
-    del store
-    sys.exit()
-os.wait()
-store.save_vote(7, 3)
-os._exit(0)
-"""
-
-
-#: The next sync of the process fails.
-FAILED_SYNC = """
-import os, sys
-from pathlib import Path
-from meshfold_consensus.log_store import LogStore
-
-store = LogStore(Path(sys.argv[1]))
-Path(os.environ["FAIL_SYNC"]).touch()
-for term in (1, 2):
-    try:
-        store.save_vote(term, 3)
-    except OSError:
-        print(store.poisoned)
-"""
-
-
-@pytest.mark.covers("HF4")
-def test_sqlite_syncs_each_transaction_and_a_failure_stops_the_log(tmp_path: Path) -> None:
-    library = tmp_path / "sync_faults.so"
-    source = Path(__file__).parents[2] / "core" / "tests" / "sync_faults.c"
-    subprocess.run(("cc", "-shared", "-fPIC", "-o", library, source, "-ldl"), check=True)
-    faults = {"LD_PRELOAD": str(library), "FAIL_SYNC": str(tmp_path / "fail")}
-    command = (sys.executable, "-c", FAILED_SYNC, str(tmp_path / "log"))
-    output = subprocess.check_output(command, env={**os.environ, **faults}, text=True, timeout=100)
-    assert output == "disk I/O error\n" * 2
-
-
-def test_a_forked_child_leaves_the_log_alone(tmp_path: Path) -> None:
-    subprocess.run((sys.executable, "-c", FORKED, str(tmp_path)), check=True, timeout=100)
-    with contextlib.closing(LogStore(tmp_path)) as store:
-        assert (store.hard.term, store.hard.vote) == (7, 3)
-
-
 def test_a_process_that_holds_the_folder_is_named(tmp_path: Path) -> None:
     code = (
         "import sys; from pathlib import Path; from meshfold.consensus import RaftLog;"
         " RaftLog.alone(Path(sys.argv[1]))"
     )
-    store = LogStore(tmp_path, owner=Owner(1, (1,), lambda node: "hub"))
+    disk = OsDisk(tmp_path, "hub")
     done = subprocess.run(
         (sys.executable, "-c", code, str(tmp_path)), check=False, capture_output=True, text=True, timeout=100
     )
-    store.close()
+    disk.close()
     assert done.returncode != 0
     assert f"process {os.getpid()} (hub)" in done.stderr
 

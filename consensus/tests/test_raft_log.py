@@ -16,11 +16,12 @@ from typing import TypeVar
 
 import pytest
 
-from consensus.tests.disks import FaultyDisk
+from consensus.tests.disks import SimDisk
 from meshfold.consensus import RaftLog, Token
 from meshfold.core.errors import ConfigError, ConsensusError, NoQuorum, NotLeader, StoreUnavailable
 from meshfold.core.ports import LogStatus
 from meshfold_consensus import Busy, Command, Elections, Holder, Op, RaftTiming, raft_log
+from meshfold_consensus.disk import Disk
 
 T = TypeVar("T")
 WAIT_S = 100.0
@@ -83,7 +84,7 @@ class Group:
         self.network = Network(seed=1)
         self.lives = 0
 
-    def start(self, node: int, *, founds: bool = True) -> RaftLog:
+    def start(self, node: int, *, founds: bool = True, disk: Disk | None = None) -> RaftLog:
         """Start a voter."""
         self.lives += 1
         log = RaftLog.open(
@@ -95,6 +96,7 @@ class Group:
             clock=Clock(),
             seed=self.lives,
             timing=TIMING,
+            disk=disk,
         )
         log.allow(range(1, 8))
         log.start()
@@ -226,7 +228,7 @@ async def test_a_voter_joins_as_learner_gets_a_snapshot_and_takes_the_place_of_a
     monkeypatch.setattr("meshfold_consensus.raft_log.COMPACT_BYTES", 5000)
     for number in range(60):
         await group.anywhere(put(f"k{number % 7}", bytes(200)))
-    assert any(log._store.base_index > 1 for log in group.network.logs.values())
+    assert any(name.name.startswith("snapshot.") for name in (group.folder / "1").iterdir())
     group.start(4, founds=False)
     await group.anywhere(lambda log: log.change_members([1, 2, 3], [4]))
     await group.anywhere(lambda log: log.change_members([2, 3, 4]))
@@ -253,18 +255,16 @@ async def test_leadership_is_handed_over(group: Group) -> None:
 
 
 @pytest.mark.covers("HF4")
-async def test_a_voter_whose_disk_fails_says_nothing_more_and_the_others_go_on(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_voter_whose_disk_fails_says_nothing_more_and_the_others_go_on(tmp_path: Path) -> None:
     group = Group(tmp_path)
-    disk = FaultyDisk(tmp_path / "1", monkeypatch)
-    log = group.start(1)
+    disk = SimDisk()
+    log = group.start(1, disk=disk)
     for node in (2, 3):
         group.start(node)
     await group.anywhere(lambda log: log.put("a", b"1"))
 
-    def fail(step: str) -> None:
-        if step == "commit":
+    def fail(kind: str, name: str) -> None:
+        if kind == "sync":
             raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     disk.on_step = fail
@@ -280,10 +280,10 @@ async def test_a_voter_whose_disk_fails_says_nothing_more_and_the_others_go_on(
     group.network.apart = {1}
     await group.anywhere(lambda other: other.put("d", b"4"))
     # Its machine is exchanged: the disk is read anew, and what it had acknowledged is there.
-    disk.on_step = lambda step: None
+    disk.on_step = lambda kind, name: None
     await group.stop(1)
     group.network.apart = set()
-    log = group.start(1)
+    log = group.start(1, disk=disk)
     index = await group.anywhere(lambda other: other.put("e", b"5"))
     await until(lambda: log.state.applied >= index)
     assert set(log.state.values) == {"a", "b", "d", "e"}
@@ -297,13 +297,13 @@ async def test_a_voter_whose_disk_is_full_is_silent_and_takes_part_again_when_th
     """Tests each of the three voters, including the leader. The other two continue without it."""
     monkeypatch.setattr("meshfold_consensus.raft_log.DISK_RETRY_S", 0.05)
     group = Group(tmp_path)
-    disks = {node: FaultyDisk(tmp_path / str(node), monkeypatch) for node in group.founders}
-    for node in disks:
-        group.start(node)
+    disks = {node: SimDisk() for node in group.founders}
+    for node, disk in disks.items():
+        group.start(node, disk=disk)
     for node, disk in disks.items():
         log = group.network.logs[node]
         assert log.trouble() is None
-        disk.is_full = True
+        disk.free = 0
         index = await group.anywhere(put(f"during-{node}", b"1"))
         await until(lambda log=log: log.trouble() is not None)  # type: ignore[misc]
         assert "No space left" in str(log.disk_trouble())
@@ -311,7 +311,7 @@ async def test_a_voter_whose_disk_is_full_is_silent_and_takes_part_again_when_th
         assert log.leader is None and not log.may_answer()
         with pytest.raises(NoQuorum, match="No space left"):
             await log.put("x", b"1")
-        disk.is_full = False
+        disk.free = None
         await until(lambda log=log, index=index: log.state.applied >= index)  # type: ignore[misc]
         assert log.trouble() is None
     for node in group.founders:

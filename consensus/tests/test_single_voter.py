@@ -9,12 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from consensus.tests.disks import WAL, read_files, write_files
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import ConfigError, StoreDamaged, TooLarge
 from meshfold.core.ports import Versioned
-from meshfold_consensus.log_store import DATABASE, MARKER, UNKNOWN_INDEXES, LogStore, Owner
+from meshfold_consensus.commands import Command, Op
+from meshfold_consensus.disk import OsDisk
+from meshfold_consensus.hard_state import SLOT_BYTES
+from meshfold_consensus.log_store import LogStore, Owner
 from meshfold_consensus.repair import discard_damage
+from meshfold_consensus.wal import Entry, Kind, encode_entry, scan
 
 #: Entry 1 names the voter, and entry 2 begins its first term.
 FIRST = 3
@@ -78,19 +81,23 @@ async def test_a_watch_yields_old_and_new_without_a_gap(tmp_path: Path) -> None:
 
 
 @pytest.mark.covers("HF2")
-async def test_a_torn_transaction_is_dropped_and_what_was_acknowledged_stays(tmp_path: Path) -> None:
+async def test_a_tail_torn_at_any_byte_is_cut_and_what_was_acknowledged_stays(tmp_path: Path) -> None:
     log = await opened(tmp_path)
-    await log.put("kept", b"value")
-    before = read_files(tmp_path)
-    await log.put("never-acknowledged", b"x" * 20)
-    after = read_files(tmp_path)
+    index = await log.put("kept", b"value")
+    term = log.status().term
     await log.close()
-    ends = range(len(before[WAL]), len(after[WAL]))
-    # Every byte of the head of the frame, and samples of its page.
-    for end in (*ends[:32], *ends[32::97], ends[-1]):
-        log = await opened(write_files(tmp_path, {**before, WAL: after[WAL][:end]}))
+    state = (tmp_path / "state").read_bytes()
+    path = tmp_path / "log.1"
+    whole = path.read_bytes()
+    command = Command(Op.PUT, "never-acknowledged", b"x" * 20)
+    torn = encode_entry(Entry(index + 1, term, Kind.COMMAND, command.encode()))
+    for cut in range(len(torn)):
+        path.write_bytes(whole + torn[:cut])
+        (tmp_path / "state").write_bytes(state)
+        log = await opened(tmp_path)
         assert list(await log.snapshot()) == ["kept"]
         await log.close()
+        assert path.read_bytes() == whole + encode_entry(Entry(index + 1, term + 1, Kind.EMPTY))
 
 
 @pytest.mark.covers("HF7")
@@ -107,33 +114,24 @@ async def test_files_of_the_future_are_read_like_any(tmp_path: Path) -> None:
 
 
 @pytest.mark.covers("HF3")
-@pytest.mark.parametrize("name", [DATABASE, WAL])
-async def test_a_damaged_entry_is_reported_and_a_recovery_never_reuses_its_index(
-    tmp_path: Path, name: str
-) -> None:
+async def test_a_fault_below_what_was_acknowledged_is_damage_with_its_offset(tmp_path: Path) -> None:
     log = await opened(tmp_path)
-    first = await log.put("first", b"1")
-    await log.put("second", b"to be damaged")
-    highest = await log.put("third", b"3")
-    term = log.status().term
-    crashed = read_files(tmp_path)
+    begun = (tmp_path / "log.1").stat().st_size
+    await log.put("one", b"1")
+    first = (tmp_path / "log.1").stat().st_size
+    await log.put("two", b"2")
     await log.close()
-    files = crashed if name == WAL else read_files(tmp_path)
-    files[name] = files[name].replace(b"to be damaged", b"to be DAMAGED")
-    write_files(tmp_path, files)
-    for _ in range(2):
-        with pytest.raises(StoreDamaged, match=f"--recover-to {first}$"):
+    path = tmp_path / "log.1"
+    whole = path.read_bytes()
+    for place in range(len(whole)):
+        damaged = bytearray(whole)
+        damaged[place] ^= 0x10
+        path.write_bytes(bytes(damaged))
+        with pytest.raises(StoreDamaged) as caught:
             await opened(tmp_path)
-        assert (tmp_path / name).read_bytes() == files[name]
-    with pytest.raises(StoreDamaged):
-        discard_damage(tmp_path, first + 1)
+        assert caught.value.fields["offset"] == max(end for end in (0, begun, first) if end <= place)
     log = await opened(tmp_path, recover_to=first)
-    assert list(await log.snapshot()) == ["first"]
-    assert await log.put("fourth", b"4") > highest
-    assert log.status().term > term
-    await log.close()
-    log = await opened(tmp_path)
-    assert set(await log.snapshot()) == {"first", "fourth"}
+    assert list(await log.snapshot()) == ["one"]
     await log.close()
 
 
@@ -146,30 +144,53 @@ async def test_a_second_process_is_refused(tmp_path: Path) -> None:
 
 async def test_an_entry_too_large_writes_nothing(tmp_path: Path) -> None:
     log = await opened(tmp_path)
-    before = read_files(tmp_path)
+    before = (tmp_path / "log.1").stat().st_size
     with pytest.raises(TooLarge):
         await log.put("k", bytes(2**20))
-    assert read_files(tmp_path) == before
+    assert (tmp_path / "log.1").stat().st_size == before
     assert await log.put("k", b"") == FIRST
     await log.close()
 
 
+def test_scanning_random_prefixes_never_invents_entries() -> None:
+    whole = b"".join(encode_entry(Entry(index, 1, Kind.COMMAND, b"v")) for index in range(1, 6))
+    for cut in range(len(whole) + 1):
+        scanned = scan(whole[:cut])
+        assert [entry.index for entry in scanned.entries] == list(range(1, len(scanned.entries) + 1))
+        assert scanned.end <= cut
+
+
 @pytest.mark.parametrize("wreck", ["deleted", "zeroed"])
-async def test_a_lost_marker_is_damage_and_a_recovery_leaves_a_wide_gap(tmp_path: Path, wreck: str) -> None:
+async def test_a_lost_state_file_is_damage_not_an_empty_log(tmp_path: Path, wreck: str) -> None:
     log = await opened(tmp_path)
-    highest = await log.put("kept", b"1")
+    await log.put("kept", b"1")
     await log.close()
-    marker = tmp_path / MARKER
+    state = tmp_path / "state"
     if wreck == "deleted":
-        marker.unlink()
+        state.unlink()
     else:
-        marker.write_bytes(bytes(marker.stat().st_size))
-    with pytest.raises(StoreDamaged, match="it is unknown which entries"):
+        state.write_bytes(bytes(state.stat().st_size))
+    length = (tmp_path / "log.1").stat().st_size
+    with pytest.raises(StoreDamaged):
         await opened(tmp_path)
-    log = await opened(tmp_path, recover_to=highest)
+    assert (tmp_path / "log.1").stat().st_size == length
+    log = await opened(tmp_path, recover_to=length)
     assert "kept" in await log.snapshot()
-    assert await log.put("next", b"2") > highest + UNKNOWN_INDEXES
     await log.close()
+
+
+async def test_a_term_is_never_handed_out_twice_when_its_slot_is_lost(tmp_path: Path) -> None:
+    used: set[int] = set()
+    for _ in range(4):
+        log = await opened(tmp_path)
+        assert log.status().term not in used
+        used.add(log.status().term)
+        await log.close()
+        raw = bytearray((tmp_path / "state").read_bytes())
+        newest = max((0, SLOT_BYTES), key=lambda at: int.from_bytes(raw[at : at + 8], "big"))
+        if len(used) > 1:
+            raw[newest + 9] ^= 1
+            (tmp_path / "state").write_bytes(bytes(raw))
 
 
 async def test_the_log_of_another_node_is_refused_by_name(tmp_path: Path) -> None:
@@ -179,7 +200,7 @@ async def test_the_log_of_another_node_is_refused_by_name(tmp_path: Path) -> Non
     copy = shutil.copytree(tmp_path / "original", tmp_path / "copy")
     press = Owner(2, (2,), {1: "hub", 2: "press"}.__getitem__)
     with pytest.raises(ConfigError, match="is the control log of hub, and not of press"):
-        LogStore(copy, owner=press)
+        LogStore(copy, OsDisk(copy, "press"), owner=press)
     log = await opened(copy)
     assert "grant/00" in log.state.values
     await log.close()
@@ -188,7 +209,7 @@ async def test_the_log_of_another_node_is_refused_by_name(tmp_path: Path) -> Non
 async def test_a_log_that_ever_named_another_member_cannot_be_cut(tmp_path: Path) -> None:
     """The discarded end could be the entry that names it, and both would then decide alone."""
     log = await opened(tmp_path)
-    alone = log.status().commit
+    alone = (tmp_path / "log.1").stat().st_size
     await log.change_members([1], learners=[2])
     await log.close()
     with pytest.raises(ConfigError, match="one of several voters"):

@@ -19,8 +19,8 @@ import msgspec
 
 from meshfold_consensus.applied_commands import AppliedCommands
 from meshfold_consensus.commands import Command, Op
-from meshfold_consensus.entries import Snapshot
 from meshfold_consensus.usage import Usage
+from meshfold_consensus.wal import Snapshot
 from meshfold_core.errors import StoreDamaged
 from meshfold_core.ports.control_log import Change, Versioned
 

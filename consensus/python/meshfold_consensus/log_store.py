@@ -1,14 +1,16 @@
-"""`LogStore`: the entries, vote and snapshot of one voter, on disk.
+"""`LogStore`: the entries, hard state and snapshot of one voter, on disk.
 
 All calls block; use it from one thread at a time.
 
-The records of the database `log.db` are the hard state, the snapshot, and the entries after it.
-Each change is one transaction, which is then noted in the `CommitMarker`.
+The files are `state` (the hard state), `log.<generation>` (the entries after the snapshot) and
+`snapshot.<generation>`. An empty file `shared` marks the log of one of several voters. Generation 0 has no
+snapshot. A compaction writes the files of the next generation, and then its number into the hard state. That
+one write replaces both files. After a crash, either the old or the new pair is valid.
 
-- Nothing is acknowledged before both are synced.
+- Nothing is acknowledged before it is synced.
 - After a failed sync, the content of the disk is unknown.
   The store then accepts no writes until it is opened again (`poisoned`).
-- If the disk is full, the store stays as it was.
+- If the disk is full before anything was synced, the store stays as it was.
 - An acknowledged index is never used again, because indexes are fencing tokens.
   This also holds after a recovery that discards entries.
 """
@@ -17,28 +19,24 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import hashlib
-import os
 import struct
 from collections.abc import Callable, Generator, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
+from itertools import accumulate
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
-from msgspec import msgpack
-
-from meshfold_consensus.commit_marker import Commit, CommitMarker
-from meshfold_consensus.entries import Entry, Kind, Snapshot
-from meshfold_consensus.log_database import LogDatabase, Unreadable, WriteRefused
+from meshfold_consensus.disk import Disk, DiskFile
+from meshfold_consensus.hard_state import HardState, HardStateFile
+from meshfold_consensus.wal import Entry, Kind, Snapshot, encode_entry, scan
 from meshfold_core.errors import ConfigError, StoreDamaged
-from meshfold_core.files import sync_path
+from meshfold_core.logs import get_logger
 
-__all__ = ("DATABASE", "MARKER", "SHARED", "LogStore", "Owner")
+__all__ = ("SHARED", "LogStore", "Owner")
 
-DATABASE: Final = "log.db"
-#: A backup of a running voter copies the files in the order of their names. This one must come first.
-MARKER: Final = "acknowledged"
+log = get_logger("meshfold.consensus")
+
 #: An empty file. It says that other voters rely on this log,
 #: so that no recovery may discard its entries or its vote.
 SHARED: Final = "shared"
@@ -48,10 +46,7 @@ _LEAVE_OUT: Final = (
 )
 #: How many indexes a recovery skips if it is unknown which ones were acknowledged.
 UNKNOWN_INDEXES: Final = 1 << 20
-#: The position of the first entry among the records.
-_ENTRIES: Final = 2
-#: What an entry counts in `log_bytes` besides its data.
-_ENTRY_BYTES: Final = 25
+_FULL: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,95 +72,58 @@ class Owner:
         return int.from_bytes(hashlib.blake2b(packed, digest_size=8).digest(), "big")
 
 
-class HardState(NamedTuple):
-    """What must be durable besides the entries and the snapshot."""
-
-    #: as in `Commit`; 0 if nothing has been written yet
-    generation: int = 0
-    term: int = 0
-    #: the id of the voter that got this voter's vote in `term`; 0 if none did
-    vote: int = 0
-    #: id of the voter that owns the log, and fingerprint of the group's founders; 0 if not known
-    node: int = 0
-    founders: int = 0
-
-
-def _lock(folder: Path, holder: str) -> int:
-    """Create the folder, lock it against other processes, and return the descriptor of the lock."""
-    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
-    lock = os.open(folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        os.ftruncate(lock, 0)
-        os.pwrite(lock, f"process {os.getpid()} ({holder})".encode(), 0)
-    except BlockingIOError:
-        other = os.pread(lock, 200, 0).decode(errors="replace") or "unknown"
-        os.close(lock)
-        raise ConfigError(
-            f"the control log in {folder} is open in another process: {other}",
-            fix="stop that process first, or choose another folder",
-            item=str(folder),
-            holder=other,
-        ) from None
-    except OSError:
-        os.close(lock)
-        raise
-    return lock
-
-
-def _entry_records(position: int, entries: Sequence[Entry]) -> dict[int, bytes]:
-    rows = ((entry.index, entry.term, entry.kind, entry.data) for entry in entries)
-    return dict(enumerate(map(msgpack.encode, rows), _ENTRIES + position))
-
-
-def _size(entries: Sequence[Entry]) -> int:
-    return sum(_ENTRY_BYTES + len(entry.data) for entry in entries)
-
-
 class LogStore:
     """The durable state of a voter.
 
     Every method may raise OSError. The store is then unusable if `poisoned` is set.
     """
 
-    def __init__(self, folder: Path, *, owner: Owner | None = None, recover_to: int | None = None) -> None:
-        """Lock the folder and read the log. Both are created if they do not exist.
+    def __init__(
+        self, folder: Path, disk: Disk, *, owner: Owner | None = None, recover_to: int | None = None
+    ) -> None:
+        """Open the log on `disk`, and cut off an incomplete record at its end.
 
+        :param folder: the folder of the log, for messages
         :param owner: the expected owner, which is stored in a new log; None accepts the log of any voter
-        :param recover_to: after reported damage: read only up to this index. Call `finish_recovery` next
-        :raises StoreDamaged: if acknowledged data is damaged; the message names the file and what to do
-        :raises ConfigError: if the log is open in another process, belongs to another voter or group, a file
-            cannot be opened or read, or `recover_to` is given for a log that other voters rely on
+        :param recover_to: after reported damage: discard the log from this byte offset on
+        :raises StoreDamaged: if acknowledged data is damaged; the message names the file and the offset
+        :raises ConfigError: if the log belongs to another voter or group, a file cannot be opened or read, or
+            `recover_to` is given for a log that other voters rely on
         """
         self._folder = folder
-        self._database = LogDatabase(folder / DATABASE)
-        self._lock: int | None = None
+        self._disk = disk
         self.poisoned: str | None = None
-        self.hard = HardState()
         self.snapshot: Snapshot | None = None
         self.entries: list[Entry] = []
-        #: the size of the entries
-        self.log_bytes = 0
+        self._ends: list[int] = []
+        self._log: DiskFile | None = None
+        self._hard: HardStateFile | None = None
         try:
-            self._lock = _lock(folder, "recover" if owner is None else owner.names(owner.node))
-            self._shared = (folder / SHARED).exists()
-            self._marker = CommitMarker(folder / MARKER)
-            if recover_to is None:
-                self._open(owner)
-            else:
-                self._begin_recovery(recover_to)
-        except BaseException as error:
-            self._database.close(keep_wal=True)
+            self._shared = SHARED in disk.names()
+            self._hard = HardStateFile(disk.open("state"))
+            if owner is not None:
+                self._check_owner(owner)
+            self._recover(recover_to)
+            if owner is not None and self.hard.node == 0:
+                self._hard.write(node=owner.node, founders=owner.fingerprint)
+        except OSError as error:
             self.close()
-            if isinstance(error, OSError):
-                raise ConfigError(
-                    f"cannot use the control log in {folder}: {error.strerror}", item=str(folder)
-                ) from error
+            raise ConfigError(
+                f"cannot use the control log in {folder}: {error.strerror}", item=str(folder)
+            ) from error
+        except BaseException:
+            self.close()
             raise
 
     @property
+    def hard(self) -> HardState:
+        """The current hard state: term, vote and what was acknowledged."""
+        assert self._hard is not None
+        return self._hard.state
+
+    @property
     def last_index(self) -> int:
-        """The index of the last entry."""
+        """The index of the last entry, acknowledged or not."""
         return self.entries[-1].index if self.entries else self.base_index
 
     @property
@@ -174,82 +132,14 @@ class LogStore:
         return self.snapshot.index if self.snapshot is not None else 0
 
     @property
-    def _commit(self) -> Commit:
-        return Commit(self.hard.generation, self.last_index, self.hard.term)
-
-    @property
-    def _highest_term(self) -> int:
-        last = self.entries[-1] if self.entries else self.snapshot
-        return max(self.hard.term, last.term if last else 0)
-
-    def _read(self) -> StoreDamaged | None:
-        """Load all that is readable. Return the damage, if there is any."""
-        acknowledged = self._marker.newest
-        try:
-            self._database.open(create=acknowledged in (None, Commit()))
-            for position, record in enumerate(self._database.read()):
-                fields = msgpack.decode(record)
-                if position == 0:
-                    self.hard = HardState(*fields)
-                elif position == 1:
-                    self.snapshot = Snapshot(*fields) if fields else None
-                else:
-                    self._load_entry(*fields)
-        except Unreadable as error:
-            return self._damaged(DATABASE, f"is damaged: {error}")
-        self.log_bytes = _size(self.entries)
-        if acknowledged is not None and self._commit < acknowledged:
-            return self._damaged(DATABASE, "is damaged: acknowledged changes are missing")
-        # A slot is written after its transaction. So if a power failure tore it, the database is ahead of
-        # the other slot. Otherwise the invalid slot may have acknowledged a transaction that is lost.
-        is_ahead = acknowledged is not None and self._commit > acknowledged
-        if self.hard.generation and not self._marker.is_intact and not is_ahead:
-            return self._damaged(
-                MARKER, "is lost or damaged, so it is unknown which entries were acknowledged"
-            )
-        return None
-
-    def _load_entry(self, index: int, term: int, kind: int, data: bytes) -> None:
-        if index != self.last_index + 1 or (self.entries and term < self.entries[-1].term):
-            raise Unreadable("an entry is out of sequence")
-        self.entries.append(Entry(index, term, Kind(kind), data))
-
-    def _damaged(self, name: str, what: str) -> StoreDamaged:
-        fix = "restore the folder from a backup"
-        if self.snapshot is not None:
-            fix += (
-                f", or keep only the readable entries: meshfold recover {self._folder}"
-                f" --recover-to {self.last_index}"
-            )
-        path = str(self._folder / name)
-        return StoreDamaged(f"{path} {what}", fix=_LEAVE_OUT if self._shared else fix, path=path, offset=0)
-
-    def _open(self, owner: Owner | None) -> None:
-        is_new = self._marker.newest is None and not self._database.path.exists()
-        if is_new and owner is not None and len(owner.founders or ()) != 1:
-            # Before the database exists, so that nobody takes it for that of a single voter.
-            self.mark_shared()
-        if damage := self._read():
-            raise damage
-        hard = self.hard
-        if owner is not None and hard.node:
-            self._check_owner(owner)
-        elif owner is not None:
-            hard = hard._replace(node=owner.node, founders=owner.fingerprint)
-        if self._highest_term > hard.term:
-            hard = hard._replace(term=self._highest_term, vote=0)
-        with self._or_poisoned():
-            # After a failed sync, the system may have data in memory only and consider it written.
-            # This writes it again.
-            self._database.checkpoint()
-            if not hard.generation:
-                self._marker.write(Commit())
-            sync_path(self._folder)
-        self._write(hard, {} if hard.generation else {1: msgpack.encode(None)})
-        self._acknowledge()
+    def log_bytes(self) -> int:
+        """The length of the log file, in bytes."""
+        return self._ends[-1] if self._ends else 0
 
     def _check_owner(self, owner: Owner) -> None:
         hard = self.hard
+        if hard.node == 0:
+            return
         if hard.node != owner.node:
             raise ConfigError(
                 f"{self._folder} is the control log of {owner.names(hard.node)},"
@@ -266,66 +156,140 @@ class LogStore:
                 item=str(self._folder),
             )
 
-    def _begin_recovery(self, last_kept: int) -> None:
-        if self._shared:
+    def _damaged(self, name: str, offset: int, what: str, fix: str) -> StoreDamaged:
+        path = str(self._folder / name)
+        return StoreDamaged(
+            f"{path} {what}", fix=_LEAVE_OUT if self._shared else fix, path=path, offset=offset
+        )
+
+    def _recover(self, recover_to: int | None) -> None:
+        assert self._hard is not None
+        if recover_to is not None and self._shared:
             raise ConfigError(
                 f"{self._folder} is the log of one of several voters, so acknowledged entries cannot"
                 " be discarded",
                 fix=_LEAVE_OUT,
                 item=str(self._folder),
             )
-        damage = self._read()
-        if self.snapshot is None or (damage and last_kept > self.last_index):
-            raise damage or self._damaged(DATABASE, "has no entries")
-        acknowledged = self._marker.newest or Commit()
-        uncertain = 0 if self._marker.is_intact else UNKNOWN_INDEXES
-        self._recovered = Commit(
-            max(acknowledged.generation, self.hard.generation) + 1,
-            max(acknowledged.last_index, self.last_index) + uncertain,
-            max(acknowledged.term, self._highest_term),
+        hard = self.hard
+        names = self._disk.names()
+        generation = hard.generation if hard.version else self._newest(names)
+        log_name = f"log.{generation}"
+        snapshot_name = f"snapshot.{generation}"
+        if log_name not in names and hard.version > 0:
+            raise self._damaged(log_name, 0, "is missing", "restore the folder from a backup")
+        self._log = self._disk.open(log_name)
+        data = self._log.read()
+        if generation > 0:
+            self.snapshot = self._read_snapshot(generation)
+            if self.snapshot is None:
+                raise self._damaged(snapshot_name, 0, "is damaged", "restore the folder from a backup")
+        whole = scan(data, self.base_index)
+        if recover_to is None:
+            self._refuse_damage(generation, data, whole.end, whole.clean)
+        else:
+            data = data[:recover_to]
+            whole = scan(data, self.base_index)
+            if not whole.clean and whole.end < min(hard.acked, recover_to):
+                raise self._damaged_below(log_name, whole.end, hard.acked)
+        self.entries = list(whole.entries)
+        self._ends = list(whole.ends)
+        self._log.truncate(whole.end)
+        if whole.end > hard.acked:
+            # After a failed sync, the system may have this data in memory only and consider it written.
+            # So write it again.
+            self._log.write(data[hard.acked : whole.end], hard.acked)
+        self._log.sync()
+        self._disk.sync_folder()
+        self._take_up(generation, recover_to is not None)
+        for name in names - {"lock", "state", log_name, snapshot_name}:
+            if name.partition(".")[0] in ("log", "snapshot"):
+                self._disk.remove(name)
+
+    def _read_snapshot(self, generation: int) -> Snapshot | None:
+        file = self._disk.open(f"snapshot.{generation}")
+        try:
+            return Snapshot.decode(file.read())
+        finally:
+            file.close()
+
+    def _newest(self, names: set[str]) -> int:
+        """Return the newest complete generation, for a log whose hard state is lost."""
+        generations = [int(name[4:]) for name in names if name.startswith("log.") and name[4:].isdigit()]
+        for generation in sorted(generations, reverse=True):
+            if generation == 0 or self._read_snapshot(generation) is not None:
+                return generation
+        return 0
+
+    def _damaged_below(self, name: str, end: int, acked: int) -> StoreDamaged:
+        return self._damaged(
+            name,
+            end,
+            f"is damaged at byte {end}, before the end of the acknowledged entries at byte {acked}",
+            (
+                f"restore the file, or discard everything after the damage: meshfold recover {self._folder}"
+                f" --recover-to {end}"
+            ),
         )
-        self.entries = [entry for entry in self.entries if entry.index <= last_kept]
 
-    def finish_recovery(self, state: bytes) -> Snapshot:
-        """Replace the log by a snapshot with this state, and return that. Close the store afterwards.
+    def _refuse_damage(self, generation: int, data: bytes, end: int, clean: bool) -> None:
+        assert self._hard is not None
+        hard = self.hard
+        if end < hard.acked:
+            raise self._damaged_below(f"log.{generation}", end, hard.acked)
+        unknown = hard.version == 0 and (data or generation > 0 or self._hard.slot_lost)
+        # The damaged slot may have acknowledged entries that would be cut off at the end of the log.
+        if unknown or (self._hard.slot_lost and not clean):
+            raise self._damaged(
+                "state",
+                0,
+                "is lost or damaged, so it is unknown which entries were acknowledged",
+                (
+                    f"restore the file, or accept the entries in the log: meshfold recover {self._folder}"
+                    f" --recover-to {end}"
+                ),
+            )
 
-        The snapshot has the highest index and term that may have been acknowledged.
-        """
-        generation, index, term = self._recovered
-        hard = self.hard._replace(generation=generation, term=term)
-        snapshot = Snapshot(index, term, state)
-        with self._or_poisoned():
-            self._database.replace_file({0: msgpack.encode(hard), 1: msgpack.encode(astuple(snapshot))})
-            sync_path(self._folder)
-            self._marker.write(self._recovered)
-            sync_path(self._folder)
-        return snapshot
+    def _take_up(self, generation: int, recovered: bool) -> None:
+        """Write the hard state for this opening, and skip indexes that may have been acknowledged before."""
+        assert self._hard is not None and self._log is not None
+        hard = self.hard
+        last_term = self.entries[-1].term if self.entries else self.snapshot.term if self.snapshot else 0
+        term = max(hard.term, last_term)
+        if self._hard.slot_lost:
+            log.warning(
+                "%s: one of the two copies of the hard state was damaged and is written again", self._folder
+            )
+        uncertain = recovered and (hard.version == 0 or self._hard.slot_lost)
+        given = max(hard.acked_index, self.last_index) + (UNKNOWN_INDEXES if uncertain else 0)
+        if given > self.last_index:
+            self._write([Entry(given, term, Kind.SKIP)])
+            self._log.sync()
+        self._hard.write(
+            term=term,
+            vote=hard.vote if term == hard.term else 0,
+            generation=generation,
+            acked=self.log_bytes,
+            acked_index=self.last_index,
+        )
+
+    def _write(self, entries: Sequence[Entry]) -> None:
+        assert self._log is not None
+        at = self.log_bytes
+        records = [encode_entry(entry) for entry in entries]
+        self._log.write(b"".join(records), at)
+        for entry, record in zip(entries, records, strict=True):
+            at += len(record)
+            self.entries.append(entry)
+            self._ends.append(at)
 
     @contextlib.contextmanager
     def _or_poisoned(self) -> Generator[None]:
-        if self.poisoned is not None:
-            raise OSError(errno.EIO, self.poisoned)
         try:
             yield
-        except WriteRefused:
-            raise
-        except Unreadable as error:
-            self.poisoned = str(error)
-            raise OSError(errno.EIO, self.poisoned) from error
         except OSError as error:
-            self.poisoned = error.strerror or str(error)
+            self.poisoned = self.poisoned or (error.strerror or str(error))
             raise
-
-    def _write(self, hard: HardState, records: dict[int, bytes], delete_from: int | None = None) -> None:
-        """Commit a transaction that does more than append entries."""
-        hard = hard._replace(generation=hard.generation + 1)
-        with self._or_poisoned():
-            self._database.write({0: msgpack.encode(hard), **records}, delete_from=delete_from)
-        self.hard = hard
-
-    def _acknowledge(self) -> None:
-        with self._or_poisoned():
-            self._marker.write(self._commit)
 
     def mark_shared(self) -> None:
         """Note that other voters rely on this log.
@@ -333,56 +297,114 @@ class LogStore:
         Call it before the log names them. It is durable on return.
         """
         if not self._shared:
-            (self._folder / SHARED).touch(mode=0o600)
-            sync_path(self._folder / SHARED)
-            sync_path(self._folder)
+            with contextlib.closing(self._disk.open(SHARED)) as file:
+                file.sync()
+            self._disk.sync_folder()
             self._shared = True
 
     def mark_alone(self) -> None:
         """Note that no other voter relies on this log any more."""
         if self._shared:
-            (self._folder / SHARED).unlink(missing_ok=True)
-            sync_path(self._folder)
+            self._disk.remove(SHARED)
+            self._disk.sync_folder()
             self._shared = False
 
     def save_vote(self, term: int, vote: int) -> None:
         """Write the term and the vote. They are durable on return."""
-        self._write(self.hard._replace(term=term, vote=vote), {})
-        self._acknowledge()
+        assert self._hard is not None
+        with self._or_poisoned():
+            self._hard.write(term=term, vote=vote)
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Append one or more entries. They replace all entries from the index of the first one on.
+        """Append entries.
 
         On return all of them are durable and acknowledged; if it raises, none of them is acknowledged.
 
-        :raises OSError: if writing failed. If `poisoned` is not set, the store is as it was before
+        :raises OSError: if writing failed. If only the disk was full, the store is as it was before
         """
-        position = entries[0].index - self.base_index - 1
-        records = _entry_records(position, entries)
-        if position < len(self.entries):
-            self._write(self.hard, records, _ENTRIES + position)
-        else:
+        assert self._log is not None and self._hard is not None
+        length = self.log_bytes
+        count = len(self.entries)
+        try:
+            self._write(entries)
+        except OSError as error:
             with self._or_poisoned():
-                self._database.write(records)
-        self.log_bytes += _size(entries) - _size(self.entries[position:])
-        self.entries[position:] = entries
-        self._acknowledge()
+                if error.errno not in _FULL:
+                    raise
+                self._log.truncate(length)
+            raise
+        with self._or_poisoned():
+            try:
+                self._log.sync()
+                self._hard.write(acked=self.log_bytes, acked_index=self.last_index)
+            except OSError:
+                del self.entries[count:], self._ends[count:]
+                raise
+
+    def truncate_from(self, index: int) -> None:
+        """Remove the entries from `index` on, because the leader of the voters has different ones there.
+
+        :raises OSError: if writing failed
+        """
+        assert self._log is not None and self._hard is not None
+        keep = next((at for at, entry in enumerate(self.entries) if entry.index >= index), len(self.entries))
+        with self._or_poisoned():
+            del self.entries[keep:], self._ends[keep:]
+            self._hard.write(acked=self.log_bytes, acked_index=self.last_index)
+            self._log.truncate(self.log_bytes)
+            self._log.sync()
 
     def compact(self, snapshot: Snapshot) -> None:
-        """Replace the entries up to the index of a snapshot by the snapshot. Raises as `append`."""
+        """Replace the entries up to the index of a snapshot by the snapshot.
+
+        :raises OSError: if writing failed. If `poisoned` is not set, the previous files stay valid
+        """
         self.replace(snapshot, [entry for entry in self.entries if entry.index > snapshot.index])
 
     def replace(self, snapshot: Snapshot, kept: Sequence[Entry]) -> None:
-        """Replace everything by a snapshot and the entries after it, in one step. Raises as `append`."""
-        self._write(self.hard, {1: msgpack.encode(astuple(snapshot)), **_entry_records(0, kept)}, 0)
+        """Replace everything by a snapshot and the entries after it, in one step.
+
+        Raises the same errors as `compact`.
+        """
+        assert self._log is not None and self._hard is not None
+        generation = self.hard.generation + 1
+        records = [encode_entry(entry) for entry in kept]
+        old_log = self._log
+        fresh = self._disk.open(f"log.{generation}")
+        try:
+            fresh.truncate(0)
+            fresh.write(b"".join(records), 0)
+            fresh.sync()
+            file = self._disk.open(f"snapshot.{generation}")
+            try:
+                file.truncate(0)
+                file.write(snapshot.encode(), 0)
+                file.sync()
+            finally:
+                file.close()
+            self._disk.sync_folder()
+        except OSError:
+            fresh.close()
+            raise
+        with self._or_poisoned():
+            self._hard.write(
+                generation=generation,
+                acked=sum(map(len, records)),
+                acked_index=kept[-1].index if kept else snapshot.index,
+            )
+        self._log = fresh
         self.snapshot = snapshot
         self.entries = list(kept)
-        self.log_bytes = _size(kept)
-        self._acknowledge()
+        self._ends = list(accumulate(map(len, records)))
+        old_log.close()
+        for name in (f"log.{generation - 1}", f"snapshot.{generation - 1}"):
+            with contextlib.suppress(OSError):  # Files that remain are removed at the next opening.
+                self._disk.remove(name)
 
     def close(self) -> None:
         """Close the files and release the folder for other processes. Idempotent."""
-        self._database.close()
-        if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
+        if self._log is not None:
+            self._log.close()
+        if self._hard is not None:
+            self._hard.close()
+        self._disk.close()

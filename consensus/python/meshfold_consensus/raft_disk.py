@@ -10,10 +10,10 @@ import struct
 from collections.abc import Sequence
 
 from meshfold_consensus.commands import Command
-from meshfold_consensus.entries import Entry, Kind, Snapshot
 from meshfold_consensus.key_values import KeyValues
 from meshfold_consensus.log_store import LogStore
 from meshfold_consensus.timing import RaftTiming
+from meshfold_consensus.wal import Entry, Kind, Snapshot
 from meshfold_native import Raft, RaftReady, raft_members
 
 __all__ = ("open_raft", "pack", "persist", "replay", "unpack")
@@ -42,6 +42,17 @@ def replay(store: LogStore) -> KeyValues:
     return state
 
 
+def _close_gap(store: LogStore) -> None:
+    """Replace a log in which a recovery has skipped indexes by a snapshot, because Raft allows no gaps.
+
+    Only a single voter can be recovered, so all its entries are committed.
+    """
+    if store.snapshot is not None and any(entry.kind == Kind.SKIP for entry in store.entries):
+        members, _ = unpack(store.snapshot)
+        last = store.entries[-1]
+        store.replace(pack(last.index, last.term, members, replay(store).dump(last.term).state), [])
+
+
 def open_raft(
     store: LogStore, node: int, founders: Sequence[int] | None, timing: RaftTiming, seed: int
 ) -> Raft:
@@ -51,9 +62,12 @@ def open_raft(
 
     :raises OSError: if the first entry cannot be written
     """
+    if founders is not None and len(founders) > 1:
+        store.mark_shared()
     if founders is not None and store.snapshot is None and not store.entries:
         # Entry 1 contains the founders. Nodes that join later receive it in a snapshot.
         store.replace(pack(1, 1, raft_members(founders), KeyValues().dump(1).state), [])
+    _close_gap(store)
     base = None
     if store.snapshot is not None:
         members, state = unpack(store.snapshot)
@@ -80,6 +94,8 @@ def persist(store: LogStore, ready: RaftReady) -> None:
     if ready.snapshot is not None:
         store.replace(pack(*ready.snapshot), entries)
     elif entries:
+        if entries[0].index <= store.last_index:
+            store.truncate_from(entries[0].index)
         store.append(entries)
     if ready.hard_state is not None:
         store.save_vote(*ready.hard_state)

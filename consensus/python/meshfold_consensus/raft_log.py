@@ -23,12 +23,13 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
 from meshfold_consensus.commands import Command, Op
-from meshfold_consensus.entries import Kind
+from meshfold_consensus.disk import Disk, OsDisk
 from meshfold_consensus.key_values import KeyValues
 from meshfold_consensus.log_store import LogStore, Owner
 from meshfold_consensus.pace import Pace
 from meshfold_consensus.raft_disk import open_raft, pack, persist, unpack
 from meshfold_consensus.timing import LAN, RaftTiming
+from meshfold_consensus.wal import Kind
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import (
     ConfigError,
@@ -155,6 +156,7 @@ class RaftLog:
         clock: Clock,
         seed: int,
         timing: RaftTiming | None = None,
+        disk: Disk | None = None,
     ) -> RaftLog:
         """Open the log of this voter. Call `start` to take part in the group.
 
@@ -170,7 +172,7 @@ class RaftLog:
         """
         times = timing or RaftTiming()
         owner = Owner(node, founders, names)
-        store = LogStore(directory, owner=owner)
+        store = LogStore(directory, disk or OsDisk(directory, names(node)), owner=owner)
         try:
             raft = open_raft(store, node, founders, times, seed)
             log = cls(directory, store, raft, group=group, names=names, wire=wire, clock=clock, timing=times)
@@ -187,12 +189,13 @@ class RaftLog:
         return log
 
     @classmethod
-    def alone(cls, directory: Path) -> RaftLog:
+    def alone(cls, directory: Path, *, disk: Disk | None = None) -> RaftLog:
         """Open and start a log whose only voter is this process, for example in a test. Raises as `open`.
 
         Call it in a running event loop, and `close` the log when you are done.
 
         :param directory: the folder of the log; it is created if it does not exist
+        :param disk: the disk to use; None uses the file system
         """
         log = cls.open(
             directory,
@@ -202,6 +205,7 @@ class RaftLog:
             wire=_NoWire(),
             clock=SystemClock(),
             seed=1,
+            disk=disk,
         )
         log.start()
         return log

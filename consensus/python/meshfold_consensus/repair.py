@@ -7,9 +7,10 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
+from meshfold_consensus.disk import Disk, OsDisk
 from meshfold_consensus.key_values import KeyValues
 from meshfold_consensus.log_store import LogStore, Owner
-from meshfold_consensus.raft_disk import pack, replay, unpack
+from meshfold_consensus.raft_disk import pack, replay
 from meshfold_native import raft_members
 
 __all__ = ("discard_damage", "read_replica", "write_group")
@@ -17,7 +18,7 @@ __all__ = ("discard_damage", "read_replica", "write_group")
 
 def _open(directory: Path, node: int) -> contextlib.closing[LogStore]:
     owner = Owner(node, None, "{:016x}".format)
-    return contextlib.closing(LogStore(directory, owner=owner))
+    return contextlib.closing(LogStore(directory, OsDisk(directory, owner.names(node)), owner=owner))
 
 
 def read_replica(directory: Path, node: int) -> tuple[KeyValues, int]:
@@ -45,20 +46,16 @@ def write_group(directory: Path, node: int, state: KeyValues, term: int) -> None
         store.mark_alone()
 
 
-def discard_damage(directory: Path, last_kept: int) -> tuple[KeyValues, int]:
-    """Discard the entries of a single voter after an index. Return the state that is left, and the term.
+def discard_damage(directory: Path, offset: int, *, disk: Disk | None = None) -> tuple[KeyValues, int]:
+    """Discard the log of a single voter from a byte offset on. Return the state that is left, and the term.
 
-    The discarded indexes are never used again. Entries that the snapshot has replaced cannot be discarded.
+    The discarded indexes are never used again.
 
+    :param disk: the disk to use; None uses the file system
     :raises ConfigError: if other voters rely on the log,
         or the folder cannot be used or is open in another process
-    :raises StoreDamaged: if there is damage at or before that index
-    :raises OSError: if the repaired log cannot be written
+    :raises StoreDamaged: if there is damage before the offset
     """
-    with contextlib.closing(LogStore(directory, recover_to=last_kept)) as store:
-        assert store.snapshot is not None
-        members, _ = unpack(store.snapshot)
-        state = replay(store)
-        snapshot = store.finish_recovery(pack(0, 0, members, state.dump(0).state).state)
-        state.apply(snapshot.index, None)
-        return state, snapshot.term
+    store = LogStore(directory, disk or OsDisk(directory, "recover"), recover_to=offset)
+    with contextlib.closing(store):
+        return replay(store), store.hard.term

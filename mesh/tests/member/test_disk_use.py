@@ -44,7 +44,6 @@ def synced(monkeypatch: pytest.MonkeyPatch) -> list[str]:
         real(file)
 
     monkeypatch.setattr(os, "fsync", fsync)
-    monkeypatch.setattr(os, "fdatasync", fsync, raising=False)
     return written_paths
 
 
@@ -125,7 +124,6 @@ async def test_an_idle_node_writes_nothing(mesh: LocalMesh, monkeypatch: pytest.
         for session in tags.values():
             await session.records.audit.flush()
         monkeypatch.setattr(os, "fsync", lambda file: written.append(traceback.format_stack(limit=5)[0]))
-        monkeypatch.setattr(os, "fdatasync", os.fsync, raising=False)
 
         def heartbeats() -> int:
             last = parts_of(hub).trust.directory.last(parts_of(edge).me.identity.tag)

@@ -14,14 +14,14 @@ from meshfold_mesh.node.local import LocalMesh
 WAIT_S = 100.0
 COMMON = """
 import asyncio, errno, os, sys, time
-from meshfold_consensus.commit_marker import CommitMarker
+from meshfold_consensus import disk
 from meshfold.mesh import Node
 
-def fail(marker, commit):
+def fail(file):
     raise OSError(errno.EIO, os.strerror(errno.EIO))
 
 def use(node):
-    CommitMarker.write = fail
+    disk.OsFile.sync = fail
     return node.control_log.put("app/hub/k", b"1")
 """
 BLOCKING = """

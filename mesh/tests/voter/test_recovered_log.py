@@ -13,13 +13,13 @@ async def test_the_policy_does_not_go_back_with_the_log(mesh: LocalMesh) -> None
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         async with mesh.node("outsider"), mesh.node("edge"):
             pass
-        (folder,) = mesh.state_dir.glob("voter/*/raft")
-        last_kept = control_of(hub).log.status().commit
+        (log,) = mesh.state_dir.glob("voter/*/raft/log.*")
+        length = log.stat().st_size
         await operator.query(MEMBER_RETIRE, WhichMember("outsider"), timeout=WAIT_S)
         store = control_of(hub).policy_store
         await until(lambda: parts_of(hub).trust.policy.record.revoked)
         before = store.record
-    discard_damage(folder, last_kept)
+    discard_damage(log.parent, length)
 
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         store = control_of(hub).policy_store

@@ -12,7 +12,7 @@ import pytest
 
 from meshfold.consensus import RaftLog
 from meshfold.core.errors import StoreDamaged
-from meshfold_consensus.log_store import DATABASE, LogStore
+from meshfold_consensus.disk import OsDisk
 
 
 def meshfold(*words: str) -> subprocess.CompletedProcess[str]:
@@ -25,18 +25,20 @@ def meshfold(*words: str) -> subprocess.CompletedProcess[str]:
 async def test_a_damaged_log_names_the_command_that_gives_up_its_end(tmp_path: Path) -> None:
     folder = tmp_path / "voter" / "00112233" / "raft"
     log = RaftLog.alone(folder)
-    kept = await log.put("kept", b"1")
+    await log.put("kept", b"1")
+    length = (folder / "log.1").stat().st_size
     highest = await log.put("lost", b"2")
     await log.close()
-    database = folder / DATABASE
-    database.write_bytes(database.read_bytes().replace(b"lost", b"LOST"))
-    with pytest.raises(StoreDamaged, match=f"meshfold recover {folder} --recover-to {kept}"):
+    damaged = bytearray((folder / "log.1").read_bytes())
+    damaged[length + 10] ^= 1
+    (folder / "log.1").write_bytes(bytes(damaged))
+    with pytest.raises(StoreDamaged, match=f"meshfold recover {folder} --recover-to {length}"):
         RaftLog.alone(folder)
 
     # Not with another number by mistake: what is damaged before it stays damage.
-    refused = meshfold("recover", str(tmp_path), "--recover-to", str(highest))
+    refused = meshfold("recover", str(tmp_path), "--recover-to", str(length + 20))
     assert refused.returncode == 2, refused.stdout
-    done = meshfold("recover", str(tmp_path), "--recover-to", str(kept), "--json")
+    done = meshfold("recover", str(tmp_path), "--recover-to", str(length), "--json")
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
     assert (found["keys"], found["commit"] >= highest) == (1, True)
@@ -50,9 +52,10 @@ def test_a_folder_without_a_log_and_one_in_use_are_refused_in_one_line(tmp_path:
     refused = meshfold("recover", str(tmp_path), "--recover-to", "0")
     assert refused.returncode == 2
     assert "no control log" in refused.stderr and len(refused.stderr.splitlines()) == 1
-    store = LogStore(tmp_path)
+    (tmp_path / "log.1").touch()
+    disk = OsDisk(tmp_path, "hub")
     refused = meshfold("recover", str(tmp_path), "--recover-to", "0")
-    store.close()
+    disk.close()
     assert refused.returncode == 2
     assert "open in another process" in refused.stderr
 
@@ -63,9 +66,10 @@ async def test_the_log_of_one_of_several_voters_is_given_up_nowhere(tmp_path: Pa
     await log.put("kept", b"1")
     await log.change_members([1], learners=[2])
     await log.close()
-    entries = folder / DATABASE
-    data = entries.read_bytes().replace(b"kept", b"KEPT")
-    entries.write_bytes(data)
+    (entries,) = folder.glob("log.*")
+    data = bytearray(entries.read_bytes())
+    data[len(data) // 2] ^= 1
+    entries.write_bytes(bytes(data))
     with pytest.raises(StoreDamaged, match="leave this voter out") as caught:
         RaftLog.alone(folder)
     assert "--recover-to" not in str(caught.value)
@@ -74,4 +78,4 @@ async def test_the_log_of_one_of_several_voters_is_given_up_nowhere(tmp_path: Pa
     for name in (tmp_path, folder, copy):
         refused = meshfold("recover", str(name), "--recover-to", "0")
         assert refused.returncode == 2 and "one of several voters" in refused.stderr
-    assert entries.read_bytes() == (copy / entries.name).read_bytes() == data
+    assert entries.read_bytes() == (copy / entries.name).read_bytes() == bytes(data)

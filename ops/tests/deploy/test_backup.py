@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import shutil
 from pathlib import Path
 
 import msgspec
@@ -13,10 +11,8 @@ from mesh.tests.support.separate_folders import LOCK, founded
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
 from meshfold.testing import SimulatedMesh
-from meshfold_consensus.entries import Snapshot
-from meshfold_consensus.log_store import DATABASE, LogStore
 from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock
-from meshfold_mesh.member.enrolment.backup_file import Backup, _read_files, create_backup, open_backup
+from meshfold_mesh.member.enrolment.backup_file import Backup, create_backup, open_backup
 from meshfold_mesh.voter.backup_schedule import BACKUP_CHECK_S, DAYS_KEPT, RETRIES
 from meshfold_ops.deploy.backup import restore_backup
 from meshfold_security.backup import DOMAIN, SealedBackup
@@ -47,32 +43,6 @@ async def test_a_wrong_key_a_damaged_file_and_a_folder_in_use_are_refused(tmp_pa
     restore_backup(backup, target, LOCK)
     assert backup.created_ms == 1234 and (target / "context.json").is_file()
     assert not [*target.rglob("audit.log*"), *target.rglob("durable.db*")]
-
-
-def test_a_log_that_is_checkpointed_during_a_backup_is_read_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    folder = tmp_path / "voter" / "00" / "raft"
-    read_bytes = Path.read_bytes
-
-    def read_and_change(path: Path) -> bytes:
-        content = read_bytes(path)
-        if path.name == DATABASE and store.hard.term == 1:
-            # This is large enough for a checkpoint, after which the write-ahead log starts again.
-            store.compact(Snapshot(1, 1, bytes(2**21)))
-            store.save_vote(2, 2)
-        return content
-
-    with contextlib.closing(LogStore(folder)) as store, monkeypatch.context() as patch:
-        store.save_vote(1, 1)
-        patch.setattr(Path, "read_bytes", read_and_change)
-        files = _read_files(tmp_path)
-    shutil.rmtree(folder)
-    folder.mkdir()
-    for name, content in files.items():
-        (tmp_path / name).write_bytes(content)
-    with contextlib.closing(LogStore(folder)) as restored:
-        assert (restored.hard.vote, restored.snapshot) == (2, store.snapshot)
 
 
 def test_the_public_key_is_not_enough_to_forge_a_backup(tmp_path: Path) -> None:

@@ -15,8 +15,6 @@ from meshfold_mesh.voter.backup_schedule import DAYS_KEPT
 
 #: It keeps events until their retention ends, so it grows as long as there are new ones.
 OUTBOX: Final = "outbox"
-#: It grows until it is compacted, which takes megabytes of entries.
-CONTROL_LOG: Final = "control_log"
 #: A voter keeps the 96 bytes of each weekly rotation, because they open what was stored then.
 ROOT_KEYS: Final = "keys/root-*.key"
 #: Backups come and go. A week touches eight days, the one before the newest is kept too, and a new one is
@@ -71,5 +69,5 @@ def _tables(path: Path) -> dict[str, int]:
                     for cell in row
                 )
                 for table in tables
-                if table not in (OUTBOX, CONTROL_LOG)
+                if table != OUTBOX
             }

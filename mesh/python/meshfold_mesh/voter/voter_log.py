@@ -10,7 +10,7 @@ import shutil
 from pathlib import Path
 
 from meshfold_consensus import RaftLog, Wire
-from meshfold_consensus.log_store import DATABASE, MARKER, SHARED
+from meshfold_consensus.log_store import SHARED
 from meshfold_core.errors import ConfigError
 from meshfold_core.formats import Format
 from meshfold_mesh.base.files import write_private
@@ -39,8 +39,8 @@ def _refuse_log_of_one(state_dir: Path) -> None:
 
     Several new voters would outvote it, and start from nothing.
     """
-    for database in state_dir.glob(f"voter/*/raft/{DATABASE}"):
-        if not (database.parent / SHARED).exists():
+    for snapshot in state_dir.glob("voter/*/raft/snapshot.*"):
+        if not (snapshot.parent / SHARED).exists():
             raise ConfigError(
                 f"{state_dir / 'voter'} holds the log of a mesh with one voter",
                 fix="start it with the voters it was founded with; `meshfold voter add` and `remove`"
@@ -67,7 +67,7 @@ def open_group(me: ThisNode, trust: MeshTrust, wire: Wire) -> RaftLog:
     mark = me.store.restart_state.folder / "voted"
     # A voter that is no founder got its log as a learner.
     has_voted = mark.exists() or (trust.is_voter and founders is None)
-    if has_voted and not (path / MARKER).exists():
+    if has_voted and not (path / "state").exists():
         replacement = f"join a new node, and run `meshfold voter replace {identity.name} NEW`"
         if len(trust.voters) == 1:
             replacement = "restore a backup with `meshfold restore`"

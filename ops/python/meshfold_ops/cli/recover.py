@@ -20,7 +20,7 @@ def recover(
         Path, typer.Argument(help="the folder of a mesh or of its log, while no voter runs there")
     ],
     recover_to: Annotated[
-        int, typer.Option("--recover-to", min=0, help="the index of the last entry to keep")
+        int, typer.Option("--recover-to", min=0, help="the byte that the damage was found at")
     ],
     as_json: AsJson = False,
 ) -> None:
@@ -29,10 +29,9 @@ def recover(
 
     Example: meshfold recover ./mesh --recover-to 4891
     """
-    from meshfold_consensus.log_store import DATABASE
     from meshfold_consensus.repair import discard_damage
 
-    logs = [path for path in (*folder.glob("voter/*/raft"), folder) if (path / DATABASE).exists()]
+    logs = [path for path in (*folder.glob("voter/*/raft"), folder) if any(path.glob("log.*"))]
     if not logs:
         raise ConfigError(
             f"there is no control log in {folder}",

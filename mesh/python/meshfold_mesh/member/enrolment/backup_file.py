@@ -25,11 +25,10 @@ __all__ = ("BACKUP_BYTES_MAX", "Backup", "create_backup", "open_backup")
 _FIRST_LINE: Final = re.compile(rb"meshfold-backup/([0-9]{1,9})\n")
 BACKUP_BYTES_MAX: Final = 1 << 30
 TRIES_MAX: Final = 50
-_WAL_HEADER_BYTES: Final = 32
 #: What a backup contains.
 PATTERNS: Final = ("*", "authority/**/*", "voter/**/*", "nodes/*/*")
 #: Files that begin with these names are left out.
-#: They are large, and change all the time.
+#: They are large, and a copy of a database in use is not consistent.
 LEFT_OUT: Final = ("audit.", "durable.db")
 
 
@@ -78,35 +77,23 @@ def create_backup(folder: Path, now_ms: int) -> bytes:
 def _read_files(folder: Path) -> dict[str, bytes]:
     for _ in range(TRIES_MAX):
         with contextlib.suppress(FileNotFoundError):
-            before = _versions(folder)
+            before = _inodes(folder)
             files = {name: (folder / name).read_bytes() for name in before}
-            # Logs may have grown. Every other change shows in the versions.
-            if _versions(folder) == before:
+            # Logs may have grown. Every other change replaces, adds or removes a file.
+            if _inodes(folder) == before:
                 return files
     raise ConfigError(f"the files in {folder} keep changing", fix="try again", item="--dir")
 
 
-def _versions(folder: Path) -> dict[str, tuple[int, bytes]]:
-    """Return what changes if a file is replaced or rewritten, by its relative path."""
+def _inodes(folder: Path) -> dict[str, int]:
+    """Return the inode of each file by its relative path."""
     matching = (path for pattern in PATTERNS for path in folder.glob(pattern))
     paths = sorted(path for path in matching if path.is_file() and not path.name.startswith(LEFT_OUT))
     if sum(path.stat().st_size for path in paths) > BACKUP_BYTES_MAX // 2:
         raise ConfigError(
             f"{folder} is too large for a backup", fix="move other files out of it", item="--dir"
         )
-    return {str(path.relative_to(folder)): (path.stat().st_ino, _wal_header(path)) for path in paths}
-
-
-def _wal_header(path: Path) -> bytes:
-    """Return the header of a write-ahead log of SQLite, which changes whenever the log starts again.
-
-    Until then, the log has every page that is written to its database. So a copy of the database, followed by
-    a copy of the log, is consistent.
-    """
-    if not path.name.endswith("-wal"):
-        return b""
-    with path.open("rb") as file:
-        return file.read(_WAL_HEADER_BYTES)
+    return {str(path.relative_to(folder)): path.stat().st_ino for path in paths}
 
 
 def open_backup(raw: bytes, lock: RootLock, source: str) -> Backup:
