@@ -265,7 +265,7 @@ def test_a_strided_array_travels_in_c_order() -> None:
 def test_importing_the_graph_imports_no_library_and_no_unused_feature() -> None:
     code = (
         "import sys, meshfold.core; meshfold.core.Graph(); "
-        "print(sorted({'numpy','pyarrow','pydantic','google.protobuf','msgspec','meshfold.core.writes'} &"
+        "print(sorted({'numpy','pyarrow','pydantic','google.protobuf','msgspec','meshfold_core.writes'} &"
         " sys.modules.keys()))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

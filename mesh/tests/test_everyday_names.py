@@ -40,4 +40,4 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
 
 def test_only_what_is_used_is_loaded() -> None:
     assert loaded_by("pass") == []
-    assert not [name for name in loaded_by("mf.Graph()") if name.startswith(("meshfold.mesh", "nats"))]
+    assert not [name for name in loaded_by("mf.Graph()") if name.startswith(("meshfold_mesh", "nats"))]
