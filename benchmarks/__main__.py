@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 
 from benchmarks import actors, durable, failover, fleet, growth, latency, local, operators, seal, sites, wire
 from benchmarks.peers import with_peers
-from benchmarks.reference import Case, Result, run_cases, run_figures
+from benchmarks.reference import Case, Result, run_cases, run_measurements
 
 __all__ = ("main",)
 
@@ -33,12 +33,12 @@ class Run:
 
 def _local(run: Run) -> None:
     run.measure((*local.LOCAL_CASES, *operators.OPERATOR_CASES))
-    run.results += run_figures(growth.GROWTH_FIGURES, quick=run.quick)
+    run.results += run_measurements(growth.GROWTH_MEASUREMENTS, quick=run.quick)
 
 
 def _actors(run: Run) -> None:
     run.measure(actors.ACTOR_CASES)
-    run.results += run_figures(actors.ACTOR_FIGURES, quick=run.quick, runs=1)
+    run.results += run_measurements(actors.ACTOR_MEASUREMENTS, quick=run.quick, runs=1)
 
 
 def _fleet(run: Run) -> None:
@@ -59,7 +59,7 @@ def _mesh(run: Run) -> None:
 
 def _durable(run: Run) -> None:
     run.results += run_cases(durable.durable_cases(peers=run.peers), quick=run.quick, runs=3)
-    run.results += run_figures(durable.DURABLE_FIGURES, quick=run.quick)
+    run.results += run_measurements(durable.DURABLE_MEASUREMENTS, quick=run.quick)
 
 
 def _sites(run: Run) -> None:

@@ -10,13 +10,13 @@ from collections.abc import Callable
 from time import process_time
 
 from benchmarks.growth import apart, resident
-from benchmarks.reference import Case, Figure
+from benchmarks.reference import Case, Measurement
 from meshfold.core import Graph
 from meshfold.core.actors import Actor, In, Network, Out, Tick, actor, template
 from meshfold_core.actors.actor import Run
 from meshfold_core.actors.network import Addable
 
-__all__ = ("ACTOR_CASES", "ACTOR_FIGURES")
+__all__ = ("ACTOR_CASES", "ACTOR_MEASUREMENTS")
 
 _MANY = 10_000
 _HOPS = 8
@@ -120,13 +120,13 @@ ACTOR_CASES = (
     Case("two actors in threads", "events/s", 30_000, _rate(_Increment, 2, "thread"), clock=process_time),
 )
 
-ACTOR_FIGURES = (
-    Figure("hop of a template", "ns", 500.0, _native_hop),
-    Figure("start of 10,000 actors", "s", 2.0, _start),
-    Figure(
+ACTOR_MEASUREMENTS = (
+    Measurement("hop of a template", "ns", 500.0, _native_hop),
+    Measurement("start of 10,000 actors", "s", 2.0, _start),
+    Measurement(
         "memory of an actor", "KB", 10.0, lambda quick: apart(__name__, "each", 1_000 if quick else _MANY)
     ),
-    Figure(
+    Measurement(
         "growth over 10 million ticks",
         "MB",
         1.0,

@@ -22,8 +22,8 @@ from typing import Any, Final
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from nats.aio.client import Client
 
-from benchmarks.reference import SYNC_INTERVAL, Case, Figure
-from benchmarks.takeover import TAKEOVER_FIGURES
+from benchmarks.reference import SYNC_INTERVAL, Case, Measurement
+from benchmarks.takeover import TAKEOVER_MEASUREMENTS
 from meshfold.core import Schema, route
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.member.enrolment import AuthorityFolder
@@ -31,7 +31,7 @@ from meshfold_mesh.node import Node
 from meshfold_mesh.node.local import LocalMesh
 from meshfold_mesh.transport.broker import Permissions
 
-__all__ = ("DURABLE_FIGURES", "durable_cases")
+__all__ = ("DURABLE_MEASUREMENTS", "durable_cases")
 
 RECORDS: Final = route("edge", "bench", "stored", schema=Schema.bytes(), retention="7d")
 RECORD_BYTES: Final = 128
@@ -230,9 +230,9 @@ def durable_cases(*, peers: bool) -> tuple[Case, ...]:
     )
 
 
-DURABLE_FIGURES = (
-    *TAKEOVER_FIGURES,
-    Figure(
+DURABLE_MEASUREMENTS = (
+    *TAKEOVER_MEASUREMENTS,
+    Measurement(
         "durable publish, single, median time",
         "x fsync+ack",
         1.3,

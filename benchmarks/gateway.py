@@ -192,9 +192,13 @@ def main() -> None:
         port, url = options.script.split()
         return asyncio.run(_script(int(port), url))
     for path in ("script", "window", "rows"):
-        figures = asyncio.run(_measure(path, options.messages, options.rate))
-        words = ", ".join(f"{name} {micros:g}" for name, micros in figures.items())
-        line = json.dumps({"path": path, "microseconds": figures}) if options.json else f"{path}: {words} µs"
+        measurements = asyncio.run(_measure(path, options.messages, options.rate))
+        words = ", ".join(f"{name} {micros:g}" for name, micros in measurements.items())
+        line = (
+            json.dumps({"path": path, "microseconds": measurements})
+            if options.json
+            else f"{path}: {words} µs"
+        )
         sys.stdout.write(f"{line}\n")
         sys.stdout.flush()
 

@@ -16,10 +16,10 @@ from collections.abc import Callable
 from pathlib import Path
 from time import perf_counter_ns
 
-from benchmarks.reference import ROOT, Figure
+from benchmarks.reference import ROOT, Measurement
 from meshfold.core import Event, Graph, Route, Schema, route
 
-__all__ = ("GROWTH_FIGURES", "apart", "resident")
+__all__ = ("GROWTH_MEASUREMENTS", "apart", "resident")
 
 #: Whatever takes longer is broken, not slow.
 PROCESS_S = 600.0
@@ -200,14 +200,14 @@ def thread_iterator(quick: bool) -> float:
     return _paced(1000 if quick else 10_000, attach)
 
 
-GROWTH_FIGURES = (
-    Figure("publish with 100,000 routes over 10", "times", 1.2, many_routes),
-    Figure("an observer of 1,000 over one of 10", "times", 1.2, fan_out),
-    Figure("100,000 routes at rest", "MB", 150.0, routes_at_rest),
-    Figure("growth over 10 million events", "MB", 4.0, memory_flat),
-    Figure("import meshfold.core, processor time", "ms", 100.0, import_core),
-    Figure("publish to an observer's thread, p50", "us", 10.0, thread_observer),
-    Figure("publish to an iterating thread, p50", "us", 10.0, thread_iterator),
+GROWTH_MEASUREMENTS = (
+    Measurement("publish with 100,000 routes over 10", "times", 1.2, many_routes),
+    Measurement("an observer of 1,000 over one of 10", "times", 1.2, fan_out),
+    Measurement("100,000 routes at rest", "MB", 150.0, routes_at_rest),
+    Measurement("growth over 10 million events", "MB", 4.0, memory_flat),
+    Measurement("import meshfold.core, processor time", "ms", 100.0, import_core),
+    Measurement("publish to an observer's thread, p50", "us", 10.0, thread_observer),
+    Measurement("publish to an iterating thread, p50", "us", 10.0, thread_iterator),
 )
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-__all__ = ("ROOT", "Case", "Figure", "Result", "reference", "run_cases", "run_figures")
+__all__ = ("ROOT", "Case", "Measurement", "Result", "reference", "run_cases", "run_measurements")
 
 #: Other processes start in this folder, where they can import the benchmarks.
 ROOT = Path(__file__).resolve().parent.parent
@@ -52,7 +52,7 @@ class Case:
 
 
 @dataclass(frozen=True)
-class Figure:
+class Measurement:
     """One thing that should stay small: `run(quick)` measures it once."""
 
     name: str
@@ -117,10 +117,12 @@ def run_cases(cases: Iterable[Case], *, quick: bool = False, runs: int = 5) -> l
     return results
 
 
-def run_figures(figures: Iterable[Figure], *, quick: bool = False, runs: int = 3) -> list[Result]:
+def run_measurements(
+    measurements: Iterable[Measurement], *, quick: bool = False, runs: int = 3
+) -> list[Result]:
     """Measure each figure `runs` times, once with `quick`."""
     results: list[Result] = []
-    for figure in figures:
-        values = [figure.run(quick) for _ in range(1 if quick else runs)]
-        results.append(Result.at_most(figure.name, figure.unit, values, figure.wanted))
+    for measurement in measurements:
+        values = [measurement.run(quick) for _ in range(1 if quick else runs)]
+        results.append(Result.at_most(measurement.name, measurement.unit, values, measurement.wanted))
     return results

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 import meshfold as mf
 from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
-from benchmarks.shaped_line import Direction, Shape, ip, open_tun
+from benchmarks.shaped_link import Direction, Shape, ip, open_tun
 from meshfold.mesh import Node
 from meshfold_mesh.node.local import LocalMesh
 from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from benchmarks.cluster import clustered
-from benchmarks.reference import SYNC_INTERVAL, Figure
+from benchmarks.reference import SYNC_INTERVAL, Measurement
 from meshfold.core import Action, Graph, Schema, mean, route
 from meshfold.core.errors import MeshfoldError
 from meshfold.security import Capability
@@ -38,7 +38,7 @@ from meshfold_mesh.transport.broker.server import EmbeddedServer
 if TYPE_CHECKING:
     from meshfold_mesh.consumers.consumer import Consumer
 
-__all__ = ("TAKEOVER_FIGURES", "takeover")
+__all__ = ("TAKEOVER_MEASUREMENTS", "takeover")
 
 READINGS: Final = route("hub", "bench", "readings", schema=Schema.float(), retention="7d")
 MEANS: Final = route("line", "bench", "means", schema=Schema.float(), retention="7d")
@@ -140,8 +140,8 @@ def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
         return (time.monotonic() - max(lease_end, writable.result() if writable else 0.0)) * 1000
 
 
-TAKEOVER_FIGURES: Final = (
-    Figure("takeover of a pipeline", "ms", 1000, partial(takeover, 0)),
-    Figure("takeover, 16 partitions", "ms", 1000, partial(takeover, 16)),
-    Figure("takeover, stream leader killed", "ms", 1000, partial(takeover, 0, cluster=True)),
+TAKEOVER_MEASUREMENTS: Final = (
+    Measurement("takeover of a pipeline", "ms", 1000, partial(takeover, 0)),
+    Measurement("takeover, 16 partitions", "ms", 1000, partial(takeover, 16)),
+    Measurement("takeover, stream leader killed", "ms", 1000, partial(takeover, 0, cluster=True)),
 )

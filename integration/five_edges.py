@@ -22,7 +22,7 @@ from time import monotonic
 from typing import Any
 
 import meshfold as mf
-from benchmarks.shaped_line import Direction, Shape, ip, open_tun
+from benchmarks.shaped_link import Direction, Shape, ip, open_tun
 from meshfold_mesh import sites
 from meshfold_mesh.node.local import LocalMesh
 from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite

@@ -219,7 +219,7 @@ TESTED_BY_THEIR_OWNERS = frozenset(
         "queue purge",
         "consumer cancel",
         "consumer discard",
-        "consumer forget",
+        "consumer unregister",
         "consumer ls",
         "consumer redrive",
         "consumer reset",

@@ -264,7 +264,7 @@ async def test_a_used_link_is_locked_and_a_stopped_console_shows_no_figures(
             await visit(second, link)
             await expect(second.locator("h1")).to_contain_text("locked")
         await expect(first.get_by_role("alert")).to_contain_text("does not answer")
-        assert await first.locator(".figures").count() == 0
+        assert await first.locator(".metrics").count() == 0
 
 
 @pytest.mark.parametrize("count", [6, pytest.param(200, marks=pytest.mark.soak)])

@@ -157,23 +157,23 @@ class Durable(Workload):
         await asyncio.sleep(2.0)
         runs = {int(path.stem): int(path.read_text()) for path in self.mesh.folder.glob("*.acknowledged")}
         acknowledged = {(run << RUN_SHIFT) + number for run, count in runs.items() for number in range(count)}
-        figures = {"driver": await self._compare(self.driver, acknowledged, self._received)}
+        metrics = {"driver": await self._compare(self.driver, acknowledged, self._received)}
         await self.mesh.enrol("auditor")
         await self.mesh.grant(self.driver, "auditor", REPLAY)
         await ask_voters(self.driver, GRANT_REVOKE, RevokeGrant(self._owning.hash.hex()))
         self.mesh.kill("source")
         async with self.mesh.node("auditor") as auditor:
-            figures["auditor"] = await self._compare(auditor, acknowledged, _read(auditor))
+            metrics["auditor"] = await self._compare(auditor, acknowledged, _read(auditor))
         wrong = [
             f"{name}: {count} events {what}"
-            for name, row in figures.items()
+            for name, row in metrics.items()
             for what, count in row.items()
             if count
         ]
         if wrong:
             answers = (await self.driver.query_all(REPORT, AskReport())).answers
             wrong += [problem.line for status in answers.values() for problem in status.problems]
-        return {"acknowledged": len(acknowledged), **figures}, wrong
+        return {"acknowledged": len(acknowledged), **metrics}, wrong
 
     async def _compare(
         self, node: Node, acknowledged: set[int], received: tuple[list[int], list[int]]

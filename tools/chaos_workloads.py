@@ -196,16 +196,16 @@ class Events(Workload):
         end = time.monotonic() + WAIT_S
         while True:
             await asyncio.sleep(1.0)
-            figures = {name: await self._account(name) for name in ("reader", "witness")}
+            metrics = {name: await self._account(name) for name in ("reader", "witness")}
             sent = self._report("producer")
             wrong = [
                 f"{name}: {text}"
-                for name, row in figures.items()
+                for name, row in metrics.items()
                 for text in event_faults(row, sent, only_voters_failed)
             ]
             if not wrong or time.monotonic() > end:
                 reordered = self.mesh.folder.glob("*.reordered.json")
-                return figures, wrong + [f"{path.stem}: {path.read_text()}" for path in reordered]
+                return metrics, wrong + [f"{path.stem}: {path.read_text()}" for path in reordered]
 
     def _report(self, name: str) -> dict[str, Any]:
         return dict(json.loads((self.mesh.folder / f"{name}.json").read_text()))

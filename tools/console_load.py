@@ -110,15 +110,15 @@ async def measure(folder: Path, options: argparse.Namespace) -> dict[str, dict[s
         say("waiting for all routes")
         await page.get_by_text(f"{options.routes:,}", exact=True).first.wait_for(timeout=WAIT_MS)
         await page.evaluate(COUNT_UPDATES)
-        figures: dict[str, dict[str, float]] = {}
+        metrics: dict[str, dict[str, float]] = {}
         for view in options.view or ["map"]:
             say(f"measuring {view}")
             await visit(page, f"{page.url.partition('#')[0]}#/{view}")
             await asyncio.sleep(WATCH_S)  # until the console has forgotten the previous view
-            figures[view] = await sample(page, psutil.Process(ui.pid), options.seconds)
+            metrics[view] = await sample(page, psutil.Process(ui.pid), options.seconds)
             if options.pictures:
                 await page.screenshot(path=options.pictures / f"{view.partition('/')[0]}.png")
-        return figures
+        return metrics
 
 
 if __name__ == "__main__":

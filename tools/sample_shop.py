@@ -43,7 +43,7 @@ class Ledger:
         """Fail."""
         raise ConnectionRefusedError("the database does not answer on port 5432")
 
-    async def write(self, events: Sequence[mf.Event[Any]], position: bytes) -> None:
+    async def write(self, events: Sequence[mf.Event[Any]], offset: bytes) -> None:
         """Never called."""
 
     async def close(self) -> None:

@@ -150,14 +150,14 @@ def main() -> None:
     if args.kind == "simulated":
         # Each node has a few files open.
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-        figures = simulate(lambda mesh: simulated(mesh, args.nodes, args.seconds))
+        metrics = simulate(lambda mesh: simulated(mesh, args.nodes, args.seconds))
     else:
         with tempfile.TemporaryDirectory() as folder:
             os.environ["MESHFOLD_CONTEXTS"] = folder
             with LocalMesh(Path(folder) / "mesh") as mesh:
-                figures = real(mesh, args.nodes, args.routes, args.seconds)
+                metrics = real(mesh, args.nodes, args.routes, args.seconds)
     sys.stdout.write(
-        json.dumps({"nodes": args.nodes} | {key: round(figure, 4) for key, figure in figures.items()}) + "\n"
+        json.dumps({"nodes": args.nodes} | {key: round(metric, 4) for key, metric in metrics.items()}) + "\n"
     )
 
 

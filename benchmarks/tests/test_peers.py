@@ -9,11 +9,11 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from benchmarks.growth import GROWTH_FIGURES
+from benchmarks.growth import GROWTH_MEASUREMENTS
 from benchmarks.local import LOCAL_CASES
 from benchmarks.operators import OPERATOR_CASES
 from benchmarks.peers import with_peers
-from benchmarks.reference import Case, Figure, run_figures
+from benchmarks.reference import Case, Measurement, run_measurements
 
 CASES = (*LOCAL_CASES, *OPERATOR_CASES)
 
@@ -52,12 +52,12 @@ def test_peers_a_case_has_of_its_own_stay(monkeypatch: pytest.MonkeyPatch) -> No
 
 def test_a_figure_says_what_it_should_not_exceed() -> None:
     given = iter((3.0, 1.0, 2.0))
-    (result,) = run_figures([Figure("way", "us", 1.5, lambda quick: next(given))])
+    (result,) = run_measurements([Measurement("way", "us", 1.5, lambda quick: next(given))])
     assert (result.value, result.min, result.max, result.runs, result.wanted) == (2.0, 1.0, 3.0, 3, 1.5)
     assert result.document()["ratio"] == {}
 
 
-@pytest.mark.parametrize("figure", GROWTH_FIGURES, ids=lambda figure: figure.name)
-def test_what_grows_can_be_measured(figure: Figure) -> None:
-    assert math.isfinite(figure.run(True))
-    assert figure.wanted > 0.0
+@pytest.mark.parametrize("measurement", GROWTH_MEASUREMENTS, ids=lambda measurement: measurement.name)
+def test_what_grows_can_be_measured(measurement: Measurement) -> None:
+    assert math.isfinite(measurement.run(True))
+    assert measurement.wanted > 0.0

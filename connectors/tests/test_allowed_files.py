@@ -47,8 +47,8 @@ async def test_parquet_does_not_trust_the_name_in_its_position(tmp_path: Path, n
     part = tmp_path / "data" / f"{HIDDEN}.{name}.part"
     part.parent.mkdir(parents=True)
     part.write_text("the author's")
-    (tmp_path / "data" / f"{HIDDEN}.position").write_text(json.dumps({"position": "", "file": name}))
-    with pytest.raises(StoreDamaged, match="not a position that this sink has written"):
+    (tmp_path / "data" / f"{HIDDEN}.offset").write_text(json.dumps({"offset": "", "file": name}))
+    with pytest.raises(StoreDamaged, match="not an offset that this sink has written"):
         async with opened(Parquet(tmp_path / "data")):
             pass
     assert outside.read_text() == "the operator's" and part.exists()
@@ -58,11 +58,11 @@ async def test_parquet_opens_no_link_and_no_pipe_in_its_folder(tmp_path: Path) -
     (tmp_path / "outside").write_text("the operator's")
     folder = tmp_path / "data"
     async with opened(sink := Parquet(folder)):
-        os.link(tmp_path / "outside", folder / f"{HIDDEN}.position.part")
+        os.link(tmp_path / "outside", folder / f"{HIDDEN}.offset.part")
         await sink.write(events_of(NUMBERS, 1.0), b"behind")
     assert (tmp_path / "outside").read_text() == "the operator's"
-    (folder / f"{HIDDEN}.position").unlink()
-    os.mkfifo(folder / f"{HIDDEN}.position")
+    (folder / f"{HIDDEN}.offset").unlink()
+    os.mkfifo(folder / f"{HIDDEN}.offset")
     with pytest.raises(OSError, match="not a regular file"):
         async with opened(sink):
             pass

@@ -162,7 +162,7 @@ class Counter:
         self._last = 0
 
     async def open(self, setup: Setup) -> None:
-        self._last = int(setup.position or 0)
+        self._last = int(setup.offset or 0)
         self.opened.append(self._last)
 
     async def read(self) -> Readings:
@@ -190,7 +190,7 @@ class Memory:
     async def open(self, setup: Setup) -> None:
         pass
 
-    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         self._values |= {event.id: event.value for event in events}
 
     async def close(self) -> None:

@@ -43,7 +43,7 @@ class Counting:
         self._last = 0
 
     async def open(self, setup: Setup) -> None:
-        self._last = int(setup.position or 0)
+        self._last = int(setup.offset or 0)
 
     async def read(self) -> Readings:
         await asyncio.sleep(1)
@@ -121,7 +121,7 @@ async def test_an_offline_gateway_computes_and_writes_its_parquet_files(
     """
     await start(simulated_mesh, tmp_path, text)
     await simulated_mesh.advance(5)
-    simulated_mesh.cut("gateway")
+    simulated_mesh.disconnect("gateway")
     await simulated_mesh.advance(10)
     simulated_mesh.kill("gateway")
     await simulated_mesh.restart("gateway")

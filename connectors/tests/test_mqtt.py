@@ -86,14 +86,14 @@ async def test_a_message_comes_again_until_it_is_acknowledged(broker: Mosquitto,
     await broker.start()
     source = MqttSource(broker.url, topics=["a"], version=version)
     async with opened(source):
-        position = (await source.read()).position
+        offset = (await source.read()).offset
         await broker.publish("a", [1])
         assert values((await source.read()).items) == [1]
-    async with opened(source, position=position):
+    async with opened(source, offset=offset):
         assert values(await read_until(source, len)) == [1]
         await broker.publish("a", [2])
         assert values((await source.read()).items) == [2]
-    async with opened(source, position=position):
+    async with opened(source, offset=offset):
         assert values(await read_until(source, len)) == [2]
 
 
@@ -113,14 +113,14 @@ async def test_a_retained_message_comes_at_most_once(broker: Mosquitto, version:
     await broker.publish("a", [1], retain=True)
     source = MqttSource(broker.url, topics=["a"], retained=retained, version=version)
     seen: list[Any] = []
-    position = None
+    offset = None
     for marker in (2, 3):
-        async with opened(source, position=position):
+        async with opened(source, offset=offset):
             await broker.publish("a", [marker])
             while marker not in seen:
                 readings = await source.read()
                 await source.ack()
-                position = readings.position
+                offset = readings.offset
                 seen += values(readings.items)
             # The answer to this shows that the broker has the acknowledgements.
             await broker.publish("b", [0])
@@ -131,9 +131,9 @@ async def test_a_filter_that_was_removed_is_unsubscribed(broker: Mosquitto) -> N
     await broker.start()
     before = MqttSource(broker.url, topics=["old", "kept"])
     async with opened(before):
-        position = (await before.read()).position
+        offset = (await before.read()).offset
     after = MqttSource(broker.url, topics=["kept"])
-    async with opened(after, position=position):
+    async with opened(after, offset=offset):
         await broker.publish("old", [1])
         await broker.publish("kept", [2])
         assert [item.key for item in await read_until(after, len)] == ["kept"]
@@ -151,14 +151,14 @@ async def test_a_lost_session_and_a_full_queue_of_the_broker_are_gaps(broker: Mo
     await broker.start()
     source = MqttSource(broker.url, topics=["a"], dropped_topic="$SYS/broker/publish/messages/dropped")
     async with opened(source):
-        while b'"dropped":0' not in (position := (await source.read()).position or b""):
+        while b'"dropped":0' not in (offset := (await source.read()).offset or b""):
             pass
     await broker.publish("a", range(8))
-    async with opened(source, position=position):
+    async with opened(source, offset=offset):
         assert "has dropped 3 messages" in (await next_gap(source)).missing
     broker.kill()
     await broker.start()
-    async with opened(source, position=position):
+    async with opened(source, offset=offset):
         assert "lost the session" in (await next_gap(source)).missing
 
 
@@ -172,15 +172,15 @@ async def test_a_new_session_that_was_cut_before_it_had_the_filters_gets_them(
     await broker.start()
     make = partial(MqttSource, broker.url, topics=["a"], version=version, retained=retained)
     async with opened(source := make()):
-        position = (await source.read()).position
+        offset = (await source.read()).offset
     broker.kill()
     await broker.start()
     with monkeypatch.context() as patch, pytest.raises(ConnectionError):
         patch.setattr("paho.mqtt.client.Client.subscribe", Mock(side_effect=ConnectionError))
-        async with opened(source, position=position):
+        async with opened(source, offset=offset):
             pass
     source = make() if is_restarted else source
-    async with opened(source, position=position):
+    async with opened(source, offset=offset):
         if not is_restarted:
             assert "lost the session" in (await next_gap(source)).missing
         await broker.publish("a", [1])
@@ -193,15 +193,15 @@ async def test_a_backlog_before_the_answer_to_a_new_filter_stalls_nothing(
     monkeypatch.setattr(mqtt_connection, "IN_FLIGHT_MAX", 5)
     await broker.start()
     async with opened(before := MqttSource(broker.url, topics=["a"])):
-        position = (await before.read()).position
+        offset = (await before.read()).offset
     await broker.publish("a", range(12))
     after = MqttSource(broker.url, topics=["a", "b"])
-    async with asyncio.timeout(WAIT_S), opened(after, position=position):
+    async with asyncio.timeout(WAIT_S), opened(after, offset=offset):
         assert values(await read_until(after, lambda items: len(items) == 12)) == list(range(12))
         await broker.publish("b", [12])
         readings = await after.read()
     assert values(readings.items) == [12]
-    assert b'["a","b"]' in (readings.position or b"")
+    assert b'["a","b"]' in (readings.offset or b"")
 
 
 async def test_a_time_away_is_a_gap_if_messages_have_qos_0(broker: Mosquitto) -> None:
@@ -213,9 +213,9 @@ async def test_a_time_away_is_a_gap_if_messages_have_qos_0(broker: Mosquitto) ->
         return "QoS 0" in (await source.read()).missing
 
     async with opened(source):
-        position = (await source.read()).position
+        offset = (await source.read()).offset
         assert not await has_gap()
-    async with opened(source, position=position):
+    async with opened(source, offset=offset):
         assert [await has_gap(), await has_gap()] == [True, False]
 
 

@@ -173,12 +173,12 @@ async def test_a_stream_that_was_made_anew_is_a_gap(stored: Stored) -> None:
     await stored.start()
     await stored.send([1])
     async with opened(source := stored.connector()()):
-        position = (await source.read()).position
+        offset = (await source.read()).offset
     async with stored.client() as client:
         await client.jetstream().delete_stream("LINE")
         await client.jetstream().add_stream(name="LINE", subjects=["line.>"])
     await stored.send([3, 4])
-    async with opened(source, position=position):
+    async with opened(source, offset=offset):
         assert "made anew" in (await source.read()).missing
 
 

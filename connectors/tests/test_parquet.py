@@ -85,8 +85,8 @@ async def test_a_failure_at_any_step_leaves_only_whole_files_and_none_twice(
         taken = values_in(folder)
         for path in folder.glob("*.parquet"):
             path.unlink()
-        async with opened(sink) as position:
-            if position != b"behind":
+        async with opened(sink) as offset:
+            if offset != b"behind":
                 await sink.write(events_of(NUMBERS, 1.0), b"behind")
         assert taken + values_in(folder) == [1.0]
         assert not list(folder.glob(".*.part"))

@@ -117,12 +117,12 @@ async def test_fields_become_columns_also_in_the_next_version(peer: Table) -> No
         async with opened(sink, RESULTS):
             await sink.write(events_of(RESULTS, 1.0), b"1")
     await peer.query("CREATE UNIQUE INDEX ON numbers (time, event_id)")
-    async with opened(sink, RESULTS) as position:
-        assert position == b""
+    async with opened(sink, RESULTS) as offset:
+        assert offset == b""
         await sink.write(events_of(RESULTS, math.inf), b"7")
         assert await peer.query("DELETE FROM numbers RETURNING value") == [(math.inf,)]
-    async with opened(sink, RESULTS) as position:
-        assert position == b"7"
+    async with opened(sink, RESULTS) as offset:
+        assert offset == b"7"
 
 
 async def test_it_logs_in_only_with_what_it_was_given(

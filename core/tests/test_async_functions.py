@@ -99,8 +99,8 @@ async def test_a_function_that_returns_a_coroutine_has_failed(how: str) -> None:
 
 
 class AsyncHook(Middleware):
-    async def deliver(self, event: Any, go: Any) -> Any:
-        return go(event)
+    async def deliver(self, event: Any, call_next: Any) -> Any:
+        return call_next(event)
 
 
 PLACES: dict[str, Callable[[Graph, Any], object]] = {

@@ -17,7 +17,6 @@ from hypothesis import strategies as st
 from meshfold.core import Graph, Retry, Route, Schema, WiringError, route, sum_
 from meshfold.core.errors import Deadlock, QueueFull, WouldBlock
 from meshfold_core.flow.credit_cycles import credit_cycles
-from meshfold_core.flow.mailbox import MailboxDescriptor
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.registry import Overflow
 
@@ -44,7 +43,7 @@ def in_queue(graph: Graph, capacity: int, overflow: Any) -> Any:
 
 
 def in_mailbox(graph: Graph, capacity: int, overflow: Any) -> Any:
-    box = graph.mailbox("out", MailboxDescriptor(capacity, overflow_policy=overflow), schema=FLOAT)
+    box = graph.mailbox("out", capacity=capacity, overflow_policy=overflow, schema=FLOAT)
     graph.connect(OUT, box)
     consumer = box.consumer()
 
@@ -126,7 +125,7 @@ def test_windows_that_close_together_all_arrive() -> None:
 def test_a_mailbox_keeps_what_the_route_behind_it_has_no_room_for() -> None:
     graph = Graph()
     stream = graph.stream(OUT, capacity=2, overflow="block")
-    box = graph.mailbox("work", MailboxDescriptor(capacity=8), schema=FLOAT)
+    box = graph.mailbox("work", capacity=8, schema=FLOAT)
     box.connect(OUT)
     values = [float(i) for i in range(40)]
     producer = threading.Thread(target=lambda: [box.publish(value) for value in values], daemon=True)
@@ -142,9 +141,7 @@ def test_a_mailbox_keeps_what_the_route_behind_it_has_no_room_for() -> None:
 def test_results_that_begin_a_turn_of_their_own_wait_without_a_number() -> None:
     graph = Graph()
     stream = graph.stream(OUT, capacity=1, overflow="block")
-    box = graph.mailbox(
-        "dead_letters", MailboxDescriptor(retry=Retry(0, backoff=0)), schema=FLOAT, dead_letter_route=OUT
-    )
+    box = graph.mailbox("dead_letters", retry=Retry(0, backoff=0), schema=FLOAT, dead_letter_route=OUT)
     consumer = box.consumer()
     for value in range(5):
         box.publish(float(value))
@@ -170,7 +167,7 @@ def test_a_connection_that_isolates_loses_at_itself_and_holds_nobody_up() -> Non
 
 def test_threads_that_wait_for_each_other_are_told() -> None:
     graph = Graph()
-    boxes = [graph.mailbox(name, MailboxDescriptor(capacity=4), schema=FLOAT) for name in ("left", "right")]
+    boxes = [graph.mailbox(name, capacity=4, schema=FLOAT) for name in ("left", "right")]
     told: list[Deadlock] = []
 
     def work(side: int) -> None:
@@ -213,7 +210,7 @@ def test_a_circle_of_queued_observers_is_told_and_one_whose_thread_ended_counts_
     for place, r in enumerate(routes):
         graph.observe(r, double(place), capacity=4, overflow="block")
     # A reader that is gone: what it left is read by nobody.
-    box = graph.mailbox("in", MailboxDescriptor(capacity=4, delivery_mode="mpmc_unique"), schema=FLOAT)
+    box = graph.mailbox("in", capacity=4, delivery_mode="mpmc_unique", schema=FLOAT)
     gone = threading.Thread(target=lambda: box.consumer().receive_nowait())
     gone.start()
     gone.join(WAIT_S)
@@ -261,7 +258,7 @@ def test_every_queue_takes_the_same_names(rule: Overflow) -> None:
     Graph().stream(IN, overflow=rule)
     Graph().observe(IN, print, capacity=1, overflow=str(rule))  # type: ignore[arg-type]
     Graph().links.tap(IN, flow=FlowPolicy(overflow=rule))
-    Graph().mailbox("m", MailboxDescriptor(overflow_policy=rule), schema=FLOAT)
+    Graph().mailbox("m", overflow_policy=rule, schema=FLOAT)
     if rule != Overflow.BLOCK:
         Graph().capacitor(IN, OUT, immediate=True, overflow=rule)
 
@@ -349,7 +346,7 @@ def test_a_task_whose_reader_only_works_is_not_called_stuck() -> None:
 def test_a_task_waits_no_longer_than_the_mailbox_lets_it() -> None:
     async def main() -> None:
         graph = Graph()
-        box = graph.mailbox("m", MailboxDescriptor(capacity=1, block_timeout=0.05), schema=FLOAT)
+        box = graph.mailbox("m", capacity=1, block_timeout=0.05, schema=FLOAT)
         await graph.apublish(box.ingress, 1.0)
         with pytest.raises(QueueFull):
             await asyncio.wait_for(graph.apublish(box.ingress, 2.0), WAIT_S)

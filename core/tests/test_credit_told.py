@@ -13,7 +13,6 @@ from core.tests.problems import wiring_problems
 from meshfold.core import Graph, Schema, route
 from meshfold.core.query import CreditRow, EdgeCreditRow
 from meshfold_core.flow.connections import connections
-from meshfold_core.flow.mailbox import MailboxDescriptor
 from meshfold_core.model.policy import FlowPolicy
 
 A = route("loop", "test", "a", schema=Schema.int())
@@ -78,8 +77,8 @@ def looped(first: Any, second: Any) -> Graph:
     """Two mailboxes in a circle: a -> one -> b -> two -> a."""
     graph = Graph()
     for name, overflow, source, sink in (("one", first, A, B), ("two", second, B, A)):
-        descriptor = MailboxDescriptor(capacity=2, overflow_policy=overflow)
-        box = graph.mailbox(name, descriptor, schema=Schema.int())
+        options: dict[str, Any] = {"capacity": 2, "overflow_policy": overflow}
+        box = graph.mailbox(name, schema=Schema.int(), **options)
         graph.connect(source, box)
         box.connect(sink)
     return graph

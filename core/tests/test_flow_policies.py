@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from meshfold.core import Event, Graph, QueueFull, Schema, SchemaMismatch, WiringError, route
-from meshfold_core.flow.mailbox import Mailbox, MailboxDescriptor
+from meshfold_core.flow.mailbox import Mailbox
 from meshfold_core.model.policy import CREDIT_CLASSES, FlowPolicy, builtin_policy
 
 INT: Schema[int] = Schema.int()
@@ -21,7 +21,7 @@ COMMAND = route("dock", "crane", "move", schema=INT, plane="write", variant="req
 
 
 def box(graph: Graph, **options: Any) -> Mailbox[int]:
-    return graph.mailbox("orders", MailboxDescriptor(**options), schema=INT)
+    return graph.mailbox("orders", **options, schema=INT)
 
 
 def collect(graph: Graph, r: Any) -> list[Event[Any]]:

@@ -10,7 +10,6 @@ import pytest
 
 from meshfold.core import Event, Graph, Schema, WouldBlock, route
 from meshfold.core.errors import DecodeError
-from meshfold_core.flow.mailbox import MailboxDescriptor
 from meshfold_core.links.inlet import HELD_BATCHES_MAX, Inlet
 
 IN = route("far", "pump", "flow", schema=Schema.int())
@@ -80,7 +79,7 @@ def test_without_credit_the_inlet_refuses_by_name_and_keeps_nothing_of_it() -> N
 
 def test_bytes_are_counted_and_duplicates_cost_nothing() -> None:
     graph = Graph()
-    box = graph.mailbox("frames", MailboxDescriptor(capacity=8, max_bytes=100), schema=Schema.bytes())
+    box = graph.mailbox("frames", capacity=8, max_bytes=100, schema=Schema.bytes())
     graph.connect(BYTES, box)
     inlet = graph.links.inlet(BYTES)
     one, two, three = batches(BYTES, [b"x" * 60, b"y" * 60, b"z" * 10], 1)

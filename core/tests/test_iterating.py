@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from meshfold.core import Graph, Schema, Stream, WiringError, route
-from meshfold_core.flow.mailbox import Consumer, MailboxDescriptor
+from meshfold_core.flow.mailbox import Consumer
 from meshfold_core.kernel.stream import EventStream
 
 READING = route("kiln-7", "thermal", "temperature", schema=Schema.float())
@@ -166,7 +166,7 @@ def test_an_interrupt_ends_the_wait_for_an_entry() -> None:
 
 
 def test_a_consumer_takes_what_came_between_its_look_and_its_wait() -> None:
-    box = Graph().mailbox("work", MailboxDescriptor(capacity=4), schema=READING.schema)
+    box = Graph().mailbox("work", capacity=4, schema=READING.schema)
     consumer = box.consumer()
     producer = threading.Thread(target=lambda: [box.publish(float(i)) for i in range(5000)], daemon=True)
     producer.start()
@@ -179,8 +179,8 @@ def test_a_consumer_takes_what_came_between_its_look_and_its_wait() -> None:
 
 
 def test_a_consumer_wakes_when_the_entry_before_its_own_is_given_up() -> None:
-    descriptor = MailboxDescriptor(delivery_mode="mpmc_unique", ordering_policy="keyed_fifo")
-    box = Graph().mailbox("work", descriptor, schema=READING.schema)
+    options: dict[str, Any] = {"delivery_mode": "mpmc_unique", "ordering_policy": "keyed_fifo"}
+    box = Graph().mailbox("work", schema=READING.schema, **options)
     first = box.consumer()
     second = box.consumer()
     for value in (1.0, 2.0):

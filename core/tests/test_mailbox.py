@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 
 from meshfold.core import Event, Graph, QueueFull, Retry, Schema, WiringError, WouldBlock, route
 from meshfold.core.errors import LeaseExpired, TooLarge
-from meshfold_core.flow.mailbox import Consumer, Mailbox, MailboxDescriptor
-from meshfold_core.manifest.document import descriptor_of
+from meshfold_core.flow.mailbox import Consumer, Mailbox
+from meshfold_core.manifest.document import mailbox_config_of
 from meshfold_core.model.clocks import ManualClock
 
 INT: Schema[int] = Schema.int()
@@ -27,7 +27,7 @@ COMMAND = route("dock", "crane", "move", schema=INT, plane="write", variant="req
 
 
 def box(graph: Graph, **options: Any) -> Mailbox[int]:
-    return graph.mailbox("orders", MailboxDescriptor(**options), schema=INT)
+    return graph.mailbox("orders", **options, schema=INT)
 
 
 def drain(consumer: Consumer[int]) -> list[int]:
@@ -299,7 +299,7 @@ def test_a_spill_that_cannot_be_written_is_counted_and_told(tmp_path: Path) -> N
 @pytest.mark.covers("M36")
 def test_an_event_larger_than_the_mailbox_is_refused() -> None:
     graph = Graph()
-    scans = graph.mailbox("scans", MailboxDescriptor(max_bytes=100), schema=Schema.bytes())
+    scans = graph.mailbox("scans", max_bytes=100, schema=Schema.bytes())
     scans.publish(b"x" * 60)
     with pytest.raises(WouldBlock):
         graph.try_publish(scans.ingress, b"x" * 60)
@@ -463,7 +463,7 @@ def test_latest_only_holds_one_and_unordered_says_so() -> None:
     graph.publish_many(latest.ingress, [1, 2, 3])
     assert latest.snapshot().counters.dropped == {"coalesced": 2}
     assert drain(latest.consumer()) == [3]
-    loose = graph.mailbox("loose", MailboxDescriptor(ordering_policy="unordered"), schema=INT)
+    loose = graph.mailbox("loose", ordering_policy="unordered", schema=INT)
     loose.publish(1)
     delivery = loose.consumer().receive_nowait()
     assert delivery is not None
@@ -667,7 +667,7 @@ def test_the_pauses_of_an_entry_grow_as_its_retry_says_and_survive_a_manifest() 
         clock.advance(1.0)
     assert delivered_at == [0, 1, 4, 13, 23]
     (entry,) = graph.manifest().mailboxes
-    assert descriptor_of(entry).retry == retry
+    assert mailbox_config_of(entry).retry == retry
 
 
 def test_with_unordered_a_pause_holds_up_only_its_own_key() -> None:

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from meshfold.core import Event, Graph, QueueFull, Schema, route
-from meshfold_core.flow.mailbox import MailboxDescriptor
 
 INT: Schema[int] = Schema.int()
 A = route("dock", "crane", "a", schema=INT)
@@ -26,10 +25,9 @@ def test_what_a_crash_left_on_disk_is_marked_because_it_may_have_been_delivered(
         """
         import os, sys
         from meshfold.core import Graph, Schema
-        from meshfold_core.flow.mailbox import MailboxDescriptor
         graph = Graph()
-        descriptor = MailboxDescriptor(capacity=2, spill=sys.argv[1])
-        box = graph.mailbox("orders", descriptor, schema=Schema.int())
+        options = dict(capacity=2, spill=sys.argv[1])
+        box = graph.mailbox("orders", schema=Schema.int(), **options)
         graph.publish_many(box.ingress, list(range(8)))
         consumer = box.consumer()
         for _ in range(5):
@@ -42,8 +40,8 @@ def test_what_a_crash_left_on_disk_is_marked_because_it_may_have_been_delivered(
     done = subprocess.run([sys.executable, "-c", code, tmp_path], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout.split()) == (9, ["0", "1", "2", "3", "4"])
     graph = Graph()
-    descriptor = MailboxDescriptor(capacity=2, spill=tmp_path)
-    orders = graph.mailbox("orders", descriptor, schema=INT)
+    options: dict[str, Any] = {"capacity": 2, "spill": tmp_path}
+    orders = graph.mailbox("orders", schema=INT, **options)
     orders.publish(100)
     again = {}
     for delivery in orders.consumer():
@@ -65,10 +63,9 @@ def test_what_was_acknowledged_before_a_restart_does_not_come_again(
         """
         import os, sys
         from meshfold.core import Graph, Schema
-        from meshfold_core.flow.mailbox import MailboxDescriptor
         graph = Graph()
-        descriptor = MailboxDescriptor(capacity=4, spill=sys.argv[1])
-        box = graph.mailbox("orders", descriptor, schema=Schema.int())
+        options = dict(capacity=4, spill=sys.argv[1])
+        box = graph.mailbox("orders", schema=Schema.int(), **options)
         graph.publish_many(box.ingress, list(range(1000)))
         consumer = box.consumer()
         for _ in range(int(sys.argv[2])):
@@ -82,8 +79,8 @@ def test_what_was_acknowledged_before_a_restart_does_not_come_again(
         run = [sys.executable, "-c", code, str(tmp_path), str(acknowledged), ends]
         done = subprocess.run(run, capture_output=True, text=True, check=False)
         assert done.returncode == 9, done.stderr
-        descriptor = MailboxDescriptor(capacity=4, spill=tmp_path)
-        with Graph().mailbox("orders", descriptor, schema=INT) as orders:
+        options: dict[str, Any] = {"capacity": 4, "spill": tmp_path}
+        with Graph().mailbox("orders", schema=INT, **options) as orders:
             again = []
             for delivery in orders.consumer():
                 again.append(delivery.value)
@@ -95,8 +92,8 @@ def test_what_was_acknowledged_before_a_restart_does_not_come_again(
 @pytest.mark.covers("M36")
 def test_what_was_brought_back_and_not_acknowledged_stays_on_disk(tmp_path: Path) -> None:
     blob = Schema.bytes()
-    descriptor = MailboxDescriptor(capacity=4, spill=tmp_path)
-    with Graph().mailbox("blobs", descriptor, schema=blob) as blobs:
+    options: dict[str, Any] = {"capacity": 4, "spill": tmp_path}
+    with Graph().mailbox("blobs", schema=blob, **options) as blobs:
         for number in range(12):
             # Larger than a file of the spill: each stands in its own.
             blobs.publish(bytes([number]) * (1 << 20))
@@ -109,7 +106,7 @@ def test_what_was_brought_back_and_not_acknowledged_stays_on_disk(tmp_path: Path
         assert [delivery.value[0] for delivery in held if delivery] == [4, 5, 6]
         assert held[1] is not None
         held[1].ack()
-    with Graph().mailbox("blobs", descriptor, schema=blob) as blobs:
+    with Graph().mailbox("blobs", schema=blob, **options) as blobs:
         again = [delivery.value[0] for delivery in blobs.consumer()]
     assert again[:4] == [4, 5, 6, 7]
 
@@ -119,8 +116,8 @@ def test_what_was_brought_back_and_not_acknowledged_stays_on_disk(tmp_path: Path
 def test_a_place_that_cannot_be_trusted_costs_duplicates_and_nothing_else(
     tmp_path: Path, change: str
 ) -> None:
-    descriptor = MailboxDescriptor(capacity=1, spill=tmp_path)
-    with Graph().mailbox("orders", descriptor, schema=INT) as orders:
+    options: dict[str, Any] = {"capacity": 1, "spill": tmp_path}
+    with Graph().mailbox("orders", schema=INT, **options) as orders:
         for value in range(6):
             orders.publish(value)
         consumer = orders.consumer()
@@ -137,10 +134,10 @@ def test_a_place_that_cannot_be_trusted_costs_duplicates_and_nothing_else(
         for path in [*tmp_path.glob("*.log"), tmp_path / "token"]:
             path.unlink()
         # A log that begins anew beside the place of another.
-        with Graph().mailbox("orders", descriptor, schema=INT) as orders:
+        with Graph().mailbox("orders", schema=INT, **options) as orders:
             for value in range(6):
                 orders.publish(value)
-    with Graph().mailbox("orders", descriptor, schema=INT) as orders:
+    with Graph().mailbox("orders", schema=INT, **options) as orders:
         again = []
         for delivery in orders.consumer():
             again.append(delivery.value)

@@ -26,7 +26,6 @@ from meshfold.core import (
 from meshfold.core.manifest import Manifest, diff, read_manifest
 from meshfold.core.query import LinkRow
 from meshfold.core.writes import Frame
-from meshfold_core.flow.mailbox import MailboxDescriptor
 from meshfold_core.model.policy import FlowPolicy
 
 JOBS = route("dock", "crane", "jobs", schema=Schema.int())
@@ -53,10 +52,13 @@ def wired(order: int = 0) -> Graph:
     graph.flow.configure(FlowPolicy(async_boundary="queued", overflow="drop_oldest"), sink=QUEUED)
 
     def mailbox() -> None:
-        descriptor = MailboxDescriptor(
-            capacity=7, delivery_mode="mpmc_unique", ttl=5.0, weights={"b": 2, "a": 1}
-        )
-        box = graph.mailbox("jobs", descriptor, schema=Schema.int(), dead_letter_route=LOST)
+        options: dict[str, Any] = {
+            "capacity": 7,
+            "delivery_mode": "mpmc_unique",
+            "ttl": 5.0,
+            "weights": {"b": 2, "a": 1},
+        }
+        box = graph.mailbox("jobs", schema=Schema.int(), dead_letter_route=LOST, **options)
         graph.connect(JOBS, box)
         box.connect(DONE)
 
@@ -107,7 +109,7 @@ def test_mailboxes_policies_loops_links_and_bounds_load_back_and_behave_the_same
     ]
     with pytest.raises(TaintExceeded):
         loaded.publish(COPY, 1.0, taints=[Taint.TIME_UNKNOWN])
-    assert loaded.flow.mailbox("jobs").descriptor.weights == {"a": 1, "b": 2}
+    assert loaded.flow.mailbox("jobs").config.weights == {"a": 1, "b": 2}
     assert not loaded.plan(document, functions=FUNCTIONS)
     assert loaded.links.all() == [Link("radio", "lora", LinkCapabilities(ordered=True))]
 
@@ -167,7 +169,7 @@ def test_a_change_of_a_mailbox_is_one_off_and_one_on() -> None:
     new = wired().manifest()
     other = Graph.load(new, functions=FUNCTIONS)
     other.flow.remove_mailbox("jobs")
-    box = other.mailbox("jobs", MailboxDescriptor(capacity=9), schema=Schema.int(), dead_letter_route=LOST)
+    box = other.mailbox("jobs", capacity=9, schema=Schema.int(), dead_letter_route=LOST)
     box.connect(DONE)
     found = {str(change) for change in diff(old, other.manifest())}
     assert found == {"- mailbox jobs", "+ mailbox jobs"}
@@ -177,9 +179,9 @@ def test_a_change_of_a_mailbox_is_one_off_and_one_on() -> None:
     ("where", "what", "why"),
     [
         ("mailboxes", {"name": "m", "ingress": "nowhere", "dead_letter_route": "nowhere"}, "no route"),
-        ("mailboxes", {"descriptor": {"capacity": 0}}, "capacity of 0"),
-        ("mailboxes", {"descriptor": {"capacity": "many"}}, "mailboxes\\[0\\]"),
-        ("mailboxes", {"descriptor": {"colour": 1}}, "mailboxes\\[0\\]"),
+        ("mailboxes", {"config": {"capacity": 0}}, "capacity of 0"),
+        ("mailboxes", {"config": {"capacity": "many"}}, "mailboxes\\[0\\]"),
+        ("mailboxes", {"config": {"colour": 1}}, "mailboxes\\[0\\]"),
         ("mailboxes", {"ingress": JOBS.address}, "is not the ingress"),
         ("loops", {"reads": ["nowhere"]}, "no route"),
         ("loops", {"missing": "guess"}, "unknown policy"),
@@ -224,12 +226,12 @@ def test_topology_and_diagrams_show_mailboxes_and_loops() -> None:
 @pytest.mark.covers("M100")
 def test_a_spilling_mailbox_gives_its_folder_up_when_a_plan_takes_it_off(tmp_path: Path) -> None:
     graph = Graph(name="dock")
-    descriptor = MailboxDescriptor(capacity=1, spill=tmp_path)
-    box = graph.mailbox("jobs", descriptor, schema=Schema.int())
+    options: dict[str, Any] = {"capacity": 1, "spill": tmp_path}
+    box = graph.mailbox("jobs", schema=Schema.int(), **options)
     box.connect(DONE)
     document = graph.manifest()
     graph.flow.remove_mailbox("jobs")
     assert not box.open
     graph.plan(document).apply()
     assert graph.manifest() == document
-    assert graph.flow.mailbox("jobs").descriptor.spill == str(tmp_path)
+    assert graph.flow.mailbox("jobs").config.spill == str(tmp_path)

@@ -111,27 +111,27 @@ class Recorder(Middleware):
         self.notes = notes
 
     def publish(
-        self, r: Any, value: Any, envelope: dict[str, Any], go: Callable[..., Event[Any]]
+        self, r: Any, value: Any, envelope: dict[str, Any], call_next: Callable[..., Event[Any]]
     ) -> Event[Any]:
         self.notes.append(f"{self.name} before {value}")
-        event = go(value, envelope)
+        event = call_next(value, envelope)
         self.notes.append(f"{self.name} after {event.seq}")
         return event
 
-    def deliver(self, event: Event[Any], go: Callable[[Event[Any]], Any]) -> Any:
+    def deliver(self, event: Event[Any], call_next: Callable[[Event[Any]], Any]) -> Any:
         self.notes.append(f"{self.name} delivers {event.seq}")
-        return go(event)
+        return call_next(event)
 
 
 class Limit(Middleware):
     """Changes and refuses values."""
 
     def publish(
-        self, r: Any, value: Any, envelope: dict[str, Any], go: Callable[..., Event[Any]]
+        self, r: Any, value: Any, envelope: dict[str, Any], call_next: Callable[..., Event[Any]]
     ) -> Event[Any]:
         if value < 0:
             raise ValueError("below zero")
-        return go(min(value, 100.0), {**envelope, "key": "limited"})
+        return call_next(min(value, 100.0), {**envelope, "key": "limited"})
 
 
 @pytest.mark.covers("M116")
@@ -169,7 +169,7 @@ def test_a_hook_may_change_or_refuse() -> None:
 @pytest.mark.covers("M116")
 def test_a_hook_that_raises_on_delivery_is_that_observers_failure() -> None:
     class Breaks(Middleware):
-        def deliver(self, event: Event[Any], go: Callable[[Event[Any]], Any]) -> Any:
+        def deliver(self, event: Event[Any], call_next: Callable[[Event[Any]], Any]) -> Any:
             raise RuntimeError("broken hook")
 
     graph = Graph()

@@ -87,12 +87,12 @@ async def live_and_crash(mesh: SimulatedMesh) -> bytes:
     for line in COMMANDS:
         result = await mesh.command(line, check=False)
         assert result.out, f"{line}: {result.err}"
-    mesh.cut("relay")
+    mesh.disconnect("relay")
     await weigh(mesh, sensor, 4, 5)
     folder = mesh.root_key.parent
     await write_local_stores(folder, panel)
     await mesh.command(f"backup {folder / 'hub.backup'} --dir {mesh.folder('hub')}")
-    mesh.cut(sensor)
+    mesh.disconnect(sensor)
     await weigh(mesh, sensor, 6, 7)
     for name in ("sensor", "worker", "panel", "link-1", "hub"):
         mesh.kill(name)

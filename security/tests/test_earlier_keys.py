@@ -13,7 +13,7 @@ from meshfold.security import Capability
 from meshfold_core.model.registry import Action
 from meshfold_security import Header, Opened, Raise
 from meshfold_security.caveat import Caveat, CaveatKind
-from meshfold_security.earlier_keys import HeldRight, KeyTerm, held_rights, may_have, term_of
+from meshfold_security.earlier_keys import HeldPermission, KeyTerm, held_permissions, may_have, term_of
 from meshfold_security.epochs import OUTSIDE, OVERLAP_MS, ZERO, unpack_vector
 from meshfold_security.stored import stored_address
 from security.tests.hostile import VARIANTS, refused_as
@@ -69,7 +69,7 @@ class Past:
         party.keyring.set_epochs(mesh.epochs, 1, mesh.clock.ms)
         party.grants.append(mesh.grant(party, *capabilities))
         party.fetch_keys()
-        held = held_rights([], [], capabilities, held_since_ms or mesh.clock.ms)
+        held = held_permissions([], [], capabilities, held_since_ms or mesh.clock.ms)
         for frame in self.frames:
             vector = unpack_vector(Header.parse(frame.whole()).key_epochs)
             term = term_of(self.raises, SECRET, vector)
@@ -139,10 +139,10 @@ def test_a_right_keeps_its_beginning_while_some_grant_covers_it() -> None:
     narrow = Capability(Action.META_READ, SECRET.text)
 
     def after(*changes: tuple[Sequence[Capability], Capability]) -> list[tuple[str, int]]:
-        held = list[HeldRight]()
+        held = list[HeldPermission]()
         for now_ms, (standing, added) in enumerate(changes, 1):
-            held = held_rights(held, standing, [added], now_ms)
-        return [(right.pattern, right.since_ms) for right in held]
+            held = held_permissions(held, standing, [added], now_ms)
+        return [(permission.pattern, permission.since_ms) for permission in held]
 
     assert after(([], wide), ([wide], wide), ([wide], wide)) == [(wide.pattern, 1)]
     assert after(([], wide), ([], wide)) == [(wide.pattern, 2)]

@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from meshfold_core.actors.tick import Tick
     from meshfold_core.concurrency.iteration import Stream
     from meshfold_core.errors import MeshfoldError, Rejected
-    from meshfold_core.flow.mailbox import MailboxDescriptor
     from meshfold_core.graph import Graph
     from meshfold_core.history.history import History
     from meshfold_core.model.clocks import ManualClock
@@ -54,7 +53,6 @@ __all__ = (
     "In",
     "Job",
     "LocalMesh",
-    "MailboxDescriptor",
     "ManualClock",
     "MeshfoldError",
     "Network",

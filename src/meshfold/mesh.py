@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.member.context import Context
     from meshfold_mesh.node import Member as Member
     from meshfold_mesh.node import Node
-    from meshfold_mesh.node import WriteAnswer as WriteAnswer
+    from meshfold_mesh.node import WriteResponse as WriteResponse
     from meshfold_mesh.node.handling import Handler as Handler
     from meshfold_mesh.node.local import LocalMesh
     from meshfold_mesh.node.placement import NodePlacement
@@ -87,7 +87,7 @@ _HOMES = {
     "Consumer": "meshfold_mesh.consumers.consumer",
     "WorkQueue": "meshfold_mesh.consumers.queues.work_queue",
     "not_before": "meshfold_mesh.consumers.queues.delay",
-    "WriteAnswer": "meshfold_mesh.node",
+    "WriteResponse": "meshfold_mesh.node",
     **dict.fromkeys(
         ("ConfigError", "MeshError", "TooLarge", "TransportClosed", "TransportTimeout"),
         "meshfold_core.errors",

@@ -151,7 +151,7 @@ def test_the_same_seed_gives_the_same_run() -> None:
         panel.graph.observe(COUNTS, lambda event: events.append((event.id, event.time)))
         sensor.share(COUNTS)
         bridge = panel.read(COUNTS)
-        with mesh.cut(sensor):
+        with mesh.disconnect(sensor):
             sensor.graph.publish(COUNTS, 1)
             await mesh.advance(20)
         await mesh.until(lambda: events)
@@ -181,7 +181,7 @@ class TestPlant:
 
 @pytest.mark.mesh(seed=9)
 async def test_fails(mesh):
-    mesh.cut("hub")
+    mesh.disconnect("hub")
     assert False
 
 def test_is_not_async(mesh):

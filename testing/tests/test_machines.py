@@ -234,7 +234,7 @@ def test_a_connection_keeps_its_bytes_over_a_cut_and_ends_with_its_process() -> 
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(reader.read(5), 60)
             server.machine.cuts.clear()
-            simulation.network.mend()
+            simulation.network.reconnect()
             assert await reader.read(5) == b"hello"
             server.kill()
             assert await reader.read() == b""

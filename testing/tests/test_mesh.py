@@ -54,7 +54,7 @@ async def test_members_are_names_or_apps_or_both(mesh: SimulatedMesh) -> None:
 
 async def test_durable_events_wait_during_a_cut(mesh: SimulatedMesh, sensor: mf.Node) -> None:
     values = await reader(mesh, name="table")
-    with mesh.cut(sensor):
+    with mesh.disconnect(sensor):
         sensor.graph.publish(COUNTS, 1)
         await mesh.advance("31s")
         assert not values
@@ -64,10 +64,10 @@ async def test_durable_events_wait_during_a_cut(mesh: SimulatedMesh, sensor: mf.
 
 async def test_a_cut_can_be_one_way(mesh: SimulatedMesh, sensor: mf.Node) -> None:
     values = await reader(mesh)
-    with mesh.cut("reader", direction="out"):
+    with mesh.disconnect("reader", direction="out"):
         sensor.graph.publish(COUNTS, 1)
         await mesh.advance(1)
-    with mesh.cut("reader", direction="in"):
+    with mesh.disconnect("reader", direction="in"):
         sensor.graph.publish(COUNTS, 2)
         await mesh.advance(1)
         assert values == [1]
@@ -110,7 +110,7 @@ async def test_a_killed_app_runs_no_more_code_and_its_disk_stays(
             steps.append("cleaned up")
 
     await mesh.start(careful_app)
-    with mesh.cut(sensor):
+    with mesh.disconnect(sensor):
         sensor.graph.publish(COUNTS, 1)
         await mesh.advance(1)
         mesh.kill(sensor)
@@ -231,7 +231,7 @@ async def test_a_link_carries_events_to_another_site_after_a_cut(
     bergen = await mesh.add_site("bergen")
     await mesh.link(bergen, routes=["sensor/>"])
     values = await reader(bergen, site=mesh.name)
-    with mesh.cut("relay"):
+    with mesh.disconnect("relay"):
         sensor.graph.publish(COUNTS, 1)
         await mesh.advance(20)
         assert not values
@@ -249,7 +249,7 @@ async def test_a_node_starts_from_an_image_of_its_folder(mesh: SimulatedMesh, tm
 
 async def test_mistakes_are_named(mesh: SimulatedMesh, sensor: mf.Node) -> None:
     with pytest.raises(WiringError, match="has no sensr.*it has broker, hub, sensor"):
-        mesh.cut("sensr")
+        mesh.disconnect("sensr")
     with pytest.raises(WiringError, match="sensor runs already"):
         await mesh.start("sensor")
     with pytest.raises(ConfigError, match="not a duration"):

@@ -18,7 +18,7 @@ async def test_a_silent_truck(mesh: SimulatedMesh) -> None:
     await truck.publish(position, 12.5, key="truck-7")
     await mesh.until(lambda: tracker.graph.latest(position))
 
-    with mesh.cut(truck):
+    with mesh.disconnect(truck):
         await truck.publish(position, 13.0, key="truck-7")
         await mesh.advance("31s")  # moves every clock, and runs what is due
         alarm = tracker.graph.latest(silent)

@@ -14,10 +14,10 @@ READER = {"retained": 0, "received": 10, "delivered": 10, "unexplained": 0, "out
 PRODUCER = {"published": 10, "last": 9}
 
 
-@pytest.mark.parametrize("figure", READER)
-def test_a_wrong_figure_of_a_reader_fails_the_run(figure: str) -> None:
+@pytest.mark.parametrize("metric", READER)
+def test_a_wrong_figure_of_a_reader_fails_the_run(metric: str) -> None:
     assert not event_faults(READER, PRODUCER, lossless=True)
-    assert event_faults(READER | {figure: READER[figure] + 1}, PRODUCER, lossless=False)
+    assert event_faults(READER | {metric: READER[metric] + 1}, PRODUCER, lossless=False)
 
 
 def test_an_event_behind_a_refetched_one_is_out_of_order_and_both_are_described() -> None:

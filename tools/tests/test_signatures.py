@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
-from meshfold.core import Graph, MailboxDescriptor, ManualClock, PayloadPolicy, Retry
+from meshfold.core import Graph, ManualClock, PayloadPolicy, Retry
 from meshfold.core.actors import Network, Restart, template
 from meshfold.core.errors import WiringError
 from meshfold_core.actors.network import ActorOptions
+from meshfold_core.flow.mailbox import MailboxConfig
 from tools import api_pages
 
 TIMES = re.compile(
@@ -82,7 +83,7 @@ def test_no_time_is_only_a_number_and_no_choice_any_text() -> None:
 def test_options_with_equal_durations_are_equal(five: Any) -> None:
     assert Retry(1, backoff=five, backoff_max=five) == Retry(1, backoff=5, backoff_max=5.0)
     assert Restart(within=five) == Restart(within=5)
-    assert MailboxDescriptor(ttl=five, lease=five) == MailboxDescriptor(ttl=5, lease=5)
+    assert MailboxConfig(ttl=five, lease=five) == MailboxConfig(ttl=5, lease=5)
     assert PayloadPolicy(timeout=five) == PayloadPolicy(timeout=5)
     assert template("interval", every=five) == template("interval", every=5.0)
 

@@ -117,7 +117,7 @@ class Influx:
             kind = Rejected if answer.status_code in _UNFIT else ConnectionError
             raise kind(f"{endpoint.address} answers {answer.status_code}: {answer.text[:ANSWER_CHARS_MAX]}")
 
-    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
         await self._post("".join(map(self._line, events)).encode())
 

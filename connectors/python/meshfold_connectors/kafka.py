@@ -160,7 +160,7 @@ class KafkaSource:
         """See `Source.open`."""
         self._setup = setup
         #: the next offset, by topic and partition
-        self._offsets = msgspec.json.decode(setup.position or b"{}", type=dict[str, dict[int, int]])
+        self._offsets = msgspec.json.decode(setup.offset or b"{}", type=dict[str, dict[int, int]])
         self._assigned: set[tuple[str, int]] = set()
         self._gap = ""
         settings = self._cluster.begin(setup) | {
@@ -288,7 +288,7 @@ class KafkaSink:
         self._producer = Producer(settings)
         await self._cluster.call(self._cluster.partitions, self._producer, self._topic)
 
-    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
         producer = self._producer
         errors: list[KafkaError | None] = []

@@ -34,7 +34,7 @@ _UNFIT: Final = (0x90, 0x95, 0x99)
 
 
 class _Session(msgspec.Struct):
-    """The position of a source: what its session at the broker has."""
+    """The offset of a source: what its session at the broker has."""
 
     topics: list[str] = []
     #: the broker's last count of dropped messages
@@ -101,12 +101,12 @@ class MqttSource:
             self._broker, setup, client_id, keeps_session=not setup.is_probe
         )
         await connection.connect()
-        saved = msgspec.json.decode(setup.position or b"{}", type=_Session)
+        saved = msgspec.json.decode(setup.offset or b"{}", type=_Session)
         self._is_session_new |= not connection.had_session
         self._request_filters(connection, [] if self._is_session_new else saved.topics)
         self._session = _Session(self._topics, saved.dropped)
         self._gap = "the broker has lost the session" if saved.topics and self._is_session_new else ""
-        self._was_away = bool(saved.topics)
+        self._was_offline = bool(saved.topics)
         self._has_news = self._is_session_new or self._session != saved
         # The answers come behind the backlog of the session, which only `read` takes.
         await connection.until(lambda: self._is_answered(connection) or connection.messages)
@@ -150,12 +150,12 @@ class MqttSource:
         self._unacknowledged = connection.messages
         connection.messages = []
         items = [reading for message in self._unacknowledged if (reading := self._reading_of(message))]
-        position = None
+        offset = None
         if not self._requests:
-            position = msgspec.json.encode(self._session)
+            offset = msgspec.json.encode(self._session)
             self._has_news = False
             self._is_session_new = False
-        readings = Readings(items, position, self._gap)
+        readings = Readings(items, offset, self._gap)
         self._gap = ""
         return readings
 
@@ -167,8 +167,8 @@ class MqttSource:
             return None
         if message.retain and not self._takes_retained:
             return None
-        if self._was_away and message.qos == 0:
-            self._was_away = False
+        if self._was_offline and message.qos == 0:
+            self._was_offline = False
             self._gap = (
                 self._gap
                 or "the broker keeps no messages with QoS 0 while the source is away; publish with QoS 1"
@@ -288,7 +288,7 @@ class MqttSink:
             with contextlib.suppress(OSError):  # The next write raises it.
                 self._connection.exchange()
 
-    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
         limits = self._connection.limits
         messages = [

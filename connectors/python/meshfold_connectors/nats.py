@@ -164,7 +164,7 @@ class NatsSource:
             await asyncio.sleep(ACK_S)
         self._stream_info = functools.partial(streams.stream_info, self._stream)
         first = (await self._stream_info()).state.first_seq
-        saved = int(setup.position or 0)
+        saved = int(setup.offset or 0)
         acknowledged = consumer.ack_floor.stream_seq if consumer.ack_floor else 0
         self._gap = _REMOVED if saved and first > max(saved, acknowledged) + 1 else ""
         if saved and not (consumer.delivered and consumer.delivered.consumer_seq):
@@ -276,7 +276,7 @@ class NatsSink:
         """See `Sink.open`."""
         await self._server.connect(setup)
 
-    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
         client = self._server.client
         messages = [self._message_of(event) for event in events]

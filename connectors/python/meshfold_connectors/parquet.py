@@ -1,7 +1,7 @@
 """Parquet files in a folder, with the writer of `meshfold route export`.
 
-A file is written under a hidden name. Then the position is saved, together with that name, and then the
-file gets its real name. So the position alone decides what was written, and whoever takes finished
+A file is written under a hidden name. Then the offset is saved, together with that name, and then the
+file gets its real name. So the offset alone decides what was written, and whoever takes finished
 files away changes nothing. Others may write to the folder, so the saved name is used only if this sink
 could have made it.
 """
@@ -30,7 +30,7 @@ from meshfold_core.ports.connectors import Setup
 
 __all__ = ("Parquet",)
 
-_POSITION_BYTES_MAX: Final = 64 << 20
+_OFFSET_BYTES_MAX: Final = 64 << 20
 #: Only the node's user and group can read the files.
 _FILE_ACCESS: Final = 0o640
 _FOLDER_ACCESS: Final = 0o750
@@ -39,7 +39,7 @@ _ENDING: Final = r"-[0-9]{8}T[0-9]{6}\.[0-9]{6}Z-[0-9a-f]{8}\.parquet"
 
 
 class _Written(msgspec.Struct):
-    position: bytes
+    offset: bytes
     #: the name of the last file
     file: str
 
@@ -50,7 +50,7 @@ class Parquet:
     A file has its name `NAME-TIME-RANDOM.parquet` only when it is complete.
 
     The columns are those of `meshfold route export`. Finished files may be moved away. Leave the hidden ones,
-    which have the position. Only the node's user and group can read the files. By default a batch has 65,536
+    which have the offset. Only the node's user and group can read the files. By default a batch has 65,536
     events or five minutes. Needs the extra `arrow`.
 
     >>> from meshfold.connectors import Parquet
@@ -70,7 +70,7 @@ class Parquet:
         self._lock = threading.Lock()
 
     async def open(self, setup: Setup) -> bytes | None:
-        """See `Sink.open`. Raises `StoreDamaged` if this sink has not written the file with its position."""
+        """See `Sink.open`. Raises `StoreDamaged` if this sink has not written the file with its offset."""
         self._name = setup.name
         self._schema = setup.route.schema
         self._hidden = f".{setup.name}-{setup.route.tag.hex()}"
@@ -88,22 +88,22 @@ class Parquet:
                 for name in folder.names():
                     if name.startswith(f"{self._hidden}.") and name.endswith(".part"):
                         folder.remove(name)
-            return None if written is None else written.position
+            return None if written is None else written.offset
 
     def _part(self, name: str) -> str:
         return f"{self._hidden}.{name}.part"
 
     def _written(self, folder: Folder) -> _Written | None:
-        name = f"{self._hidden}.position"
+        name = f"{self._hidden}.offset"
         try:
-            written = msgspec.json.decode(folder.read(name, _POSITION_BYTES_MAX), type=_Written)
+            written = msgspec.json.decode(folder.read(name, _OFFSET_BYTES_MAX), type=_Written)
         except FileNotFoundError:
             return None
         except (msgspec.MsgspecError, UnicodeError, RecursionError):
             written = None
         if written is None or not re.fullmatch(re.escape(self._name) + _ENDING, written.file):
             raise StoreDamaged(
-                f"{folder.path / name} is not a position that this sink has written",
+                f"{folder.path / name} is not an offset that this sink has written",
                 fix="find out what else writes to the folder. If you remove the file,"
                 " events may be written twice",
                 path=str(folder.path / name),
@@ -111,14 +111,14 @@ class Parquet:
             )
         return written
 
-    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
-        await uninterrupted(asyncio.to_thread(self._write, events, position))
+        await uninterrupted(asyncio.to_thread(self._write, events, offset))
 
-    def _write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+    def _write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         name = f"{self._name}-{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ}-{os.urandom(4).hex()}.parquet"
         part = self._part(name)
-        note = self._part("position")
+        note = self._part("offset")
         with self._lock, Folder(self._folder.folder()) as folder:
             try:
                 with folder.open(part, "xb", access=_FILE_ACCESS) as file:
@@ -134,11 +134,11 @@ class Parquet:
                 raise Rejected(error.what) from None
             folder.remove(note)
             with folder.open(note, "xb", access=_FILE_ACCESS) as file:
-                file.write(msgspec.json.encode(_Written(position, name)))
+                file.write(msgspec.json.encode(_Written(offset, name)))
                 file.flush()
                 os.fsync(file.fileno())
             folder.sync()
-            folder.replace(note, f"{self._hidden}.position")
+            folder.replace(note, f"{self._hidden}.offset")
             folder.replace(part, name)
 
     async def close(self) -> None:

@@ -20,7 +20,7 @@ from meshfold_core.schema.codec import finite
 
 __all__ = ("Postgres",)
 
-POSITIONS: Final = "meshfold_positions"
+OFFSETS: Final = "meshfold_offsets"
 NAME_BYTES_MAX: Final = 63
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _TYPES: Final = {
@@ -36,10 +36,10 @@ _OF_A_ROW: Final = ("22", "23", "54", "P0001")
 
 
 class Postgres:
-    """Inserts a row for each event, exactly once: its position is stored in the same transaction.
+    """Inserts a row for each event, exactly once: its offset is stored in the same transaction.
 
     The columns are `time`, `key`, `event_id`, and `value` or the fields of a record. It creates the table,
-    adds columns for new fields, and keeps positions in `meshfold_positions`. A table of your own needs a
+    adds columns for new fields, and keeps offsets in `meshfold_offsets`. A table of your own needs a
     unique index on `(time, event_id)`. A row that the database refuses becomes a dead letter. It reads no
     `PG*` variable, `.pgpass` or `~/.postgresql`. Needs the extra `postgres`.
 
@@ -74,7 +74,7 @@ class Postgres:
             )
         *schema, name = table.split(".", 1)
         self._table = ".".join(map(_quoted, (*schema, name)))
-        self._positions = ".".join(map(_quoted, (*schema, POSITIONS)))
+        self._offsets = ".".join(map(_quoted, (*schema, OFFSETS)))
         self._password = password
         self._refill = refill
         self._connection: Any = None
@@ -92,17 +92,17 @@ class Postgres:
         self._connection = await self._connect(setup)
         async with self._connection.transaction():
             # `CREATE TABLE IF NOT EXISTS` fails if another sink creates the table at the same time.
-            await self._connection.execute("SELECT pg_advisory_xact_lock(hashtext($1))", POSITIONS)
+            await self._connection.execute("SELECT pg_advisory_xact_lock(hashtext($1))", OFFSETS)
             await self._prepare_tables(columns)
         self._insert = self._statement(columns)
         stored = await self._connection.fetchrow(
-            f"SELECT position, last_time, last_id FROM {self._positions} WHERE (into_table, sink,"
+            f"SELECT sink_offset, last_time, last_id FROM {self._offsets} WHERE (into_table, sink,"
             " route) = ($1, $2, $3)",
             *self._owner,
         )
         self._last_row = None if stored is None else (stored["last_time"], stored["last_id"])
         if stored is not None and await self._has_last_row():
-            return bytes(stored["position"])
+            return bytes(stored["sink_offset"])
         self._last_row = None
         return b""
 
@@ -128,10 +128,10 @@ class Postgres:
         existing ones.
         """
         execute = self._connection.execute
-        if not await self._columns_of(self._positions):
+        if not await self._columns_of(self._offsets):
             await execute(
-                f"CREATE TABLE IF NOT EXISTS {self._positions} (into_table text, sink text, route text,"
-                " position bytea NOT NULL,"
+                f"CREATE TABLE IF NOT EXISTS {self._offsets} (into_table text, sink text, route text,"
+                " sink_offset bytea NOT NULL,"
                 " last_time timestamptz NOT NULL, last_id text NOT NULL, PRIMARY KEY (into_table,"
                 " sink, route))"
             )
@@ -170,15 +170,16 @@ class Postgres:
                 WHERE (SELECT yes FROM intact)
                 ON CONFLICT ({self._row_key}) DO NOTHING
             )
-            INSERT INTO {self._positions} SELECT $1, $2, $3, $4, $5, $6 WHERE (SELECT yes FROM intact)
-            ON CONFLICT (into_table, sink, route) DO UPDATE SET position = $4, last_time = $5, last_id = $6
+            INSERT INTO {self._offsets} SELECT $1, $2, $3, $4, $5, $6 WHERE (SELECT yes FROM intact)
+            ON CONFLICT (into_table, sink, route) DO UPDATE SET sink_offset = $4, last_time = $5,
+                last_id = $6
             RETURNING true"""
 
     async def _has_last_row(self) -> bool:
         query = f"SELECT EXISTS (SELECT FROM {self._table} WHERE ({self._row_key}) = ($1, $2))"
         return not self._refill or bool(await self._connection.fetchval(query, *self._last_row or ()))
 
-    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
         rows = [row for event in events for row in self._rows_of(event)]
         last_row = rows[-1][self._layout.time], rows[-1][self._id]
@@ -186,7 +187,7 @@ class Postgres:
         document = msgspec.json.encode(rows).decode()
         try:
             is_written = await self._connection.fetchval(
-                self._insert, *self._owner, position, *last_row, document, *before
+                self._insert, *self._owner, offset, *last_row, document, *before
             )
         except asyncpg.PostgresError as error:
             state = str(getattr(error, "sqlstate", ""))

@@ -205,7 +205,7 @@ class WebFeed:
             await connection.accept()
             await first_of(send(visitor), wait_for_end())
 
-    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
         if self._serving.done():
             raise ConnectionError("the server has ended")

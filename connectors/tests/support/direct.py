@@ -16,13 +16,13 @@ from meshfold_connectors.conformance.bench import NUMBERS, WAIT_S
 async def opened(
     connector: Source | Sink,
     route: Route[Any] = NUMBERS,
-    position: bytes | None = None,
+    offset: bytes | None = None,
     *,
     is_probe: bool = False,
 ) -> AsyncGenerator[Any]:
     """Yield what `open` returns."""
     try:
-        yield await connector.open(Setup("tested", "meshfold-tested", route, position, is_probe))
+        yield await connector.open(Setup("tested", "meshfold-tested", route, offset, is_probe))
     finally:
         await connector.close()
 

@@ -26,16 +26,19 @@ from meshfold_core.operators.pipeline import Pipeline
 from meshfold_native import OperatorInfo, end_input, find_event, now_ns, operators, wall_ns
 
 if TYPE_CHECKING:
+    from os import PathLike
+
     from meshfold_core.access.access import Principal
     from meshfold_core.access.sight import Sight
     from meshfold_core.features import Features
     from meshfold_core.flow.flow import Flow
-    from meshfold_core.flow.mailbox import Mailbox, MailboxDescriptor
+    from meshfold_core.flow.mailbox import DeliveryMode, Mailbox, OrderingPolicy
     from meshfold_core.kernel.edge import Edge
     from meshfold_core.links.link import Link
     from meshfold_core.links.links import Links
     from meshfold_core.manifest.document import Manifest
     from meshfold_core.manifest.plan import Plan
+    from meshfold_core.model.failure_policy import Retry
     from meshfold_core.model.lineage import Lineage
     from meshfold_core.model.policy import FlowPolicy
     from meshfold_core.model.route import Route
@@ -337,9 +340,19 @@ class Graph(Kernel):
     def mailbox(
         self,
         name: str,
-        descriptor: MailboxDescriptor | None = None,
         *,
         schema: Schema[T],
+        capacity: int = 128,
+        max_bytes: int | None = None,
+        delivery_mode: DeliveryMode = "mpsc_serial",
+        ordering_policy: OrderingPolicy = "fifo",
+        overflow_policy: OverflowRule = "block",
+        ttl: Duration | None = None,
+        lease: Duration = 30.0,
+        retry: Retry | None = None,
+        block_timeout: Duration | None = None,
+        weights: Mapping[str, int] | None = None,
+        spill: PathLike[str] | str | None = None,
         dead_letter_route: Route[T] | None = None,
     ) -> Mailbox[T]:
         """Install a mailbox: a bounded queue whose consumers acknowledge each entry after they
@@ -352,16 +365,50 @@ class Graph(Kernel):
         'bake'
 
 
-        :param descriptor: capacity, retries, overflow and other settings. None:
-            128 entries, one consumer, and producers wait when it is full
+        :param capacity: the number of entries that wait or are not yet acknowledged
+        :param max_bytes: the number of payload bytes of these entries.
+            A larger single event is refused with TooLarge
+        :param delivery_mode: who receives an entry. `mpsc_serial`: the only consumer. `mpmc_unique`: one
+            consumer of each group. `mpmc_replicated`: every consumer. `key_affine`: the consumer that its key
+            is assigned to
+        :param ordering_policy: the order of delivery. `priority_stable` uses the quality-of-service class.
+            `keyed_fifo` leases only one entry of a key at a time. `latest_only` has a capacity of 1
+        :param overflow_policy: what happens when the mailbox is full: a rule of `Overflow`. `block` makes
+            producers wait. `reject` raises QueueFull before the event gets a number. The other rules drop an
+            entry and count it. Entries past their `ttl` are removed first
+        :param ttl: how long an entry may wait for delivery. None: without limit
+        :param lease: how long a consumer may take to acknowledge an entry before it is delivered again.
+        :param retry: how often an entry is redelivered to a group before it goes to the dead-letter route,
+            and the backoff between attempts. Later entries wait during the backoff; with `unordered`, only
+            those with the same key do. None: five attempts without backoff
+        :param block_timeout: how long a producer waits before QueueFull. None: without limit
+        :param weights: the number of turns of each partition key in `weighted_fair`
+        :param spill: a directory for entries that exceed the capacity, so that the mailbox is never full.
+            After a restart, delivery continues after the last acknowledged entry, and entries that are
+            delivered again are tainted DELIVERY_DUPLICATED. After a power failure, more entries may be
+            delivered again
         :param dead_letter_route: the route for entries that no consumer could process. None:
             a route made for this mailbox
-        :raises WiringError: if a mailbox of that name is installed, or the settings contradict each other
+        :raises WiringError: if a mailbox of that name is installed, a setting is unknown, or the settings
+            contradict each other
         :raises StoreUnavailable: if its directory cannot be used
         """
-        from meshfold_core.flow.mailbox import install_mailbox
+        from meshfold_core.flow.mailbox import MailboxConfig, install_mailbox
 
-        return install_mailbox(self, name, descriptor, schema, dead_letter_route)
+        config = MailboxConfig(
+            capacity=capacity,
+            max_bytes=max_bytes,
+            delivery_mode=delivery_mode,
+            ordering_policy=ordering_policy,
+            overflow_policy=overflow_policy,
+            ttl=ttl,
+            lease=lease,
+            retry=retry,
+            block_timeout=block_timeout,
+            weights=weights or {},
+            spill=spill,
+        )
+        return install_mailbox(self, name, config, schema, dead_letter_route)
 
     def part(self, name: str) -> Part:
         """Begin a named part.

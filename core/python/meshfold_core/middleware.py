@@ -31,18 +31,22 @@ HOOKS_MAX = 32
 class Middleware:
     """The base class of hooks. Override one or both methods.
 
-    Call `go` to continue, or leave it out to stop the event. A hook may change the value and the envelope.
+    Call `call_next` to continue, or leave it out to stop the event.
+    A hook may change the value and the envelope.
     """
 
     def publish(
-        self, r: Route[Any], value: Any, envelope: dict[str, Any], go: Callable[..., Event[Any]]
+        self, r: Route[Any], value: Any, envelope: dict[str, Any], call_next: Callable[..., Event[Any]]
     ) -> Event[Any]:
-        """Called instead of a publish. `go(value, envelope)` publishes the value and returns its event."""
-        return go(value, envelope)
+        """Called instead of a publish.
 
-    def deliver(self, event: Event[Any], go: Callable[[Event[Any]], Any]) -> Any:
-        """Called instead of an observer. `go(event)` calls the observer."""
-        return go(event)
+        `call_next(value, envelope)` publishes the value and returns its event.
+        """
+        return call_next(value, envelope)
+
+    def deliver(self, event: Event[Any], call_next: Callable[[Event[Any]], Any]) -> Any:
+        """Called instead of an observer. `call_next(event)` calls the observer."""
+        return call_next(event)
 
 
 class Layer:
@@ -78,10 +82,10 @@ class Layer:
         def last(value: Any, envelope: dict[str, Any]) -> Event[Any]:
             return self.graph.publish(r, value, **envelope)
 
-        go: Callable[..., Event[Any]] = last
+        call_next: Callable[..., Event[Any]] = last
         for hook in reversed(self.hooks):
-            go = partial(_publish, hook, r, go)
-        return go(value, dict(envelope))
+            call_next = partial(_publish, hook, r, call_next)
+        return call_next(value, dict(envelope))
 
     def observe(self, r: Route[T], fn: Callable[[Event[T]], Any], **options: Any) -> Subscription:
         """Observe a route like `Graph.observe`. Each event passes every hook before `fn` is called.
@@ -95,12 +99,12 @@ class Layer:
             refuse_coroutine(result)
             return result
 
-        go: Callable[[Event[Any]], Any] = last
+        call_next: Callable[[Event[Any]], Any] = last
         for hook in reversed(self.hooks):
-            go = partial(_deliver, hook, go)
+            call_next = partial(_deliver, hook, call_next)
 
         def delivered(event: Event[T]) -> None:
-            go(event)
+            call_next(event)
 
         hooks = ", ".join(type(hook).__name__ for hook in self.hooks)
         delivered.__qualname__ = f"{getattr(fn, '__qualname__', 'observer')} behind {hooks}"
@@ -108,10 +112,14 @@ class Layer:
 
 
 def _publish(
-    hook: Middleware, r: Route[Any], go: Callable[..., Event[Any]], value: Any, envelope: dict[str, Any]
+    hook: Middleware,
+    r: Route[Any],
+    call_next: Callable[..., Event[Any]],
+    value: Any,
+    envelope: dict[str, Any],
 ) -> Event[Any]:
-    return hook.publish(r, value, dict(envelope), go)
+    return hook.publish(r, value, dict(envelope), call_next)
 
 
-def _deliver(hook: Middleware, go: Callable[[Event[Any]], Any], event: Event[Any]) -> Any:
-    return hook.deliver(event, go)
+def _deliver(hook: Middleware, call_next: Callable[[Event[Any]], Any], event: Event[Any]) -> Any:
+    return hook.deliver(event, call_next)

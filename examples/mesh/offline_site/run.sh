@@ -13,13 +13,13 @@ cat >"$folder/harbour.toml" <<RULES
 [links.ships]
 sites = ["ship*"]
 relay = "nats://127.0.0.1:$port"
-may_be_away = "2d"
+offline_max = "2d"
 RULES
 cat >"$folder/ship.toml" <<RULES
 [links.harbour]
 sends = ["engine/>"]
 budget = "20MB/day"
-may_be_away = "2d"
+offline_max = "2d"
 RULES
 for site in harbour ship; do at $site meshfold apply "$folder/$site.toml" >/dev/null; done
 at harbour meshfold link invite ships --out "$folder/token" >/dev/null

@@ -30,7 +30,7 @@ async def billing_app(node: mf.Node, stop: asyncio.Event) -> None:
 
 async def test_an_order_survives_a_cut_and_a_crash(mesh: SimulatedMesh) -> None:
     shop, _ = await mesh.start("shop", billing_app)
-    with mesh.cut(shop):
+    with mesh.disconnect(shop):
         await shop.publish(orders, 500)
         mesh.kill(shop)
     shop = await mesh.restart("shop")

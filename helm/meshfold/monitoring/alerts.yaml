@@ -49,7 +49,7 @@ groups:
           summary: "events of {{ $labels.route }} are lost at {{ $labels.node }} ({{ $labels.reason }})"
           description: "`meshfold audit flow` shows where."
       - alert: MeshfoldConsumerMissesEvents
-        expr: increase(meshfold_consumer_events_total{what="missed"}[10m]) > 0
+        expr: increase(meshfold_consumer_events_total{type="missed"}[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "the {{ $labels.kind }} {{ $labels.consumer }} at {{ $labels.node }} has missed events"
@@ -91,18 +91,18 @@ groups:
         annotations:
           summary: "{{ $labels.node }} loses spans ({{ $labels.result }})"
           description: The receiver of traces is slow or down, or the node samples more spans than it can export.
-      - alert: MeshfoldSiteAway
+      - alert: MeshfoldSiteOffline
         expr: meshfold_link_overdue_seconds > 0
         labels: {severity: warning}
         annotations:
           summary: "nothing has come from the site {{ $labels.site }} for longer than the rules allow"
-          description: Its events wait. Check that site and its line.
+          description: Its events wait. Check that site and its network link.
       - alert: MeshfoldLinkBlocked
-        expr: max without (state) (meshfold_link_state{state=~"blocked|stopped|behind"}) > 0
+        expr: max without (state) (meshfold_link_state{state=~"blocked|stopped|lagging"}) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "the link to {{ $labels.site }} is blocked, stopped or behind"
+          summary: "the link to {{ $labels.site }} is blocked, stopped or lagging"
           description: "`meshfold link ls` says why, also if the cause is at the other site."
       # Events expire while the link's node is down, and its count outlasts a restart. So it is compared with the last one that is known.
       - alert: MeshfoldLinkLosesEvents

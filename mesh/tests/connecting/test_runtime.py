@@ -28,7 +28,7 @@ SETPOINT = WriteBinding.logical("gateway", "line", "setpoint", schema=Schema.flo
 
 
 class Log:
-    """A peer that has a list of readings. The position is an index."""
+    """A peer that has a list of readings. The offset is an index."""
 
     def __init__(self, *readings: Reading, replays: bool = True) -> None:
         self.readings = list(readings)
@@ -41,7 +41,7 @@ class Log:
         setup.reveal("sesame")
         if self.error is not None:
             raise self.error
-        self._next = int(setup.position or 0)
+        self._next = int(setup.offset or 0)
         self.opened_at.append(self._next)
 
     async def read(self) -> Readings:
@@ -79,23 +79,23 @@ class Freezer(Log):
 
 
 class Table:
-    """A peer that stores rows with a position."""
+    """A peer that stores rows with an offset."""
 
     def __init__(self) -> None:
         self.rows: list[float] = []
-        self.position = b""
+        self.offset = b""
         self.loses_answer = False
         self.lowest = 0.0
 
     async def open(self, setup: Setup) -> bytes:
         self._secret = setup.reveal("sesame")
-        return self.position
+        return self.offset
 
-    async def write(self, events: Sequence[Event[float]], position: bytes) -> None:
+    async def write(self, events: Sequence[Event[float]], offset: bytes) -> None:
         if any(event.value < self.lowest for event in events):
             raise Rejected(f"negative, says {self._secret}")
         self.rows += [event.value for event in events]
-        self.position = position
+        self.offset = offset
         if self.loses_answer:
             self.loses_answer = False
             raise ConnectionResetError
@@ -134,7 +134,7 @@ async def test_position_ids_and_windows_continue_after_a_restart(mesh: LocalMesh
         await until(lambda: counts)
     assert (log.opened_at, [event.value for event in counts]) == ([0, 4], [4])
     assert (
-        'connector_events_total{connector="log",kind="source",node="gateway",what="published"} 2' in metrics
+        'connector_events_total{connector="log",kind="source",node="gateway",type="published"} 2' in metrics
     )
 
 
@@ -322,10 +322,10 @@ async def test_an_order_holds_if_a_sink_restarts_before_its_next_write(
     class Failing(Table):
         fails = False
 
-        async def write(self, events: Sequence[Event[float]], position: bytes) -> None:
+        async def write(self, events: Sequence[Event[float]], offset: bytes) -> None:
             if self.fails:
                 raise ConnectionResetError
-            await super().write(events, position)
+            await super().write(events, offset)
 
     results = route("gateway/line/results", float, retention="1d")
     table = Failing()
@@ -333,7 +333,7 @@ async def test_an_order_holds_if_a_sink_restarts_before_its_next_write(
     run = node.sink("table", table, of=results)
     await node.publish(results, 1.0)
     await until(lambda: table.rows)
-    backup = list(table.rows), table.position
+    backup = list(table.rows), table.offset
     await run.close()
     await node.publish(results, 2.0)
     await simulated_mesh.advance("1s")
@@ -349,7 +349,7 @@ async def test_an_order_holds_if_a_sink_restarts_before_its_next_write(
     assert table.rows == rows
 
     await run.close()
-    table.rows, table.position = backup
+    table.rows, table.offset = backup
     node.sink("table", table, of=results)
     await until(lambda: 3.0 in table.rows)
     assert table.rows == [1, 2, 3]
@@ -363,7 +363,7 @@ async def test_the_position_of_the_peer_makes_a_sink_exactly_once(mesh: LocalMes
         for value in (1.0, -1.0, 2.0):
             await hub.publish(results, value)
         await until(lambda: len(table.rows) == 2)
-        backup = list(table.rows), table.position
+        backup = list(table.rows), table.offset
         table.loses_answer = True
         await hub.publish(results, 3.0)
         await until(lambda: run.counters["connections"] == 2)
@@ -372,12 +372,12 @@ async def test_the_position_of_the_peer_makes_a_sink_exactly_once(mesh: LocalMes
         assert table.rows == [1, 2, 3, 4]
 
         await run.close()
-        table.rows, table.position = backup
+        table.rows, table.offset = backup
         node.sink("table", table, of=results)
         await until(lambda: 4.0 in table.rows)
         assert table.rows == [1, 2, 3, 4]
         assert await problems(node) == ""
-        assert (await node.report()).work[0].gauges["dead_letters"] == 1
+        assert (await node.report()).tasks[0].gauges["dead_letters"] == 1
 
 
 async def test_a_peer_that_is_down_uses_up_no_attempt_and_a_write_that_fails_does(
@@ -391,10 +391,10 @@ async def test_a_peer_that_is_down_uses_up_no_attempt_and_a_write_that_fails_doe
                 raise ConnectionRefusedError
             return await super().open(setup)
 
-        async def write(self, events: Sequence[Event[float]], position: bytes) -> None:
+        async def write(self, events: Sequence[Event[float]], offset: bytes) -> None:
             if self.is_down or any(event.value == 13 for event in events):
                 raise OSError(f"no room, says {self._secret}")
-            await super().write(events, position)
+            await super().write(events, offset)
 
     mesh = simulated_mesh
     table = Fragile()
@@ -418,12 +418,12 @@ async def test_a_running_sink_continues_from_the_backup_that_its_peer_has_restor
     node = await simulated_mesh.start("gateway")
     node.sink("table", table, of=NUMBERS)
     await node.publish(NUMBERS, 1.0, until="processed")
-    backup = list(table.rows), table.position
+    backup = list(table.rows), table.offset
     await node.publish(NUMBERS, 2.0, until="processed")
 
-    async def restore(events: Sequence[Event[float]], position: bytes) -> None:
+    async def restore(events: Sequence[Event[float]], offset: bytes) -> None:
         del vars(table)["write"]
-        table.rows, table.position = backup
+        table.rows, table.offset = backup
         raise ConnectionResetError
 
     vars(table)["write"] = restore
@@ -451,8 +451,8 @@ async def test_a_redriven_event_is_written_once_although_the_node_is_killed_befo
     simulated_mesh: SimulatedMesh,
 ) -> None:
     class SlowTable(Table):
-        async def write(self, events: Sequence[Event[float]], position: bytes) -> None:
-            await super().write(events, position)
+        async def write(self, events: Sequence[Event[float]], offset: bytes) -> None:
+            await super().write(events, offset)
             await asyncio.sleep(1)
 
     async def gateway(node: Node, stop: asyncio.Event) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support.consumer_kinds import EFFECTS, IDLE, Job, each_of
-from mesh.tests.support.simulated_work import NUMBERS, RESULTS
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS
 from meshfold.core.errors import GrantDenied
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.protocol.consumers import (
@@ -61,7 +61,7 @@ async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_s
     await job.start()
     await job.store(1, 2)
     await job.has_done(1, 2)
-    assert "runs on worker" in (await job.command("forget", check=False)).err
+    assert "runs on worker" in (await job.command("unregister", check=False)).err
     await mesh.stop("worker")
     await job.store(3, 4, 5)
     assert not (await job.command("seek --to now --yes")).json["done"]
@@ -78,7 +78,7 @@ async def test_a_stopped_consumer_is_listed_with_its_lag_and_skips_at_its_next_s
     assert await job.listed() == IDLE
     assert (await job.command("show")).json["consumers"][0]["counters"]["skipped"] == 3
     await mesh.stop("worker")
-    await job.command("forget --yes")
+    await job.command("unregister --yes")
     assert "no consumer" in (await mesh.command("consumer ls")).out
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from mesh.tests.support.node_parts import parts_of
-from mesh.tests.support.simulated_work import NUMBERS, Plant, doubling, singleton
+from mesh.tests.support.simulated_consumers import NUMBERS, Plant, doubling, singleton
 from meshfold.core.errors import MeshfoldError, TooLarge
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.protocol.consumers import CONSUMER_FORGET, CONSUMER_TASKS, ConsumerName, SetTasks
+from meshfold_mesh.protocol.consumers import CONSUMER_TASKS, CONSUMER_UNREGISTER, ConsumerName, SetTasks
 from meshfold_mesh.voter.store import record_quotas
 
 
@@ -25,7 +25,7 @@ async def test_a_refusal_does_not_reveal_that_a_consumer_exists(
     answers: list[str] = []
     for name in ("sums", "none"):
         with pytest.raises(MeshfoldError) as refused:
-            await stranger.query(CONSUMER_FORGET, ConsumerName(name, node))
+            await stranger.query(CONSUMER_UNREGISTER, ConsumerName(name, node))
         answers.append(str(refused.value).replace(name, "NAME"))
     assert answers[0] == answers[1] and NUMBERS.text not in answers[0]
 

@@ -26,7 +26,7 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support.consumer_kinds import AT_BROKER, IDLE, KINDS, ON_DISK, SILENT, Job, each_of
-from mesh.tests.support.simulated_work import NUMBERS
+from mesh.tests.support.simulated_consumers import NUMBERS
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import dead_letters
@@ -98,7 +98,7 @@ async def test_rules_1_3_4_a_failure_is_retried_listed_and_redriven_once_and_cha
     assert all("the consumer job" in line and "`meshfold consumer show job" in line for line in lines)
     assert sum(int(line.split("has dead letters: ")[1][0]) for line in lines) == 2
     metrics = render([await worker.report()]).decode().splitlines()
-    assert sum(float(line.split()[-1]) for line in metrics if 'what="dead_letters"}' in line) == 2
+    assert sum(float(line.split()[-1]) for line in metrics if 'type="dead_letters"}' in line) == 2
     letters = await job.dead_letters()
     assert sorted(letter["attempts"] for letter in letters) == [1, 3]
     assert all(
@@ -243,7 +243,7 @@ async def test_rule_6_own_events_are_processed_once_without_a_broker_across_rest
     worker = await job.start()
     await worker.publish(NUMBERS, 1, until="broker")
     job.error = rejecting(3) if job.kind != "window" else rejecting()
-    with mesh.cut("worker"):
+    with mesh.disconnect("worker"):
         for number in (2, 3, 4, 5):
             await worker.publish(NUMBERS, number, until="processed")
             assert job.calls[number]

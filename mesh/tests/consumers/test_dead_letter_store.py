@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from mesh.tests.support.simulated_work import NUMBERS
+from mesh.tests.support.simulated_consumers import NUMBERS
 from meshfold.core import Event, Graph
 from meshfold_mesh.consumers.checkpoints.records import JournalState
 from meshfold_mesh.consumers.dead_letters import DeadLetters

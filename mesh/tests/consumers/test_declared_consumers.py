@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.simulated_work import NUMBERS, RESULTS, doubling
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, doubling
 from meshfold.core.errors import WiringError
 from meshfold_mesh.node.local import LocalMesh
 

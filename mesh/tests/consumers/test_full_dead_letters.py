@@ -8,7 +8,7 @@ import contextlib
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant, doubling
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, doubling
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import dead_letters
 

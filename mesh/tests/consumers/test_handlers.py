@@ -367,7 +367,7 @@ async def test_a_handler_that_starts_before_a_latest_route_misses_no_value(mesh:
     await mesh.advance(3)
     await edge.publish(LATEST_LIMITS, 300, key="a", until="broker")
     await mesh.until(lambda: seen)
-    with mesh.cut(office):
+    with mesh.disconnect(office):
         await mesh.advance(20)
         await edge.publish(LATEST_LIMITS, 0, key="a", until="broker")
         await mesh.advance(1)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant, singleton
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, singleton
 from meshfold.core import Graph, sum_, value
 from meshfold.testing import SimulatedMesh
 from meshfold_core.operators.state_changes import StateChanges

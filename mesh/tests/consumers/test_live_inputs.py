@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant
 from meshfold.testing import SimulatedMesh
 
 TICKS = mf.route("plant/line/ticks", int)

@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Declare, Plant
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Declare, Plant
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
 from meshfold_mesh.consumers.failover import migration
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
 from meshfold_mesh.consumers.failover.handover import ClaimedTask
-from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.store import DURABLE_STATE, AskState
 
 
@@ -61,7 +61,7 @@ async def test_a_rolling_deploy_and_its_rollback_repeat_no_result(plant: Plant) 
     await plant.deploy(AT_BROKER, "w2")
     await plant.store([20])
     await plant.has([100, 120])
-    assert "`meshfold consumer forget sums --node w1 --yes`" in await problems(plant)
+    assert "`meshfold consumer unregister sums --node w1 --yes`" in await problems(plant)
     await plant.deploy(AT_BROKER, "w1")
     await mesh.advance(3)
     mesh.kill("w1")
@@ -104,7 +104,7 @@ async def test_a_node_that_was_cut_off_during_the_move_does_not_run_it_too(plant
     async def new_node(node: mf.Node, stop: asyncio.Event) -> None:
         ON_DISK(node)
 
-    with plant.mesh.cut("w1"):
+    with plant.mesh.disconnect("w1"):
         await plant.mesh.start(("w2", new_node))
         await plant.store([20])
         await plant.has([100, 120])
@@ -114,8 +114,8 @@ async def test_a_node_that_was_cut_off_during_the_move_does_not_run_it_too(plant
     assert plant.results == [100, 120, 123]
 
     await plant.mesh.stop("w2")
-    assert "--yes" in (await plant.mesh.command("consumer forget sums --node w2", check=False)).err
-    await plant.mesh.command("consumer forget sums --node w2 --yes")
+    assert "--yes" in (await plant.mesh.command("consumer unregister sums --node w2", check=False)).err
+    await plant.mesh.command("consumer unregister sums --node w2 --yes")
     await plant.has([100, 120, 123, 120, 123])
 
 
@@ -184,7 +184,7 @@ async def test_own_events_and_results_of_an_outage_count_once_and_stay_in_order(
     await worker.publish(NUMBERS, 100, until="broker")
     await mesh.advance(3)
     await plant.deploy(AT_BROKER, "w2")
-    with mesh.cut("w1"):
+    with mesh.disconnect("w1"):
         await worker.publish(NUMBERS, 20)
         await mesh.advance(2)
         mesh.kill("w1")
@@ -221,7 +221,7 @@ async def test_the_move_to_the_disk_needs_the_grant_and_takes_a_waiting_command_
     await mesh.apply(RULES.format('runs = ["sums"]\nreads_since = 2030-01-01'))
     await plant.has([100, 120])
     await mesh.apply(RULES.format(""))
-    with mesh.cut("w1"):
+    with mesh.disconnect("w1"):
         worker = await mesh.restart("w1")
         await worker.publish(NUMBERS, 3, until="processed")
     await plant.has([100, 120, 123])

@@ -24,7 +24,7 @@ from mesh.tests.support.nexmark import (
     next_day,
     publish,
 )
-from mesh.tests.support.simulated_work import Plant
+from mesh.tests.support.simulated_consumers import Plant
 from meshfold.core import Event, Graph, Route, route
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh

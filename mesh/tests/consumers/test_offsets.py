@@ -115,7 +115,7 @@ async def test_a_skip_that_arrives_after_an_outage_repeats_no_own_event(
     async def summing(node: mf.Node, stop: asyncio.Event) -> None:
         declare(node, OWN)
 
-    with mesh.cut("worker"):
+    with mesh.disconnect("worker"):
         worker = await mesh.restart("worker", summing)
         await worker.publish(OWN, 20, until="processed")
         await mesh.stop("worker")
@@ -266,7 +266,7 @@ async def test_a_skip_leaves_out_exactly_the_own_events_that_were_stored(
     failing.clear()
     await worker.publish(OWN, 4)
     await mesh.advance(3)
-    with mesh.cut("worker"):
+    with mesh.disconnect("worker"):
         worker = await mesh.restart("worker")
         await worker.publish(OWN, 5, until="processed")
         await mesh.until(lambda: 5 in done)
@@ -280,7 +280,7 @@ async def test_a_command_for_a_node_that_is_cut_off_is_applied_when_it_returns_u
     feed, _, sums = await start(mesh)
     await feed.publish(NUMBERS, 100)
     await mesh.advance(7)
-    with mesh.cut("worker"):
+    with mesh.disconnect("worker"):
         await mesh.command("consumer reset sums --yes")
         assert "unreachable, reset pending" in (await mesh.command("consumer ls --node worker")).out
         assert (await mesh.command("consumer cancel sums --json")).json["cancelled"] == "reset"

@@ -22,7 +22,7 @@ class Peer:
     async def open(self, setup: Setup) -> None:
         pass
 
-    async def write(self, events: Sequence[mf.Event[int]], position: bytes) -> None:
+    async def write(self, events: Sequence[mf.Event[int]], offset: bytes) -> None:
         await asyncio.sleep(1)
 
     async def close(self) -> None:
@@ -107,7 +107,7 @@ async def test_the_results_of_a_consumer_that_is_closed_offline_are_sent(
     feed.on(COPIES, name="copies")(copies.append)
     for number in (1, 2):
         consumer = await worker.pipe(own).map(abs).into(COPIES).ready()
-        cut = simulated_mesh.cut("worker")
+        cut = simulated_mesh.disconnect("worker")
         await simulated_mesh.advance(20)
         await worker.publish(own, number, until="processed")
         await consumer.close()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Declare, Plant
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Declare, Plant
 from meshfold.core import value
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.failover.handover import ClaimedTask

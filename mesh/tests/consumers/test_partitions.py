@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Declare, Plant, doubling
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Declare, Plant, doubling
 from meshfold.core import Graph, Route, Schema, route, sum_, value
 from meshfold.core.errors import TransportTimeout
 from meshfold.testing import SimulatedMesh

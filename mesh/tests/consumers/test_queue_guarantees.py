@@ -11,10 +11,11 @@ from typing import Any
 import pytest
 
 from mesh.tests.support.owning import let_all_own
-from meshfold.core import Event, MailboxDescriptor, Retry, Route, Schema, route
+from meshfold.core import Event, Retry, Route, Schema, route
 from meshfold.core.errors import EncodeError, LeaseExpired, WiringError
 from meshfold.mesh import Job, Node, QueueConsumer, not_before
 from meshfold.testing import SimulatedMesh
+from meshfold_core.flow.mailbox import MailboxConfig
 from meshfold_mesh.consumers.queues.settings import QueueSettings
 
 JOBS = route("shop", "mail", "jobs", schema=Schema.int(), retention="7d")
@@ -112,7 +113,7 @@ async def test_a_living_worker_keeps_its_lease_and_shares_what_it_has_prefetched
     queue = host.queue("mail", JOBS, **ONCE, lease=30)
     slow = await receive(worker.queue("mail", JOBS, **ONCE, host=False).consumer(prefetch=8))
     assert await drain(queue.consumer(), 8) == [1, 2, 3]
-    with simulated_mesh.cut("broker"):
+    with simulated_mesh.disconnect("broker"):
         await simulated_mesh.advance(12)
     await simulated_mesh.advance(8)
     await slow.ack()
@@ -154,7 +155,7 @@ async def test_a_backoff_holds_up_only_its_own_key(simulated_mesh: SimulatedMesh
 
 
 def test_the_default_pauses_outlast_ten_minutes() -> None:
-    retry = QueueSettings.of("mail", JOBS, MailboxDescriptor(), None, None, None).descriptor.retry
+    retry = QueueSettings.of("mail", JOBS, MailboxConfig(), None, None, None).config.retry
     assert retry is not None and sum(map(retry.pause, range(1, retry.times + 1))) > 600
 
 

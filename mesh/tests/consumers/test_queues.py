@@ -97,7 +97,7 @@ async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
         dead_letters = collect(hub, DEAD_LETTERS)
         await until(lambda: dead_letters)
         assert dead_letters[0].operator == "orders dead letter: print, attempt 2: OSError: no paper"
-        assert b'task="queue",what="dead_letters"} 1.0' in render([await a.report()])
+        assert b'task="queue",type="dead_letters"} 1.0' in render([await a.report()])
         await (await queue.consumer("bill").areceive()).ack()
         assert [await queue.redrive(jobs, timeout=WAIT_S) for jobs in (["other"], None, None)] == [0, 1, 0]
         again = await printer.areceive()

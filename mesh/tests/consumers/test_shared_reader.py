@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
-from mesh.tests.support.simulated_work import NUMBERS
+from mesh.tests.support.simulated_consumers import NUMBERS
 from meshfold_mesh.consumers.batch_decoder import DecodedBatch
 from meshfold_mesh.consumers.partitions.shared_reader import SharedReader
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch

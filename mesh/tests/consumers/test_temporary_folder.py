@@ -36,7 +36,7 @@ async def test_publish_waits_for_the_broker_and_unsent_events_are_reported(
 ) -> None:
     feed = await simulated_mesh.start("feed")
     await feed.publish(NUMBERS, 1)
-    simulated_mesh.cut("feed")
+    simulated_mesh.disconnect("feed")
     with pytest.raises(TransportTimeout, match="not reached the level `broker`"):
         await feed.publish(NUMBERS, 2, timeout="2s")
     await feed.publish(NUMBERS, 3, until="local")

@@ -17,7 +17,6 @@ from meshfold.core import EventStream, Schema, route
 from meshfold.core.errors import WouldBlock
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
-from meshfold_core.flow.mailbox import MailboxDescriptor
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_mesh.live.send_queue import TAP_EVENTS_MAX
 from meshfold_mesh.node.local import LocalMesh
@@ -315,9 +314,7 @@ async def test_an_isolated_share_waits_for_nobody_and_a_lossy_reader_holds_nobod
 
 async def test_bytes_are_credit_over_the_wire_too(mesh: LocalMesh) -> None:
     async with joined(mesh, FRAMES) as (hub, edge):
-        box = hub.graph.mailbox(
-            "frames", MailboxDescriptor(capacity=64, max_bytes=100_000), schema=Schema.bytes()
-        )
+        box = hub.graph.mailbox("frames", capacity=64, max_bytes=100_000, schema=Schema.bytes())
         hub.graph.connect(FRAMES, box)
         await told(edge, FRAMES)
         sent = [bytes([number]) * 30_000 for number in range(20)]

@@ -8,9 +8,9 @@ from meshfold.core import Action
 from meshfold.core.errors import ConfigError, GrantDenied
 from meshfold.testing import SimulatedMesh
 from meshfold_consensus.token import election_address
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.enrolment import capabilities_for
 from meshfold_mesh.member.enrolment.local_enrolment import check_voters
-from meshfold_mesh.member.work_names import TaskName
 from meshfold_mesh.rules.reserved_names import RESERVED_NAMES
 
 TASK = TaskName("billing", "main")

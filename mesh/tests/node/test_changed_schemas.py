@@ -197,7 +197,7 @@ async def test_events_of_a_schema_that_the_voters_never_saw_are_converted(
     shop, billing = await simulated_mesh.start("shop", "billing")
     await store(shop, orders(CENTS), [Order(1)])
     shop = await simulated_mesh.restart(shop)
-    with simulated_mesh.cut(shop):
+    with simulated_mesh.disconnect(shop):
         bridge = shop.share(orders(Schema.of(Noted)))
         shop.graph.publish(orders(Schema.of(Noted)), Noted(2))
         await bridge.reached("local")
@@ -303,7 +303,7 @@ def run_in_the_node(node: Node, schema: Schema[Any]) -> Any:
 RUNNERS = [run_as_singleton, run_in_partitions, run_in_the_node]
 
 
-async def allow_work(mesh: SimulatedMesh, name: str) -> None:
+async def allow_consumer(mesh: SimulatedMesh, name: str) -> None:
     await mesh.command(f"grant issue {name} 'state.internal.work.last.>' --action OWN")
     await mesh.advance("3s")
 
@@ -313,7 +313,7 @@ async def upgrade_a_window(mesh: SimulatedMesh, change: Change, run: Any) -> tup
     await let_all_own(mesh, "shop")
     shop, worker, billing = await mesh.start("shop", "worker", "billing")
     await store(shop, orders(change.old), [change.old_value])
-    await allow_work(mesh, "worker")
+    await allow_consumer(mesh, "worker")
     run(worker, change.old)
     seen = collect(billing, SEEN)
     billing.read(SEEN, since="first")
@@ -353,7 +353,7 @@ async def test_partitions_of_two_versions_get_events_in_their_own_schemas(
 
         await let_all_own(simulated_mesh, "shop")
         node = await simulated_mesh.start(name)
-        await allow_work(simulated_mesh, name)
+        await allow_consumer(simulated_mesh, name)
         node.pipeline("last", partitions=4)(build)
         return node
 

@@ -81,7 +81,7 @@ async def test_a_published_event_survives_a_crash_and_the_next_run_sends_it_unas
     with pytest.raises(WiringError, match="live"):
         await shop.publish(LEVEL, 1, until="broker")
     await shop.publish(ORDERS, Order(1), until="broker")
-    with simulated_mesh.cut(shop):
+    with simulated_mesh.disconnect(shop):
         await asyncio.gather(*(shop.publish(ORDERS, Order(cents)) for cents in (2, 3)))
         simulated_mesh.kill(shop)
     shop = await simulated_mesh.restart("shop")

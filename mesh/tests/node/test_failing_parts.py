@@ -206,7 +206,7 @@ async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
         # The graph keeps it, or it would detach.
         vars(node.graph)["unread"] = node.graph.stream(live, capacity=8, overflow="block")
         queue = node.queue(f"line/work{next(NUMBERS)}", stored[0], lease=LEASE_S)
-        works = [queue, *(work_on(node) for _ in range(2 * COPIES))]
+        consumers = [queue, *(work_on(node) for _ in range(2 * COPIES))]
         bridges = [
             node.share(LEVEL),
             node.read(live),
@@ -214,7 +214,7 @@ async def test_an_error_in_any_task_of_a_node_is_in_the_log_and_in_status(
             node.share(numbers("edge", "all").with_options(retention="7d", retention_bytes=MIB)),
             *(node.read(read) for read in stored),
         ]
-        parts: list[Bridge | Consumer] = [*bridges, *works]
+        parts: list[Bridge | Consumer] = [*bridges, *consumers]
         for part in parts:
             await part.ready(WAIT_S)
         node.queue("line/jobs", stored[1], host=False).consumer()

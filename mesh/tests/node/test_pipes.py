@@ -135,7 +135,7 @@ async def test_only_keys_that_are_silent_are_reported_after_an_outage(
     if outage.startswith("cut"):
         with contextlib.ExitStack() as cuts:
             for name in ["office"] if outage == "cut" else ["north", "office"]:
-                cuts.enter_context(mesh.cut(name))
+                cuts.enter_context(mesh.disconnect(name))
             await send(4)
     else:
         mesh.kill("office")

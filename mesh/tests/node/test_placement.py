@@ -395,8 +395,8 @@ def test_a_sender_does_not_wait_for_a_position_that_cannot_come(
         return {"seq": 0, "idle": True}
 
     responder = parts_of(nodes[1]).responder
-    served = responder._served["durable_position"]
-    monkeypatch.setitem(responder._served, "durable_position", served._replace(handler=nothing_to_read))
+    served = responder._served["durable_offset"]
+    monkeypatch.setitem(responder._served, "durable_offset", served._replace(handler=nothing_to_read))
     monkeypatch.setattr(reader_window, "PROBE_S", 0.0)
     with closing(Saved(nodes, "expired", counting(4), capacity=2)) as saved:
         saved.start(0)
@@ -471,7 +471,7 @@ def test_a_node_with_another_schema_keeps_the_events_as_dead_letters(nodes: Node
     ):
         old.start(0)
         new.start(1)
-        eventually(lambda: [task.gauges["dead_letters"] for task in nodes[1].report().result().work] == [1])
+        eventually(lambda: [task.gauges["dead_letters"] for task in nodes[1].report().result().tasks] == [1])
         assert new.results["b.out"] == []
 
 

@@ -66,7 +66,7 @@ async def test_one_replica_handles_each_event_and_the_outbox_of_a_killed_one_is_
     handling = workers.pop(handled[-1][1])
     (other,) = workers.values()
     await other.publish(ORDERS, 10, until="broker")
-    with mesh.cut(handling):
+    with mesh.disconnect(handling):
         await handling.publish(ORDERS, 11)
         mesh.kill(handling)
     await office.publish(PRICES, 2, until="processed")

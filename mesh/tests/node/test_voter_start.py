@@ -18,7 +18,7 @@ async def test_a_voter_starts_whichever_round_trip_is_cut(simulated_mesh: Simula
         mesh.launch("hub")
         await mesh.advance(2 * DELAY_S * round_trips)
         has_started = mesh.node("hub") is not None
-        with mesh.cut("hub"):
+        with mesh.disconnect("hub"):
             await mesh.advance(7)
         await mesh.until(lambda: mesh.node("hub") or not mesh.is_running("hub"))
         assert mesh.exit_error("hub") is None

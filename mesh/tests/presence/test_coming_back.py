@@ -137,7 +137,7 @@ async def test_a_clone_that_has_never_heard_the_other_copy_stores_nothing_until_
     mesh.clone("edge", "image")
     edge = await mesh.start("edge")
     await mesh.advance(2)
-    with mesh.cut("edge"):
+    with mesh.disconnect("edge"):
         await mesh.start("image")
         await mesh.advance(2)
         await mesh.stop("image")

@@ -124,9 +124,9 @@ async def test_a_voter_that_restarts_asks_for_whole_heartbeats(mesh: LocalMesh) 
 async def test_the_traffic_of_an_idle_node_does_not_grow_with_the_mesh(
     simulated_mesh: SimulatedMesh, count: int
 ) -> None:
-    figures = await simulated(simulated_mesh, count, 20)
-    assert (figures["alive"], figures["hear_the_voter"], figures["rejected"]) == (count, count - 1, 0)
-    assert figures["bytes_per_node_s"] < 1500
+    metrics = await simulated(simulated_mesh, count, 20)
+    assert (metrics["alive"], metrics["hear_the_voter"], metrics["rejected"]) == (count, count - 1, 0)
+    assert metrics["bytes_per_node_s"] < 1500
 
 
 async def test_a_broker_cannot_fill_the_memory_with_heartbeats_on_invented_subjects(

@@ -44,7 +44,7 @@ def test_a_mesh_that_is_well_has_no_problem() -> None:
         (well("edge", failures=3), ProblemKind.FAILURES, "warning"),
         (well("edge", spans={"dropped": 1}), ProblemKind.SPANS, "warning"),
         (well("edge", totals=FlowTotals(unexplained=1)), ProblemKind.UNEXPLAINED, "warning"),
-        (well("edge", work=[TaskRow("j", "sums", "main", {"missed": 2}, {})]), ProblemKind.TASKS, "warning"),
+        (well("edge", tasks=[TaskRow("j", "sums", "main", {"missed": 2}, {})]), ProblemKind.TASKS, "warning"),
         (well("edge", campaigns={"line-7": 9.0}), ProblemKind.VOTERS, "error"),
     ],
 )
@@ -152,7 +152,7 @@ def test_the_failure_of_a_member_is_free_text() -> None:
 def test_a_name_in_a_report_cannot_be_a_sentence() -> None:
     for name in ("problem: hub has failed", "line\n", ""):
         task = TaskRow("j", "sums", name, {}, {})
-        for lie in (well(campaigns={name: 0.0}), well(leads=[name]), well(work=[task])):
+        for lie in (well(campaigns={name: 0.0}), well(leads=[name]), well(tasks=[task])):
             with pytest.raises(FrameRejected):
                 REPORT.decode_answer(msgspec.json.encode(lie), "hub")
 

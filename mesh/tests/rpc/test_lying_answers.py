@@ -26,7 +26,7 @@ from meshfold_mesh.protocol.call import NOTHING, Call
 from meshfold_mesh.protocol.lineage import NESTING_MAX, WHY, AskWhy, unknown_event
 from meshfold_mesh.protocol.node_queries import (
     AUDIT,
-    DURABLE_POSITION,
+    DURABLE_OFFSET,
     EXCEPTIONS,
     EXPLAIN,
     GRAPH,
@@ -36,7 +36,7 @@ from meshfold_mesh.protocol.node_queries import (
     AskExplain,
     AskGraph,
     AskLatest,
-    AskPosition,
+    OffsetQuery,
 )
 from meshfold_mesh.protocol.paging import ListingDeadline
 from meshfold_mesh.protocol.report import REPORT, AskReport
@@ -58,7 +58,7 @@ ASKED: list[tuple[Call[Any, Any], object]] = [
     (REFUSALS, NOTHING),
     (EXCEPTIONS, NOTHING),
     (EXPLAIN, AskExplain(PRESSURE.text)),
-    (DURABLE_POSITION, AskPosition(PRESSURE.address, bytes(8), bytes(8))),
+    (DURABLE_OFFSET, OffsetQuery(PRESSURE.address, bytes(8), bytes(8))),
 ]
 
 

@@ -165,7 +165,7 @@ async def test_a_call_that_is_held_up_beyond_its_deadline_does_not_run_whatever_
     serve_quotes(pricing, runs, seconds=0)
     with mesh.set_clock(pricing, "+20s"):
         await shop.call(QUOTE, Order(1), timeout="5s")
-        with mesh.cut(pricing, direction="in"):
+        with mesh.disconnect(pricing, direction="in"):
             with pytest.raises(TransportTimeout):
                 await shop.call(QUOTE, Order(2), timeout="1s")
             await mesh.advance(0.5)

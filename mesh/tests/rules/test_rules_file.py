@@ -7,7 +7,7 @@ import pytest
 from meshfold.consensus import election_address
 from meshfold.core import Action, Address
 from meshfold.core.errors import ConfigError
-from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.rules import MeshRules, parse_rules
 from meshfold_mesh.rules.verbs import advice
 from meshfold_security import Authority, Issuer
@@ -97,9 +97,9 @@ def test_many_rights_are_divided_among_grants_that_can_be_signed_whatever_their_
         "n", 0
     )
     issuer = Issuer.generate(Authority.generate(bytes(16)), not_before_ms=0, not_after_ms=1)
-    for rights in granted:
-        issuer.issue_grant(issuer.certificate.grant_pub, rights.capabilities, not_after_ms=1)
-    assert sum(len(rights.capabilities) for rights in granted) == 100
+    for permissions in granted:
+        issuer.issue_grant(issuer.certificate.grant_pub, permissions.capabilities, not_after_ms=1)
+    assert sum(len(permissions.capabilities) for permissions in granted) == 100
 
 
 @pytest.mark.parametrize(

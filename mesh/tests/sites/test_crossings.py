@@ -140,7 +140,7 @@ async def test_after_a_revocation_has_crossed_no_end_can_add_events_of_that_prod
     events: list[Event[int]] = []
     office.graph.observe(STROKES.at_site("edge"), events.append)
     office.read(STROKES.at_site("edge"))
-    with centre.cut("relay"):
+    with centre.disconnect("relay"):
         await press.publish(STROKES, 1, until="broker")
         await centre.advance(5)
         await edge.stop("press")
@@ -195,7 +195,7 @@ async def test_the_spans_of_a_site_that_was_offline_arrive_later_with_their_own_
     edge = await edge_of(centre, "spans = true")
     press = await edge.start("press")
     office = await centre.start("office")
-    with centre.cut("relay"):
+    with centre.disconnect("relay"):
         event = await press.publish(STROKES, 1, traceparent=f"00-{'ab' * 16}-{'cd' * 8}-01")
         published_ns = time.time_ns()
         await centre.advance(15)

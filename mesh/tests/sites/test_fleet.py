@@ -378,7 +378,7 @@ async def test_a_token_gives_no_fingerprint_or_pinned_name_of_another_mesh_and_e
 
 async def test_a_standby_takes_over_and_status_says_when_no_link_works(simulated_mesh: SimulatedMesh) -> None:
     centre = simulated_mesh
-    (north,) = await fleet(centre, "north", options='may_be_away = "1m"')
+    (north,) = await fleet(centre, "north", options='offline_max = "1m"')
     standby = await centre.start("link-2")
     engine = await north.start("engine")
     events = handled(await centre.start("office"), FUEL.at_site("*"))

@@ -25,7 +25,7 @@ DAYS = int(os.environ.get("MESHFOLD_FLEET_DAYS", "90"))
 #: Days of a turn, in which a tenth of the edges run.
 TURN_DAYS = 3
 GRACE = "30d"
-OPTIONS = 'retention = "200d"\nmay_be_away = "60d"'
+OPTIONS = 'retention = "200d"\noffline_max = "60d"'
 FUEL = mf.route("engine/fuel/used", int, retention="200d")
 LIMIT = mf.route("office/fuel/limit", int, latest=True)
 MACHINES = ("broker", "hub", "link-1", "engine")
@@ -147,7 +147,7 @@ class Fleet:
         centre = self.centre
         dice = centre.random
         await self.set_limit()
-        with contextlib.ExitStack() as no_line:
+        with contextlib.ExitStack() as disconnected:
             stepping = dice.choice(edges)
             with contextlib.ExitStack() as wrong_clocks:
                 # A machine without a battery boots in the past,
@@ -156,7 +156,7 @@ class Fleet:
                     wrong_clocks.enter_context(stepping.set_clock(machine, "-2d"))
                 await self.switch_on(edges)
                 await self.catch_up([edge for edge in edges if dice.random() < 0.5])
-                no_line.enter_context(centre.cut("relay"))
+                disconnected.enter_context(centre.disconnect("relay"))
                 for edge in edges:
                     await self.measure(edge)
                 await centre.advance(3)

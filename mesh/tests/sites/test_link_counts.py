@@ -108,7 +108,7 @@ async def test_events_that_wait_for_a_full_journal_are_backlog_and_are_counted_w
 ) -> None:
     mesh = simulated_mesh
     centre = await linked(mesh, SMALL)
-    with mesh.cut("relay"):
+    with mesh.disconnect("relay"):
         await run_producer(mesh, (os.urandom(100_000) for _ in range(20)), "3m", PICTURES)
         await mesh.advance(40)
         assert (await row_of(mesh))["backlog"] == 20
@@ -127,7 +127,7 @@ async def test_a_backlog_of_small_events_that_fits_the_journal_fits_the_mirror(
     centre = await linked(mesh, SMALL)
     edge = await mesh.restart("edge")
     bridge = edge.share(COUNTS)
-    with mesh.cut("relay"):
+    with mesh.disconnect("relay"):
         for number in range(720):
             await store(edge, bridge, [number])
             await mesh.advance(0.3)

@@ -125,7 +125,7 @@ def test_a_site_that_stays_away_gets_a_signed_record_of_what_it_missed() -> None
         sim.settle()
         sim.loss = 1.0
         sim.step(100)
-        assert sim.a.journal.totals.away
+        assert sim.a.journal.totals.offline
         for _ in range(3):
             sim.a.publish("x")
         sim.step(250)
@@ -306,10 +306,10 @@ def test_the_receiver_notices_a_relay_that_passes_only_small_messages(size_max: 
         journal = sim.b.journal
         sim.a.publish("x")
         sim.step(50)
-        assert journal.totals.sender_behind and not journal.totals.away
+        assert journal.totals.sender_lagging and not journal.totals.offline
         sim.size_max = 2**20
         sim.settle()
-        assert not journal.totals.sender_behind and not journal.lag_ms(journal.incoming["x"])
+        assert not journal.totals.sender_lagging and not journal.lag_ms(journal.incoming["x"])
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -242,7 +242,7 @@ def test_doctor_names_each_weak_setting_of_a_server() -> None:
     strong = StoreState(replicated).with_config({"sync_always": True, "strict": True})
     assert judge_store({"version": "2.15.1", "cluster": "c"}, strong)[1] == ""
     for name, advice in (("10.0.0.1", "10.0.0.1"), ("Server name unknown at this time", "that is missing")):
-        weakened = StoreState(structs.replace(replicated, away=(name,)))
+        weakened = StoreState(structs.replace(replicated, offline=(name,)))
         assert f"server {advice}, or a new one" in judge_store({}, weakened)[1]
 
 

@@ -74,9 +74,9 @@ class Rows:
     async def open(self, setup: Setup) -> bytes:
         return self.position
 
-    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         self.values += (event.value for event in events)
-        self.position = position
+        self.position = offset
 
     async def close(self) -> None:
         pass
@@ -201,7 +201,7 @@ async def test_evicted_rows_come_from_the_broker_first_unless_they_have_expired(
     await inside(edge, follower.close())
     await edge.publish(READINGS, 2, until="broker")
     await mesh.advance(10)
-    cut = mesh.cut("edge")
+    cut = mesh.disconnect("edge")
     if has_expired:
         await mesh.skip("25h")
     else:
@@ -220,7 +220,7 @@ async def test_only_own_routes_are_read_up_to_now_without_the_broker(simulated_m
     await edge.publish(READINGS, 1, until="broker")
     await mesh.advance(1)
     since = Position(since_ns=int(datetime.now(UTC).timestamp() * 1e9))
-    cut = mesh.cut("edge")
+    cut = mesh.disconnect("edge")
     await office.publish(ORDERS, 1, until="broker")
     await edge.publish(READINGS, 2)
     now = parts_of(edge).store.routes._scope.loop.time
@@ -308,7 +308,7 @@ async def test_a_second_writer_and_a_backward_seek(simulated_mesh: SimulatedMesh
     handled: list[int] = []
     handle(edge, handled)
     await mesh.until(lambda: len(handled) == 2)
-    cut = mesh.cut("edge")
+    cut = mesh.disconnect("edge")
     await spare.publish(READINGS, 4, until="broker")
     await edge.publish(READINGS, 3)
     await mesh.advance(10)

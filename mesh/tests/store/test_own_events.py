@@ -45,7 +45,7 @@ async def test_events_of_an_outage_count_once_with_placeholders_after_many_offli
     node = await mesh.start(("meter", fleet_meter))
     await node.publish(READINGS, 1, until="broker")
     await mesh.advance(5)
-    with mesh.cut("meter"):
+    with mesh.disconnect("meter"):
         for _ in range(7):
             await node.publish(READINGS, 1)
             await mesh.advance(1)
@@ -108,7 +108,7 @@ async def test_a_window_keeps_the_order_of_events_over_offline_kills(simulated_m
 
     mesh = simulated_mesh
     node = await mesh.start(("meter", windowing_meter))
-    with mesh.cut("meter"):
+    with mesh.disconnect("meter"):
         for value in (1, 2, 3):
             await node.publish(READINGS, value)
             node = await restarted(mesh, kill=True)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 import meshfold as mf
-from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant
 from meshfold.testing import SimulatedMesh
 
 READINGS = mf.route("meter/line/readings", int, retention="1d")

@@ -116,7 +116,7 @@ async def test_a_node_that_was_retired_during_an_outage_has_no_key_of_its_events
     bridge = await record(edge, [1])
     await bridge.reached("broker")
     await mesh.advance(3)
-    with mesh.cut("edge"):
+    with mesh.disconnect("edge"):
         await mesh.advance(20)
         await record(edge, [2])
         await mesh.command("node retire spy")
@@ -138,7 +138,7 @@ async def test_runs_whose_clock_is_behind_are_not_taken_for_earlier_ones(
     counts = collect(office)
     office.read(COUNTS)
     numbers = list(range(RUNS_MAX + 3))
-    with mesh.cut("edge"):
+    with mesh.disconnect("edge"):
         for number in numbers:
             mesh.kill("edge")
             with mesh.set_clock("edge", datetime(1970, 1, 2, tzinfo=UTC)):

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from mesh.tests.support.simulated_work import NUMBERS, Plant, doubling, singleton
+from mesh.tests.support.simulated_consumers import NUMBERS, Plant, doubling, singleton
 from meshfold.testing import SimulatedMesh
 from meshfold_security import Opener
 

@@ -76,7 +76,7 @@ async def sink(node: Node, got: Callable[[bytes], object]) -> None:
         async def open(self, setup: object) -> None:
             pass
 
-        async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+        async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
             for event in events:
                 got(event.value)
 
@@ -446,7 +446,7 @@ async def test_another_voter_pulls_when_one_is_cut_off(office: Office) -> None:
     with office.connection(MBIT_2):
         office.read(handler)
         await office.mesh.until(lambda: office.got)
-        with office.mesh.cut(parts_of(office.node).voter_client._next().name):
+        with office.mesh.disconnect(parts_of(office.node).voter_client._next().name):
             await office.has_all(30)
     assert office.received_bytes < 1.05 * office.sent_bytes
 

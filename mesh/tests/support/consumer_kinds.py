@@ -16,7 +16,7 @@ import pytest
 
 import meshfold as mf
 from mesh.tests.support.owning import let_all_own
-from mesh.tests.support.simulated_work import NUMBERS, RESULTS
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS
 from meshfold.connectors import Setup
 from meshfold.core.actors import Effects
 from meshfold.testing import SimulatedMesh
@@ -143,7 +143,7 @@ class Job:
     async def open(self, setup: Setup) -> None:
         """It is a sink whose peer stores no offset."""
 
-    async def write(self, events: Sequence[mf.Event[int]], position: bytes) -> None:
+    async def write(self, events: Sequence[mf.Event[int]], offset: bytes) -> None:
         await self._handle(events[0].value)
 
     async def close(self) -> None:

@@ -52,8 +52,8 @@ FLOW = FlowRow(
     unknown_tail=0,
     rate_hz=4.0,
     latency_ms={"p50": 1.0, "p99": 2.0},
-    behind_s=0.0,
-    behind_unknown=False,
+    lag_s=0.0,
+    lag_unknown=False,
 )
 CONTROL = GroupRow("control", "log", "hub", 3, 9, "control:3", ("hub",))
 WELL = Report(
@@ -82,7 +82,7 @@ WELL = Report(
     voter=VoterReport([CONTROL], has_elections=True),
     links=[LinkSummary(site="oslo", state="current")],
     rows=Rows(bridges=[BRIDGE], queues=[QUEUE]),
-    work=[TaskRow("edge/line/orders", "save", "main", {"missed": 0}, {"dead_letters": 0}, "handler", False)],
+    tasks=[TaskRow("edge/line/orders", "save", "main", {"missed": 0}, {"dead_letters": 0}, "handler", False)],
 )
 
 

@@ -174,7 +174,7 @@ class Simulation:
     def inject(self, sender: End, *messages: Any) -> None:
         """Put any messages on the line of an end, as if its endpoint had sent them."""
         for message in messages:
-            sender.endpoint._line.send(message, self.now)
+            sender.endpoint._connection.send(message, self.now)
 
     def close(self) -> None:
         for end in self.ends:

@@ -33,16 +33,16 @@ async def faults(mesh: SimulatedMesh) -> dict[str, Scrape]:
     """Return a scrape for each state of a link."""
     centre = await mesh.add_site("centre")
     edge = await mesh.start("edge")
-    await mesh.link(centre, routes=["edge/>"], options='may_be_away = "1m"')
+    await mesh.link(centre, routes=["edge/>"], options='offline_max = "1m"')
     bridge = edge.share(COUNTS.with_options(retention="1m"))
     await store(edge, bridge, [1])
     await bridge.reached("replicated", 60)
     scrapes = {"well": await scrape(mesh), "down": {}}
-    with mesh.cut("relay"):
+    with mesh.disconnect("relay"):
         await mesh.advance(45)
         scrapes["quiet"] = await scrape(mesh)
         await mesh.advance(45)
-        scrapes["away"] = await scrape(mesh)
+        scrapes["offline"] = await scrape(mesh)
 
     with mock.patch("meshfold_mesh.sites.fleet.open_journal", side_effect=OSError("the disk is broken")):
         await mesh.restart("link-1")
@@ -67,8 +67,8 @@ async def faults(mesh: SimulatedMesh) -> dict[str, Scrape]:
 COURSES = [
     (["well"] * 4, []),
     (["well", "quiet", "quiet", "quiet"], []),
-    (["well", "away"], ["SiteAway"]),
-    (["well", "away", "well"], []),
+    (["well", "offline"], ["SiteOffline"]),
+    (["well", "offline", "well"], []),
     (["well", "stopped"], []),
     (["well", "stopped", "stopped", "stopped"], ["LinkBlocked"]),
     (["has lost", "blocked", "blocked", "blocked"], ["LinkBlocked"]),

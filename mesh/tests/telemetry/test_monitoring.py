@@ -105,7 +105,7 @@ FIRES = [
     ("LosesEvents", "meshfold_queue_dropped_total", "0x15 1x9"),
     # The first loss happens before the first scrape.
     ("LosesEvents", "meshfold_route_dropped_total", "_x15 1225x9"),
-    ("ConsumerMissesEvents", 'meshfold_consumer_events_total{what="missed"}', "0x15 3x9"),
+    ("ConsumerMissesEvents", 'meshfold_consumer_events_total{type="missed"}', "0x15 3x9"),
     ("SlowReader", "meshfold_queue_depth", "5x9 2000x15"),
     ("RejectsFrames", "meshfold_rejected_total", "0x15 3x9"),
     ("RejectsFrames", "meshfold_rejected_total", "_x15 3x9"),
@@ -113,7 +113,7 @@ FIRES = [
     ("CredentialExpires", 'meshfold_credential_expiry_timestamp_seconds{kind="issuer"}', "605400x25"),
     ("CredentialExpires", 'meshfold_credential_expiry_timestamp_seconds{kind="join_token"}', "605400x25"),
     ("MemberSilent", 'meshfold_members{state="silent"}', "0x9 1x15"),
-    ("SiteAway", "meshfold_link_overdue_seconds", "0x15 60+60x9"),
+    ("SiteOffline", "meshfold_link_overdue_seconds", "0x15 60+60x9"),
     ("LinkBlocked", 'meshfold_link_state{state="blocked"}', "_x5 1x19"),
     ("LinkLosesEvents", "meshfold_link_missed_events_total", "0x15 3x9"),
     ("LosesSpans", 'meshfold_telemetry_spans_total{result="failed"}', "0x4 0+9x20"),

@@ -191,7 +191,7 @@ async def test_a_client_whose_connection_the_server_ended_comes_back(broker: Nat
 
 async def test_a_renewed_login_with_wider_rights_is_in_force_at_once(broker: NatsBroker) -> None:
     key = Ed25519PrivateKey.generate()
-    rights = {"now": Permissions(pub=("a",), sub=("a", "_MF.w.>"))}
+    permissions = {"now": Permissions(pub=("a",), sub=("a", "_MF.w.>"))}
 
     def mint() -> str:
         from meshfold_mesh.transport.broker import mint_user
@@ -200,7 +200,7 @@ async def test_a_renewed_login_with_wider_rights_is_in_force_at_once(broker: Nat
             broker.account,
             key.public_key().public_bytes_raw(),
             name="w",
-            permissions=rights["now"],
+            permissions=permissions["now"],
             expires_s=4_000_000_000,
         )
 
@@ -212,12 +212,12 @@ async def test_a_renewed_login_with_wider_rights_is_in_force_at_once(broker: Nat
     lost: list[str] = []
     client.on_event(lambda event: lost.append(event.detail) if event.kind == "permission" else None)
     await client.subscribe("a", queue.put_nowait)
-    rights["now"] = OPEN
+    permissions["now"] = OPEN
     await client.renew()
     await client.subscribe("b", queue.put_nowait)
     await client.publish("b", b"wide")
     assert (await arrived(queue)).data == b"wide"
-    rights["now"] = Permissions(pub=("b",), sub=("b", "_MF.w.>"))
+    permissions["now"] = Permissions(pub=("b",), sub=("b", "_MF.w.>"))
     await client.renew()
     assert any("lost its subscription" in detail and '"a"' in detail for detail in lost)
     await client.close()

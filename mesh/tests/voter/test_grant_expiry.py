@@ -36,7 +36,7 @@ from meshfold_mesh.protocol.store import DURABLE_FOLLOW, Anchor, FollowRoutes
 from meshfold_mesh.rules.links import CARRYING
 from meshfold_mesh.transport import NatsTransport
 from meshfold_mesh.voter.grant_expiry import ENDED
-from meshfold_mesh.voter.policy_rules import loses_rights, lost_paths
+from meshfold_mesh.voter.policy_rules import loses_permissions, lost_paths
 from meshfold_security import Authority, Issuer
 
 #: The grants of these tests last so long, and have expired at the second time. In seconds.
@@ -400,12 +400,12 @@ def test_only_the_rights_and_keys_that_no_remaining_grant_gives_are_lost() -> No
     narrower = grant_of(Capability(READING, LEVEL.address))
     metadata = grant_of(Capability(Action.META_READ, ">"))
     owning = grant_of(Capability(Action.OWN, BELOW_EDGE))
-    assert not loses_rights(narrower, [reading])
+    assert not loses_permissions(narrower, [reading])
     assert lost_paths(narrower, [reading]) == []
     for remaining in (narrower, metadata):
-        assert loses_rights(reading, [remaining])
+        assert loses_permissions(reading, [remaining])
         assert lost_paths(reading, [remaining]) == [EDGE]
-    assert loses_rights(reading, [owning])
+    assert loses_permissions(reading, [owning])
     assert lost_paths(reading, [owning]) == [], "an owner has every key"
     assert lost_paths(owning, [reading]) == [EDGE]
 

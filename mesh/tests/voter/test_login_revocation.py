@@ -213,8 +213,14 @@ async def test_a_bearers_login_is_refused_by_the_server_and_by_whoever_is_sent_o
         authority = authority_of(mesh)
         key = Ed25519PrivateKey.generate()
         public = key.public_key().public_bytes_raw()
-        rights = {"pub": {"allow": [">"]}, "sub": {"allow": [">"]}, "subs": -1, "data": -1, "payload": -1}
-        nats = {"type": "user", "version": 2, "bearer_token": True, **rights}
+        permissions = {
+            "pub": {"allow": [">"]},
+            "sub": {"allow": [">"]},
+            "subs": -1,
+            "data": -1,
+            "payload": -1,
+        }
+        nats = {"type": "user", "version": 2, "bearer_token": True, **permissions}
         nats["issuer_account"] = key_text("account", authority.accounts.account_pub)
         claims = {
             "sub": key_text("user", public),

@@ -49,7 +49,7 @@ async def test_a_large_window_costs_few_queries_and_hides_no_other_route() -> No
         asked.append(event)
 
     tree = await LineageWalk(graph, {}, lambda _: "b", ask).walk(graph.publish(alarm, 1, parents=parents).id)
-    assert tree.cut and len(asked) == ASKS_MAX + 1 and parents[-1].id in asked
+    assert tree.truncated and len(asked) == ASKS_MAX + 1 and parents[-1].id in asked
 
 
 async def test_an_unknown_cause_has_the_reason_that_applies() -> None:

@@ -40,7 +40,7 @@ def backdate_frames(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught_up(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_mesh.protocol.flow_totals.BEHIND_S_MIN", 0.1)
+    monkeypatch.setattr("meshfold_mesh.protocol.flow_totals.LAG_S_MIN", 0.1)
     monkeypatch.setattr("meshfold_mesh.protocol.findings.BACKLOG_S_MAX", 0.1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(COUNTS).ready(WAIT_S)
@@ -49,13 +49,13 @@ async def test_a_slow_reader_of_the_store_is_shown_as_behind_until_it_has_caught
         stream = hub.graph.stream(COUNTS, capacity=2, overflow="block")
         reader = await hub.read(COUNTS, since="first").ready(WAIT_S)
         await until(
-            lambda: reader.counters["held"] and parts_of(hub).bridges.readers()[0].flow("hub")[0].behind_s
+            lambda: reader.counters["held"] and parts_of(hub).bridges.readers()[0].flow("hub")[0].lag_s
         )
         for words in (("top",), ("audit", "flow"), ("route", "show", COUNTS.text)):
             assert " s behind" in (await command(mesh, *words)).out, words
         assert f"hub reads {COUNTS.text} " in await found_at(hub, ProblemKind.BACKLOG)
         assert [(await anext(stream)).value for _ in range(10)] == list(range(10))
-        await eventually(lambda: not parts_of(hub).bridges.readers()[0].flow("hub")[0].behind_s)
+        await eventually(lambda: not parts_of(hub).bridges.readers()[0].flow("hub")[0].lag_s)
 
 
 async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
@@ -67,7 +67,7 @@ async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
         shared = await edge.share(COUNTS).ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)
         hub.graph.observe(
-            COUNTS, lambda _: ages.append(parts_of(hub).bridges.readers()[0].flow("hub")[0].behind_s)
+            COUNTS, lambda _: ages.append(parts_of(hub).bridges.readers()[0].flow("hub")[0].lag_s)
         )
         backdate_frames(monkeypatch)
         await store(edge, shared, [1])
@@ -92,7 +92,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
         shared = await edge.share(COUNTS).ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)
         hub.graph.observe(
-            COUNTS, lambda _: ages.append(parts_of(hub).bridges.readers()[0].flow("hub")[0].behind_s)
+            COUNTS, lambda _: ages.append(parts_of(hub).bridges.readers()[0].flow("hub")[0].lag_s)
         )
         backdate_frames(monkeypatch)
         for number in range(3):
@@ -117,10 +117,10 @@ async def test_a_reader_does_not_call_itself_up_to_date_while_the_store_is_silen
         await hub.read(COUNTS, since="first").ready(WAIT_S)
         reader = parts_of(hub).bridges.readers()[0]
         silent.set()
-        await eventually(lambda: reader.flow("hub")[0].behind_unknown)
+        await eventually(lambda: reader.flow("hub")[0].lag_unknown)
         assert "reads the store an unknown time behind" in (await command(mesh, "audit", "flow")).out
         silent.clear()
-        await eventually(lambda: not reader.flow("hub")[0].behind_unknown)
+        await eventually(lambda: not reader.flow("hub")[0].lag_unknown)
 
 
 async def test_events_that_a_stream_drops_are_shown_as_lost_at_its_node(mesh: LocalMesh) -> None:

@@ -144,10 +144,10 @@ def test_watched_parts_stay_fresh_in_a_large_mesh_and_none_is_left_out() -> None
 
 
 def test_totals_count_the_rate_of_a_route_once() -> None:
-    row = replace(FLOW, rate_hz=10.0, pending=1, dropped={"late": 2}, behind_s=30.0)
+    row = replace(FLOW, rate_hz=10.0, pending=1, dropped={"late": 2}, lag_s=30.0)
     totals = totals_of([replace(row, producer_name=name, ended=name == "old") for name in ("a", "b", "old")])
     assert (totals.rate_hz, totals.pending, totals.lost) == (10.0, 3, 6)
-    each = Traffic(routes=1, rate_hz=5.0, pending=1, behind_s=30.0)
+    each = Traffic(routes=1, rate_hz=5.0, pending=1, lag_s=30.0)
     assert totals.producers == {"a": each, "b": each}
 
 

@@ -23,17 +23,17 @@ from meshfold_security.caveat import CaveatKind
 from meshfold_security.epochs import OUTSIDE, Raise, Vector
 from meshfold_security.key_tree import key_classes
 
-__all__ = ("HeldRight", "KeyTerm", "held_rights", "may_have", "term_of")
+__all__ = ("HeldPermission", "KeyTerm", "held_permissions", "may_have", "term_of")
 
 
-class HeldRight(NamedTuple):
+class HeldPermission(NamedTuple):
     """Since when a node has had a class of keys for a pattern, in ms since 1970."""
 
     key_class: str
     pattern: str
     since_ms: int
 
-    def covers(self, other: HeldRight) -> bool:
+    def covers(self, other: HeldPermission) -> bool:
         """Return whether it is about all keys of another right."""
         return self.key_class == other.key_class and pattern_covers(self.pattern, other.pattern)
 
@@ -45,32 +45,38 @@ class KeyTerm(NamedTuple):
     ended_ms: int
 
 
-def _rights_of(capabilities: Iterable[Capability], since_ms: int) -> list[HeldRight]:
+def _permissions_of(capabilities: Iterable[Capability], since_ms: int) -> list[HeldPermission]:
     return [
-        HeldRight(key_class, capability.pattern, since_ms)
+        HeldPermission(key_class, capability.pattern, since_ms)
         for capability in dict.fromkeys(capabilities)
         for key_class in sorted(key_classes(capability.actions))
     ]
 
 
-def held_rights(
-    held: Sequence[HeldRight], standing: Iterable[Capability], added: Iterable[Capability], now_ms: int
-) -> list[HeldRight]:
+def held_permissions(
+    held: Sequence[HeldPermission], standing: Iterable[Capability], added: Iterable[Capability], now_ms: int
+) -> list[HeldPermission]:
     """Return the rights of a node after a change, without those that add nothing to another.
 
     :param standing: the capabilities that it still has. A right that they do not cover has had a break
     :param added: those that it gets now
     """
-    kept = _rights_of(standing, now_ms)
-    rights = [right for right in held if any(other.covers(right) for other in kept)]
-    rights += [right._replace(since_ms=old.since_ms) for right in kept for old in held if old.covers(right)]
-    rights += _rights_of(added, now_ms)
-    distinct = sorted(set(rights))
+    kept = _permissions_of(standing, now_ms)
+    permissions = [permission for permission in held if any(other.covers(permission) for other in kept)]
+    permissions += [
+        permission._replace(since_ms=old.since_ms)
+        for permission in kept
+        for old in held
+        if old.covers(permission)
+    ]
+    permissions += _permissions_of(added, now_ms)
+    distinct = sorted(set(permissions))
     return [
-        right
-        for right in distinct
+        permission
+        for permission in distinct
         if not any(
-            other != right and other.since_ms <= right.since_ms and other.covers(right) for other in distinct
+            other != permission and other.since_ms <= permission.since_ms and other.covers(permission)
+            for other in distinct
         )
     ]
 
@@ -104,7 +110,7 @@ def may_have(
     address: Address,
     term: KeyTerm,
     capabilities: Iterable[Capability],
-    held: Iterable[HeldRight],
+    held: Iterable[HeldPermission],
 ) -> bool:
     """Return whether a node may have an earlier key of a route.
 
@@ -115,8 +121,10 @@ def may_have(
     if not limits_ms or term.ended_ms <= min(limits_ms):
         return False
     was_held = any(
-        right.key_class == key_class and right.since_ms < term.ended_ms and matches(right.pattern, address)
-        for right in held
+        permission.key_class == key_class
+        and permission.since_ms < term.ended_ms
+        and matches(permission.pattern, address)
+        for permission in held
     )
     is_replayed = any(
         replay.actions & Action.REPLAY_READ and _since_ms(replay) < term.ended_ms for replay in matching

@@ -275,8 +275,8 @@ def newest_generations(grants: Collection[Grant]) -> list[Grant]:
     """
     last_end_ms: dict[object, int] = {}
     for grant in grants:
-        right = grant.capabilities, grant.leaf.depth_left
-        last_end_ms[right] = max(last_end_ms.get(right, 0), grant.not_after_ms)
+        permission = grant.capabilities, grant.leaf.depth_left
+        last_end_ms[permission] = max(last_end_ms.get(permission, 0), grant.not_after_ms)
     return [
         grant
         for grant in grants

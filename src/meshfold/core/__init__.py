@@ -94,7 +94,7 @@ from meshfold_native import StageInfo as StageInfo
 
 if TYPE_CHECKING:
     from meshfold_core.flow.flow import Flow as Flow
-    from meshfold_core.flow.mailbox import Mailbox, MailboxDescriptor
+    from meshfold_core.flow.mailbox import Mailbox
     from meshfold_core.history.differences import ResultDifference as ResultDifference
     from meshfold_core.history.gap import Gap as Gap
     from meshfold_core.history.history import History
@@ -139,7 +139,6 @@ __all__ = (
     "LinkCapabilities",
     "LogClock",
     "Mailbox",
-    "MailboxDescriptor",
     "ManualClock",
     "Middleware",
     "Operator",
@@ -194,7 +193,7 @@ __all__ = (
 #: The names that are imported on first use, by module.
 _LAZY = {
     "flow.flow": ("Flow",),
-    "flow.mailbox": ("Mailbox", "MailboxDescriptor"),
+    "flow.mailbox": ("Mailbox",),
     "history.differences": ("ResultDifference",),
     "history.gap": ("Gap",),
     "history.history": ("History",),

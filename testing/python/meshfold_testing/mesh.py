@@ -399,7 +399,7 @@ class SimulatedMesh:
 
     # Faults
 
-    def cut(self, *who: Who, direction: Literal["both", "in", "out"] = "both") -> Fault:
+    def disconnect(self, *who: Who, direction: Literal["both", "in", "out"] = "both") -> Fault:
         """Pull the network cable of machines.
 
         Nobody is told: bytes wait, until the cut ends or a timeout closes the connection.
@@ -409,7 +409,9 @@ class SimulatedMesh:
         check_choice("direction", direction, ("both", "in", "out"))
         machines = [self._program(name).machine for name in who]
         if not machines:
-            raise WiringError("cut needs a node", fix='name one, or "broker" to cut off all', item="who")
+            raise WiringError(
+                "disconnect needs a node", fix='name one, or "broker" to cut off all', item="who"
+            )
         directions = ("in", "out") if direction == "both" else (direction,)
         text = f"{', '.join(machine.name for machine in machines)} cut off ({direction})"
         return self._fault(text, [(machine.cuts, way) for machine in machines for way in directions])
@@ -429,7 +431,11 @@ class SimulatedMesh:
         """
         machine = self._program(who).machine
         if not bytes_per_s > 0:
-            raise ConfigError(f"{bytes_per_s} bytes per second", fix="use cut for none", item="bytes_per_s")
+            raise ConfigError(
+                f"{bytes_per_s} bytes per second",
+                fix="use `disconnect` to stop all traffic",
+                item="bytes_per_s",
+            )
         return self._fault(
             f"{machine.name} limited to {bytes_per_s:g} B/s", [(machine.bandwidths, bytes_per_s)]
         )
@@ -485,7 +491,7 @@ class SimulatedMesh:
         return Fault(self.timeline, text, undo)
 
     def _on_faults_changed(self) -> None:
-        self._simulation.network.mend()
+        self._simulation.network.reconnect()
         for program in self._all_programs():
             if isinstance(program, BrokerProgram):
                 program.store.full = bool(program.machine.disk_fillers)

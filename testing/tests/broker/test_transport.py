@@ -104,8 +104,8 @@ async def test_a_login_without_rights_can_do_nothing(broker: AnyBroker) -> None:
 
 async def test_a_responder_may_answer_where_it_may_not_publish(broker: AnyBroker) -> None:
     asker = await connected(broker, "asker")
-    rights = Permissions(pub=(), sub=("ask",), allow_responses=True)
-    server = await connected(broker, "server", rights)
+    permissions = Permissions(pub=(), sub=("ask",), allow_responses=True)
+    server = await connected(broker, "server", permissions)
     tasks: list[asyncio.Task[None]] = []
 
     def answer(message: Message) -> None:

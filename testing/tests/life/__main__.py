@@ -91,8 +91,8 @@ def main() -> int:
         if not passed:
             failed.append(life.command)
         verdict = ("fails as known" if life.known else "ok") if passed else "FAILED"
-        figures = f"{outcome.readings} readings, {outcome.simulated_s:.0f} s in {outcome.processor_s:.1f} s"
-        out.write(f"{life.known or f'seed {life.seed}'}: {verdict} ({figures}) {outcome.actions}\n")
+        metrics = f"{outcome.readings} readings, {outcome.simulated_s:.0f} s in {outcome.processor_s:.1f} s"
+        out.write(f"{life.known or f'seed {life.seed}'}: {verdict} ({metrics}) {outcome.actions}\n")
         out.flush()
         violations = [violation._asdict() for violation in outcome.violations]
         shown = {

@@ -1,4 +1,4 @@
-"""`Database`: a sink that stores its position with its rows.
+"""`Database`: a sink that stores its offset with its rows.
 
 It has no unique index, so it shows each repeated event.
 """
@@ -26,7 +26,7 @@ class Database:
         self._world = world
         self._consumer = consumer
         self._peer = world.services[consumer]
-        self._position = b""
+        self._offset = b""
 
     async def _send(self) -> None:
         await asyncio.sleep(TRANSIT_S)
@@ -35,12 +35,12 @@ class Database:
 
     async def open(self, setup: Setup) -> bytes:
         await self._send()
-        self._position = self._peer.position
-        return self._position
+        self._offset = self._peer.offset
+        return self._offset
 
-    async def write(self, events: Sequence[Event[Reading]], position: bytes) -> None:
+    async def write(self, events: Sequence[Event[Reading]], offset: bytes) -> None:
         await self._send()
-        if self._peer.position != self._position:
+        if self._peer.offset != self._offset:
             raise ConnectionResetError(f"{OWN_ERROR} for a node that has lost its lease")
         errors: list[Exception] = []
         for event in events:
@@ -52,7 +52,7 @@ class Database:
             raise errors[0]
         for event in events:
             self._world.add_row(self._consumer, event.value)
-        self._position = self._peer.position = position
+        self._offset = self._peer.offset = offset
         await asyncio.sleep(TRANSIT_S)
         if self._peer.loses_answers:
             raise ConnectionResetError(f"{OWN_ERROR} after a commit")

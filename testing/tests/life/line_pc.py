@@ -72,12 +72,12 @@ class _Connector:
 
 
 class Scale(_Connector):
-    """A source that replays the log of the scale. Its position is the number of a reading."""
+    """A source that replays the log of the scale. Its offset is the number of a reading."""
 
     replays = True
 
     async def open(self, setup: Setup) -> None:
-        self._last = int(setup.position or b"0")
+        self._last = int(setup.offset or b"0")
 
     async def read(self) -> Readings:
         log = self.world.history.readings
@@ -88,7 +88,7 @@ class Scale(_Connector):
         values = (
             {"number": number, "kiln": log[number].kiln, "grams": log[number].grams} for number in numbers
         )
-        return Readings([Reading(value) for value in values], position=b"%d" % self._last)
+        return Readings([Reading(value) for value in values], offset=b"%d" % self._last)
 
     async def ack(self) -> None:
         pass
@@ -111,12 +111,12 @@ class Add(mf.Actor):
 
 
 class Ledger(_Connector):
-    """A sink that keeps no position, so it may get an event again."""
+    """A sink that keeps no offset, so it may get an event again."""
 
     async def open(self, setup: Setup) -> None:
         pass
 
-    async def write(self, events: Sequence[mf.Event[Any]], position: bytes) -> None:
+    async def write(self, events: Sequence[mf.Event[Any]], offset: bytes) -> None:
         for event in events:
             row = event.value
             source = f"{event.producer!r} {event.incarnation!r}"

@@ -52,7 +52,11 @@ def test_the_plant_keeps_its_promises(seed: int) -> None:
 @pytest.mark.timeout(2400)
 @pytest.mark.parametrize("seed", range(1, 21))
 def test_the_plant_runs_for_three_years_without_an_operator(seed: int) -> None:
-    check(Life(seed, actions=("three_years_pass" if seed % 10 else "three_years_pass_with_voters_and_work",)))
+    check(
+        Life(
+            seed, actions=("three_years_pass" if seed % 10 else "three_years_pass_with_voters_and_consumers",)
+        )
+    )
 
 
 @pytest.mark.slow

@@ -29,9 +29,9 @@ from testing.tests.life.model.history import (
     Led,
     Limit,
     Period,
+    PermissionChanged,
     Read,
     Reading,
-    RightChanged,
     RouteWithdrawn,
     SlowConnection,
     StatusSeen,
@@ -45,7 +45,7 @@ WEIGHTS = (1, 2, 4, 8)
 EXPECTED = {TABLE: WEIGHTS, QUEUE: WEIGHTS, SUMMARIES: (1, 3, 7, 14), TOTALS: (1, 3, 7, 15)}
 
 
-def right_history() -> History:
+def valid_history() -> History:
     """Four readings, at 10, 20, 30 and 40 s. The gateway is cut off from 12 to 28 s."""
     history = History(now=200.0, consumers=tuple(EXPECTED), has_setpoint=True, sensors={"gw": Period(0, 41)})
     history.limits = [Limit(1, 100, 2), Limit(25, 200, 26)]
@@ -57,9 +57,15 @@ def right_history() -> History:
             history.handled.append(
                 Handled(at + 1, consumer, number, results[number - 1], "work", number, limit)
             )
-    history.rights = [RightChanged(0, "gw", "publish", True), RightChanged(0, "office", "read", True)]
+    history.permissions = [
+        PermissionChanged(0, "gw", "publish", True),
+        PermissionChanged(0, "office", "read", True),
+    ]
     for node in ("a", "b"):
-        history.rights += [RightChanged(0, node, "lead", True), RightChanged(0, node, "write", True)]
+        history.permissions += [
+            PermissionChanged(0, node, "lead", True),
+            PermissionChanged(0, node, "write", True),
+        ]
     history.reads = [Read(41, "office", 4)]
     history.leads = [Led(5, "a", 1), Led(35, "b", 2)]
     history.writes = [Written(5, "a", 1, 1), Written(35, "b", 2, 2)]
@@ -96,8 +102,8 @@ def swap(history: History) -> None:
     change(history, TOTALS, 2, seq=1, grams=2)
 
 
-def revoke(history: History, change: RightChanged) -> None:
-    history.rights.append(change)
+def revoke(history: History, change: PermissionChanged) -> None:
+    history.permissions.append(change)
 
 
 def slow_down(history: History, begin: float, *losses: str) -> None:
@@ -138,7 +144,7 @@ def repeat_after_a_fault_of_another(history: History) -> None:
 
 def wait_for_the_broker(history: History) -> None:
     history.consumers += (ARCHIVE,)
-    history.rights.append(RightChanged(0, FIRST_GATEWAY, "publish", True))
+    history.permissions.append(PermissionChanged(0, FIRST_GATEWAY, "publish", True))
     history.sensors.clear()
     for number, reading in history.readings.items():
         reading.gateway = FIRST_GATEWAY
@@ -185,14 +191,16 @@ SPOILERS: dict[str, Callable[[History], object]] = {
     "wrong join: summaries": lambda history: change(history, SUMMARIES, 4, limit=100),
     "two results: queue": lambda history: history.handled.append(Handled(50, QUEUE, 4, 8, "work", 5)),
     "out of order: totals": swap,
-    "read without a right: office": lambda history: revoke(
-        history, RightChanged(30, "office", "read", False)
+    "read without permission: office": lambda history: revoke(
+        history, PermissionChanged(30, "office", "read", False)
     ),
-    "published without a right: gw": lambda history: revoke(
-        history, RightChanged(30, "gw", "publish", False)
+    "published without permission: gw": lambda history: revoke(
+        history, PermissionChanged(30, "gw", "publish", False)
     ),
-    "wrote without a right: b": lambda history: revoke(history, RightChanged(30, "b", "write", False)),
-    "led without a right: b": lambda history: revoke(history, RightChanged(30, "b", "lead", False)),
+    "wrote without permission: b": lambda history: revoke(
+        history, PermissionChanged(30, "b", "write", False)
+    ),
+    "led without permission: b": lambda history: revoke(history, PermissionChanged(30, "b", "lead", False)),
     "kept its keys: oslo": lambda history: history.withdrawals.append(RouteWithdrawn(30, "oslo", 1, 1)),
     "two leaders: setpoint": lambda history: history.leads.append(Led(36, "a", 1)),
     "a former leader wrote: setpoint": lambda history: history.writes.append(Written(36, "a", 1, 3)),
@@ -211,18 +219,18 @@ SPOILERS: dict[str, Callable[[History], object]] = {
 
 
 def test_a_right_history_has_no_violation() -> None:
-    assert judge(right_history()) == []
+    assert judge(valid_history()) == []
 
 
 @pytest.mark.parametrize("name", SPOILERS)
 def test_a_spoilt_history_has_its_violation(name: str) -> None:
-    history = right_history()
+    history = valid_history()
     SPOILERS[name](history)
     assert [violation.name for violation in judge(history)] == [name.partition(",")[0]]
 
 
 def test_a_counted_expiry_a_failed_job_and_a_repeated_delivery_are_right() -> None:
-    history = right_history()
+    history = valid_history()
     expire(history, expired=1)
     bury(history)
     history.failed.append(Failed(11, QUEUE, 1))
@@ -231,7 +239,7 @@ def test_a_counted_expiry_a_failed_job_and_a_repeated_delivery_are_right() -> No
 
 
 def test_a_discarded_reading_a_skipped_result_and_a_backward_seek_are_right() -> None:
-    history = right_history()
+    history = valid_history()
     give_up(history, RETRIES + 1, Command(16, TABLE, "discard"), Command(17, TABLE, "redrive"))
     skip_result(history)
     read_again(history, TOTALS)

@@ -92,7 +92,7 @@ class Worker:
         self._node = node
         self._release = world.releases[node.name]
         self._readings = READINGS[self._release.schema]
-        self._works: list[Consumer] = []
+        self._consumers: list[Consumer] = []
 
     async def run(self, stop: asyncio.Event) -> None:
         node = self._node
@@ -101,7 +101,7 @@ class Worker:
         for part in parts:
             failover = part not in self._release.on_disk
             if (failover or node.name == FIRST_WORKER) and (consumer := self._declare(part, failover)):
-                self._works.append(consumer)
+                self._consumers.append(consumer)
         if QUEUE in parts:
             queue = node.queue(
                 QUEUE,
@@ -112,7 +112,7 @@ class Worker:
                 results=results_of(QUEUE),
                 lease=LEASE_S,
             )
-            self._works.append(queue)
+            self._consumers.append(queue)
             loops.append(partial(self._do_jobs, queue))
         if CONTROL in parts:
             loops.append(self._control)
@@ -230,13 +230,13 @@ class Worker:
     async def _note_losses(self) -> None:
         while True:
             await asyncio.sleep(POLL_S)
-            for work in self._works:
-                for task in work.tasks():
+            for consumer in self._consumers:
+                for task in consumer.tasks():
                     if task.node != self._node.name:
                         continue
                     # A task does not say why events were missing in the store.
                     missed = task.counters.get("missed", 0) - task.counters.get("recovered", 0)
                     counts = {"expired": missed, "lost_commits": task.counters.get("lost_commits", 0)}
-                    self._world.history.losses[work.name, task.name] = {
+                    self._world.history.losses[consumer.name, task.name] = {
                         reason: count for reason, count in counts.items() if count
                     }

@@ -106,7 +106,7 @@ class Service:
     failures: Counter[int] = field(default_factory=Counter[int])
 
     # The database of a sink.
-    position: bytes = b""
+    offset: bytes = b""
     is_unreachable: bool = False
     loses_answers: bool = False
 

@@ -33,7 +33,7 @@ from meshfold_core.model.route import Route, path_parts, require_same_schema
 from meshfold_core.writes.binding import WriteBinding
 from meshfold_mesh.connecting.options import SinkOptions, SourceOptions, election_of
 from meshfold_mesh.connecting.side_routes import quality_route, refused_route
-from meshfold_mesh.member.work_names import default_name
+from meshfold_mesh.member.consumer_names import default_name
 
 __all__ = ("Plan", "Planned", "Surroundings")
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from meshfold_core.errors import WiringError
-from meshfold_core.flow.mailbox import Mailbox, MailboxDescriptor
+from meshfold_core.flow.mailbox import Mailbox, MailboxConfig
 from meshfold_core.flow.notes import FlowNote, notes_of
 from meshfold_core.kernel.edge import Edge
 from meshfold_core.model.policy import CREDIT_CLASSES, FlowPolicy
@@ -84,11 +84,11 @@ def _queued(graph: Kernel, source: Route[T], sink: Route[T], policy: FlowPolicy)
     overflow = policy.overflow or Overflow.BLOCK
     if policy.backpressure == "isolate" and overflow in (Overflow.BLOCK, Overflow.REJECT):
         overflow = Overflow.DROP_NEWEST
-    descriptor = MailboxDescriptor(
+    config = MailboxConfig(
         window.envelopes, "mpmc_unique", overflow_policy=overflow, max_bytes=window.payload_bytes
     )
     name = f"{source.text} -> {sink.text}"
-    queue: Mailbox[T] = Mailbox(graph, name, descriptor, source.schema, ingress=source, flow=policy)
+    queue: Mailbox[T] = Mailbox(graph, name, config, source.schema, ingress=source, flow=policy)
     queue.connect(sink)
     return queue
 

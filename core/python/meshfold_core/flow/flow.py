@@ -121,7 +121,7 @@ class Flow:
         :raises WiringError: if no mailbox has this name
         """
         number, note = mailbox_note(self._graph, name)
-        return snapshot_of(self._graph, name, note.descriptor, mailbox_of(self._graph, number))
+        return snapshot_of(self._graph, name, note.config, mailbox_of(self._graph, number))
 
     def remove_mailbox(self, name: str) -> None:
         """Remove a mailbox by its name, like `Mailbox.close`. Waiting entries are counted as `closed`.

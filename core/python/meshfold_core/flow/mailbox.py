@@ -41,7 +41,7 @@ __all__ = (
     "Delivery",
     "GroupSnapshot",
     "Mailbox",
-    "MailboxDescriptor",
+    "MailboxConfig",
     "MailboxNote",
     "MailboxSink",
     "MailboxSnapshot",
@@ -73,32 +73,9 @@ _AT_ONCE = Retry(4, backoff=0.0)
 
 
 @dataclass(frozen=True, slots=True)
-class MailboxDescriptor:
-    """The settings of a mailbox.
+class MailboxConfig:
+    """The settings of a mailbox. `Graph.mailbox` describes each of them.
 
-    :param capacity: the number of entries that wait or are not yet acknowledged
-    :param max_bytes: the number of payload bytes of these entries.
-        A larger single event is refused with TooLarge
-    :param delivery_mode: who receives an entry. `mpsc_serial`: the only consumer. `mpmc_unique`: one
-        consumer of each group. `mpmc_replicated`: every consumer. `key_affine`: the consumer that its key
-        is assigned to
-    :param ordering_policy: the order of delivery. `priority_stable` uses the quality-of-service class.
-        `keyed_fifo` leases only one entry of a key at a time. `latest_only` has a capacity of 1
-    :param overflow_policy: what happens when the mailbox is full: a rule of `Overflow`. `block` makes
-        producers wait. `reject` raises QueueFull before the event gets a number. The other rules drop an
-        entry and count it. Entries past their `ttl` are removed first
-    :param ttl: how long an entry may wait for delivery. None: without limit
-    :param lease: how long a consumer may take to acknowledge an entry before it is delivered again.
-        In a work queue it limits only jobs on which nobody works
-    :param retry: how often an entry is delivered to a group again before it goes to the dead-letter route,
-        and the pauses before that. During a pause, later entries wait with it. With `unordered`, and in a
-        work queue, only those of its key do. None: five attempts without a pause; in a work queue, 21
-        attempts in a quarter of an hour
-    :param block_timeout: how long a producer waits before QueueFull. None: without limit
-    :param weights: the number of turns of each partition key in `weighted_fair`
-    :param spill: a directory for entries that exceed the capacity, so that the mailbox is never full. After a
-        restart, delivery continues after the last acknowledged entry, and entries that are delivered again
-        are tainted DELIVERY_DUPLICATED. After a power failure, more entries may be delivered again
     :raises WiringError: if a setting is unknown or does not fit the others
     """
 
@@ -186,7 +163,7 @@ class MailboxSnapshot:
     """
 
     name: str
-    descriptor: MailboxDescriptor
+    config: MailboxConfig
     depth: int
     payload_bytes: int
     credit: int
@@ -358,7 +335,7 @@ class Mailbox(Edge, Generic[T]):
         self,
         graph: GraphBase,
         name: str,
-        descriptor: MailboxDescriptor,
+        config: MailboxConfig,
         schema: Schema[T],
         *,
         ingress: Route[T] | None = None,
@@ -366,7 +343,7 @@ class Mailbox(Edge, Generic[T]):
         flow: FlowPolicy | None = None,
     ) -> None:
         self.name = name
-        self.descriptor = descriptor
+        self.config = config
         #: events published on this route enter the mailbox
         self.ingress: Route[T] = ingress or _internal(name, "ingress", schema)
         #: receives the entries that no consumer could process
@@ -374,12 +351,12 @@ class Mailbox(Edge, Generic[T]):
         #: called when an entry may be available
         self.ready = Wake()
         self._spill: EventLog[T] | None = None
-        if descriptor.spill is not None:
+        if config.spill is not None:
             from meshfold_core.stores import log
 
-            self._spill = log.EventLog(descriptor.spill, self.ingress, segment_bytes=_SPILL_BYTES)
+            self._spill = log.EventLog(config.spill, self.ingress, segment_bytes=_SPILL_BYTES)
         self._base = attach_mailbox(
-            graph, self.ingress, name, descriptor.policy(), self.dead_letter_route, self.ready, self._spill
+            graph, self.ingress, name, config.policy(), self.dead_letter_route, self.ready, self._spill
         )
         super().__init__(graph, self._base.edge)
         #: False after the mailbox was closed
@@ -390,9 +367,7 @@ class Mailbox(Edge, Generic[T]):
 
     def policy(self) -> FlowPolicy:
         """Return the flow policy that this mailbox requires of its edges."""
-        return FlowPolicy(
-            mailbox=self.name, async_boundary="queued", overflow=self.descriptor.overflow_policy
-        )
+        return FlowPolicy(mailbox=self.name, async_boundary="queued", overflow=self.config.overflow_policy)
 
     def publish(self, value: T, **envelope: Unpack[Envelope]) -> Event[T]:
         """Publish a value on the route `ingress` and return its event.
@@ -426,7 +401,7 @@ class Mailbox(Edge, Generic[T]):
         """
         member = name or f"consumer-{next(self._numbers)}"
         if group is None:
-            group = member if self.descriptor.delivery_mode == "mpmc_replicated" else "consumers"
+            group = member if self.config.delivery_mode == "mpmc_replicated" else "consumers"
         return Consumer(self, self._base, group, member)
 
     def connect(self, sink: Route[T]) -> MailboxSink:
@@ -434,7 +409,7 @@ class Mailbox(Edge, Generic[T]):
 
         :raises WiringError: if the delivery mode allows no further consumer
         """
-        replicated = self.descriptor.delivery_mode == "mpmc_replicated"
+        replicated = self.config.delivery_mode == "mpmc_replicated"
         member = self._base.connect(sink.address if replicated else "consumers", sink)
         self.sinks[member] = sink
         return MailboxSink(self._graph, self._base, self.sinks, member)
@@ -444,7 +419,7 @@ class Mailbox(Edge, Generic[T]):
 
         :raises WiringError: if it is closed
         """
-        return snapshot_of(self._graph, self.name, self.descriptor, self._base)
+        return snapshot_of(self._graph, self.name, self.config, self._base)
 
     def close(self) -> None:
         """Remove the mailbox.
@@ -463,7 +438,7 @@ class MailboxNote(FlowNote):
     """The settings and routes of an installed mailbox, stored with its edge."""
 
     name: str
-    descriptor: MailboxDescriptor
+    config: MailboxConfig
     ingress: Route[Any]
     dead_letter_route: Route[Any]
     sinks: dict[str, Route[Any]] = field(default_factory=dict[str, "Route[Any]"])
@@ -497,17 +472,17 @@ class MailboxSink(Edge):
 def install_mailbox(
     graph: GraphBase,
     name: str,
-    descriptor: MailboxDescriptor | None,
+    config: MailboxConfig,
     schema: Schema[T],
     dead_letter_route: Route[T] | None,
 ) -> Mailbox[T]:
     """Install a mailbox; see `Graph.mailbox`."""
     if name in installed_mailboxes(graph):
         raise WiringError(f"a mailbox named {name} exists already", fix="use another name", item=name)
-    box = Mailbox(graph, name, descriptor or MailboxDescriptor(), schema, dead_letter_route=dead_letter_route)
+    box = Mailbox(graph, name, config, schema, dead_letter_route=dead_letter_route)
     note = MailboxNote(
         name=name,
-        descriptor=box.descriptor,
+        config=box.config,
         ingress=box.ingress,
         dead_letter_route=box.dead_letter_route,
         sinks=box.sinks,
@@ -541,7 +516,7 @@ def remove_mailbox(graph: GraphBase, name: str) -> None:
 
 
 def snapshot_of(
-    graph: GraphBase, name: str, descriptor: MailboxDescriptor, base: MailboxBase | None
+    graph: GraphBase, name: str, config: MailboxConfig, base: MailboxBase | None
 ) -> MailboxSnapshot:
     """Return the figures of a mailbox.
 
@@ -549,27 +524,27 @@ def snapshot_of(
     """
     if base is None:
         raise WiringError(f"no mailbox is named {name}", fix="make it with graph.mailbox", item=name)
-    figures = base.figures()
+    metrics = base.figures()
     credit = next(row for row in credit_of_edges(graph) if row.edge == base.edge)
     groups = tuple(
         GroupSnapshot(group, tuple(members), waiting, leased, *counts)
-        for group, members, waiting, leased, counts in figures["groups"]
+        for group, members, waiting, leased, counts in metrics["groups"]
     )
     return MailboxSnapshot(
         name=name,
-        descriptor=descriptor,
-        depth=figures["depth"],
-        payload_bytes=figures["bytes"],
+        config=config,
+        depth=metrics["depth"],
+        payload_bytes=metrics["bytes"],
         credit=credit.available,
-        largest_depth=figures["largest_depth"],
-        oldest_age=figures["oldest_age_ns"] / 1e9,
-        spilled=figures["spilled"],
+        largest_depth=metrics["largest_depth"],
+        oldest_age=metrics["oldest_age_ns"] / 1e9,
+        spilled=metrics["spilled"],
         blocked=credit.waiting,
         blocked_writes=credit.waits,
         rejected=credit.rejected,
         counters=counters_of(graph, base.edge),
         groups=groups,
-        producers=figures["producers"],
+        producers=metrics["producers"],
     )
 
 

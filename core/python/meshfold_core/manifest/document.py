@@ -22,7 +22,7 @@ from meshfold_core.schema.codec import said
 from meshfold_native import check_json
 
 if TYPE_CHECKING:
-    from meshfold_core.flow.mailbox import MailboxDescriptor
+    from meshfold_core.flow.mailbox import MailboxConfig
 
 __all__ = (
     "BINDING_ROUTES",
@@ -161,7 +161,7 @@ class MailboxEntry(_Base, frozen=True):
     name: str
     ingress: str
     dead_letter_route: str
-    descriptor: dict[str, Any] = {}
+    config: dict[str, Any] = {}
     sinks: list[str] = []
 
 
@@ -293,7 +293,7 @@ def _flow_references(manifest: Manifest, known: set[str]) -> None:
         ):
             for address in addresses:
                 check(f"{path}.{name}", address)
-        _possible(path, partial(descriptor_of, box))
+        _possible(path, partial(mailbox_config_of, box))
     for place, loop in enumerate(manifest.loops):
         for name, addresses in (("reads", loop.reads), ("writes", loop.writes), ("follows", loop.follows)):
             for address in addresses:
@@ -333,21 +333,21 @@ def policy_of(entry: PolicyEntry) -> FlowPolicy:
     return FlowPolicy(**{name: getattr(entry, name) for name in entry.__struct_fields__})
 
 
-def descriptor_of(entry: MailboxEntry) -> MailboxDescriptor:
+def mailbox_config_of(entry: MailboxEntry) -> MailboxConfig:
     """Return the mailbox settings that an entry describes.
 
     :raises WiringError: for an unknown field or an invalid value
     """
-    from meshfold_core.flow.mailbox import MailboxDescriptor
+    from meshfold_core.flow.mailbox import MailboxConfig
 
     try:
-        given = msgspec.structs.asdict(msgspec.convert(entry.descriptor, _Descriptor))
-        return MailboxDescriptor(**{name: setting for name, setting in given.items() if setting is not None})
+        given = msgspec.structs.asdict(msgspec.convert(entry.config, _MailboxFields))
+        return MailboxConfig(**{name: setting for name, setting in given.items() if setting is not None})
     except msgspec.ValidationError as error:
-        raise WiringError(f"mailbox {entry.name[:60]}: {said(error)}", item="descriptor") from None
+        raise WiringError(f"mailbox {entry.name[:60]}: {said(error)}", item="config") from None
 
 
-class _Descriptor(_Base, frozen=True):
+class _MailboxFields(_Base, frozen=True):
     """The settings of a mailbox in a manifest, with their types."""
 
     capacity: int | None = None

@@ -33,7 +33,7 @@ from meshfold_core.manifest.document import (
     Manifest,
     OperatorEntry,
     RouteEntry,
-    descriptor_of,
+    mailbox_config_of,
     policy_of,
     refused,
 )
@@ -225,7 +225,7 @@ class Plan:
         ingress = self._route(entry.ingress)
         dead_letter_route = self._route(entry.dead_letter_route)
         box = install_mailbox(
-            self.features.kernel, entry.name, descriptor_of(entry), ingress.schema, dead_letter_route
+            self.features.kernel, entry.name, mailbox_config_of(entry), ingress.schema, dead_letter_route
         )
         try:
             if box.ingress != ingress:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from meshfold_core.flow.connections import connections
-from meshfold_core.flow.mailbox import MailboxDescriptor, MailboxNote, installed_mailboxes
+from meshfold_core.flow.mailbox import MailboxConfig, MailboxNote, installed_mailboxes
 from meshfold_core.flow.notes import notes_of
 from meshfold_core.kernel.taint_bounds import taint_bound
 from meshfold_core.manifest.document import (
@@ -146,17 +146,17 @@ def flow_entry(settings: FlowSettings) -> FlowEntry | None:
 
 def mailbox_entry(note: MailboxNote) -> MailboxEntry:
     """Return the manifest entry of a mailbox."""
-    descriptor = note.descriptor
-    default = MailboxDescriptor()
+    config = note.config
+    default = MailboxConfig()
     said = {
-        field.name: getattr(descriptor, field.name)
-        for field in fields(descriptor)
-        if field.name != "spill" and getattr(descriptor, field.name) != getattr(default, field.name)
+        field.name: getattr(config, field.name)
+        for field in fields(config)
+        if field.name != "spill" and getattr(config, field.name) != getattr(default, field.name)
     }
-    if descriptor.spill is not None:
-        said["spill"] = str(descriptor.spill)
+    if config.spill is not None:
+        said["spill"] = str(config.spill)
     if "retry" in said:
-        said["retry"] = msgspec.to_builtins(descriptor.retry)
+        said["retry"] = msgspec.to_builtins(config.retry)
     if "weights" in said:
         said["weights"] = dict(sorted(said["weights"].items()))
     sinks = sorted(r.address for r in note.sinks.values())

@@ -116,20 +116,20 @@ class Retry(_Policy, frozen=True, tag="retry"):
         except OverflowError:
             return longest if first else 0.0
 
-    def call(self, work: Callable[[], T], clock: Sleeping | None = None) -> T:
-        """Call `work` until it succeeds, and return its result. The thread sleeps between the attempts.
+    def call(self, function: Callable[[], T], clock: Sleeping | None = None) -> T:
+        """Call `function` until it succeeds, and return its result. The thread sleeps between the attempts.
 
         :param clock: None: the clock of this machine
         :raises Exception: the error of the last attempt.
             KeyboardInterrupt and similar exceptions are not retried
-        :raises WiringError: if `work` is async, or the policy has a `then`
+        :raises WiringError: if `function` is async, or the policy has a `then`
         """
-        require_plain("Retry.call", work)
+        require_plain("Retry.call", function)
         for attempt in range(1, plain_retry(self).times + 1):
             with contextlib.suppress(Exception):
-                return work()
+                return function()
             (clock or SystemClock()).sleep(self.pause(attempt))
-        return work()
+        return function()
 
 
 def plain_retry(retry: object) -> Retry:

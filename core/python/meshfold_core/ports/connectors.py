@@ -53,16 +53,16 @@ class Readings:
     """What one `Source.read` returns.
 
     >>> from meshfold.connectors import Reading, Readings
-    >>> Readings([Reading(21.5, key="north")], position=b"1").position
+    >>> Readings([Reading(21.5, key="north")], offset=b"1").offset
     b'1'
 
     :param items: in the order in which they are published
-    :param position: saved with them, and given to the next `Source.open`. None: the last one stays
+    :param offset: saved with them, and given to the next `Source.open`. None: the last one stays
     :param missing: why readings before these may be missing, if the source knows that. It shows as a gap
     """
 
     items: Sequence[Reading]
-    position: bytes | None = None
+    offset: bytes | None = None
     missing: str = ""
 
 
@@ -76,7 +76,7 @@ class Setup:
     client: str
     route: Route[Any]
     #: of a source: the last one that was saved
-    position: bytes | None = None
+    offset: bytes | None = None
     #: True for `meshfold network probe`. The source must leave no session,
     #: offset or acknowledgement at its peer
     is_probe: bool = False
@@ -129,7 +129,7 @@ class Source(Protocol):
         ...
 
     async def open(self, setup: Setup) -> None:
-        """Connect, and continue behind `setup.position`."""
+        """Connect, and continue behind `setup.offset`."""
         ...
 
     async def read(self) -> Readings:
@@ -174,22 +174,22 @@ class Sink(Protocol):
     """
 
     async def open(self, setup: Setup) -> bytes | None:
-        """Connect, and return the position that the peer has stored with its last events.
+        """Connect, and return the offset that the peer has stored with its last events.
 
         The node continues behind that.
 
-        Return empty bytes if the peer has no events, and None if it keeps no position.
-        Then the node's own position counts, and events can come twice after a failure.
+        Return empty bytes if the peer has no events, and None if it keeps no offset.
+        Then the node's own offset counts, and events can come twice after a failure.
         """
         ...
 
-    async def write(self, events: Sequence[Event[Any]], position: bytes) -> None:
+    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """Return when the peer has the events for good.
 
-        Storing the position in the same transaction makes that exactly once.
+        Storing the offset in the same transaction makes that exactly once.
 
         With failover, a node that has lost its lease may still make a call.
-        So fail if the peer has another position than the last one.
+        So fail if the peer has another offset than the last one.
 
         :raises Rejected: if an event can never be written. The node tries the list again in halves, and makes
             a dead letter of each event that is rejected alone

@@ -311,10 +311,10 @@ def credit_stats(features: Features, sight: Sight, q: ask.CreditStats) -> Keyed:
             continue
         yield f"{r.address} 0", say.CreditRow(r.text, room_for(features.kernel, r))
         for place, info in enumerate(windows.get(r.text, ()), 1):
-            figures = asdict(info)
-            figures["edge"] = figures.pop("name")
-            del figures["bytes_max"]
-            yield f"{r.address} {place:06d}", say.EdgeCreditRow(**figures)
+            metrics = asdict(info)
+            metrics["edge"] = metrics.pop("name")
+            del metrics["bytes_max"]
+            yield f"{r.address} {place:06d}", say.EdgeCreditRow(**metrics)
 
 
 def shadow(features: Features, sight: Sight, q: ask.ShadowOf) -> Keyed:
@@ -401,8 +401,8 @@ def explain_join(features: Features, sight: Sight, q: ask.ExplainJoin) -> Keyed:
             item="join",
         )
     for record in shown:
-        figures = asdict(record.explain(features.kernel)) | {"runs": bool(record.operators)}
-        yield record.name, msgspec.convert(figures, say.JoinRow)
+        metrics = asdict(record.explain(features.kernel)) | {"runs": bool(record.operators)}
+        yield record.name, msgspec.convert(metrics, say.JoinRow)
 
 
 def open_payload(features: Features, sight: Sight, q: ask.OpenPayload) -> Keyed:

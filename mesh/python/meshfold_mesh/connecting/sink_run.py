@@ -101,7 +101,7 @@ class SinkDefinition(HandlerDefinition):
     def row(self) -> ConnectorRow:
         """Return its part of the node's report."""
         return ConnectorRow(
-            self.name.work, "sink", self.route.text, self.phase, dict(self.tally), self.worked_ms
+            self.name.consumer, "sink", self.route.text, self.phase, dict(self.tally), self.worked_ms
         )
 
 
@@ -111,7 +111,7 @@ class _SinkConnection:
     def __init__(self, scope: Scope, node: str, task: SinkDefinition) -> None:
         self._scope = scope
         self._task = task
-        self._client = client_name(node, task.name.work, failover=task.options.failover)
+        self._client = client_name(node, task.name.consumer, failover=task.options.failover)
         self._setup = self._new_setup()
         self._is_open = False
         self._pauses = BACKOFF.pauses()
@@ -119,7 +119,7 @@ class _SinkConnection:
         scope.defer(self._end)
 
     def _new_setup(self) -> Setup:
-        return Setup(self._task.name.work, self._client, self._task.route)
+        return Setup(self._task.name.consumer, self._client, self._task.route)
 
     async def connect(self) -> tuple[bytes | None, bool]:
         """Try until the peer is connected.
@@ -163,7 +163,7 @@ class _SinkConnection:
         self._pauses = BACKOFF.pauses()
 
     async def _attempt(self, call: Awaitable[T], timeout_s: float, *, may_reject: bool = False) -> T:
-        what = f"the sink {self._task.name.work}"
+        what = f"the sink {self._task.name.consumer}"
         try:
             async with asyncio.timeout(timeout_s):
                 return await call

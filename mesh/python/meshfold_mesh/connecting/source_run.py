@@ -76,7 +76,7 @@ class SourceRun(ConnectorRun):
             if options.setpoints is not None and isinstance(source, TakesSetpoints):
                 setpoints = Setpoints(self._graph, scope, self._serve, options.setpoints, source, self._tally)
             while True:
-                setup = Setup(self.name, self._client, self.route, store.position)
+                setup = Setup(self.name, self._client, self.route, store.offset)
                 await self._connection(setup, partial(self._use, setup, setpoints), source.close)
                 await self._note_gap(self._last_error)
                 await self._pause()

@@ -1,6 +1,6 @@
-"""`SourceStore`: publishes the readings of one source, and saves its position with them.
+"""`SourceStore`: publishes the readings of one source, and saves its offset with them.
 
-Invariant: one transaction has the events of some readings on all three routes, their position, and the ids
+Invariant: one transaction has the events of some readings on all three routes, their offset, and the ids
 that were seen. None of those events is sent before it.
 """
 
@@ -37,7 +37,7 @@ KEY_BYTES_MAX: Final = 255
 
 
 class _SavedSource(msgspec.Struct, array_like=True):
-    position: bytes | None = None
+    offset: bytes | None = None
     #: when the last readings were saved; 0 before the first
     read_ns: int = 0
 
@@ -73,9 +73,9 @@ class SourceStore:
         self.last_refusal = ""
 
     @property
-    def position(self) -> bytes | None:
+    def offset(self) -> bytes | None:
         """That of the last readings."""
-        return self._saved.position
+        return self._saved.offset
 
     @property
     def read_ns(self) -> int:
@@ -172,8 +172,8 @@ class SourceStore:
                 self._tally["repeated"] += 1
             elif change := await self._take(reading, now_ns, now_s):
                 changes.append(change)
-        position = self.position if readings.position is None else readings.position
-        self._saved = _SavedSource(position, now_ns)
+        offset = self.offset if readings.offset is None else readings.offset
+        self._saved = _SavedSource(offset, now_ns)
         return changes
 
     async def _take(self, reading: Reading, now_ns: int, now_s: float) -> QualityChange | None:

@@ -16,7 +16,7 @@ from meshfold_mesh.consumers.dead_letters import Letter
 from meshfold_mesh.consumers.runner import TaskRunner
 from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
 from meshfold_mesh.member.authorization import administers, holds_action, require_action
-from meshfold_mesh.member.work_names import may_list_consumer, may_run, require_consumer_control
+from meshfold_mesh.member.consumer_names import may_list_consumer, may_run, require_consumer_control
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_LETTERS,
     CONSUMER_SHOW,
@@ -86,7 +86,7 @@ class ConsumerAdmin:
         task = runner.definition
         routes = [route.address for route in task.inputs]
         failover = not runner.checkpoints.is_local
-        require_consumer_control(self._book, sender, task.name.work, routes, action, failover=failover)
+        require_consumer_control(self._book, sender, task.name.consumer, routes, action, failover=failover)
 
     async def _show(self, sender: Identity, asked: ShowTasks) -> RunningTasks:
         book = self._book
@@ -105,7 +105,7 @@ class ConsumerAdmin:
     ) -> RunningTask:
         task = runner.definition
         if not may_list_consumer(
-            self._book, sender, task.name.work, [route.address for route in task.inputs]
+            self._book, sender, task.name.consumer, [route.address for route in task.inputs]
         ):
             for route in task.inputs:
                 self._book.require(sender.tag, Action.META_READ, route.addr)
@@ -119,7 +119,7 @@ class ConsumerAdmin:
                 letters = [letter for letter in letters if not letter.is_shared]
             letters = letters[-(asked.letters or 1) :]
         return RunningTask(
-            name=task.name.work,
+            name=task.name.consumer,
             task=task.name.task,
             node=self._node,
             failover=not runner.checkpoints.is_local,

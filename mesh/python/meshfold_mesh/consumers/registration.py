@@ -90,7 +90,7 @@ class Registration:
             command=AppliedCommands.of(runner.checkpoints.state.parts).seek,
         )
         encoded = msgspec.msgpack.encode(progress)
-        return RegisterTask(task.name.work, task.name.task, task.kind, runner.checkpoints.token, encoded)
+        return RegisterTask(task.name.consumer, task.name.task, task.kind, runner.checkpoints.token, encoded)
 
     async def _report_regularly(self) -> None:
         quiet_s = 0.0

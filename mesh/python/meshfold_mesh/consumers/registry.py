@@ -111,7 +111,7 @@ def _row(runner: TaskRunner) -> TaskRow:
     counters = runner.totals.counters(runner.counters)
     return TaskRow(
         route=(task.inputs[0] if task.inputs and runner.checkpoints.is_local else task.name.journal).text,
-        work=task.name.work,
+        consumer=task.name.consumer,
         task=task.name.task,
         kind=task.kind,
         failover=not runner.checkpoints.is_local,

@@ -25,11 +25,11 @@ from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold_mesh.consumers.partitions.totals import Totals
 from meshfold_mesh.consumers.turns import Turns
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.member.work_names import TaskName
 from meshfold_mesh.protocol.consumers import ConsumerCommand, ConsumerKind, QueueDetails, TaskProgress
-from meshfold_mesh.protocol.node_queries import AskPosition, ReadPosition
+from meshfold_mesh.protocol.node_queries import OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_mesh.store import DurableLog, Position
@@ -37,7 +37,7 @@ from meshfold_mesh.store.routes import DurableRoutes
 
 __all__ = ("AskReader", "NewOffset", "RunContext", "TaskDefinition", "TaskRunner", "report_missed")
 
-AskReader = Callable[[str, AskPosition], Awaitable[ReadPosition | None]]
+AskReader = Callable[[str, OffsetQuery], Awaitable[ReadOffset | None]]
 
 
 class RunContext(NamedTuple):
@@ -104,7 +104,7 @@ class TaskDefinition(ABC):
     def renamed(self, task: str) -> Self:
         """Return another task of its consumer, only for the following methods."""
         other = copy.copy(self)
-        other.name = TaskName(self.name.work, task)
+        other.name = TaskName(self.name.consumer, task)
         return other
 
     @abstractmethod
@@ -164,7 +164,7 @@ class TaskRunner(ABC):
         """Return when `Consumer.ready` should, while `run` runs."""
         return
 
-    def read_position(self, asked: AskPosition) -> ReadPosition | None:
+    def read_offset(self, asked: OffsetQuery) -> ReadOffset | None:
         """Return how far it has read a route, if that connects an actor on another node to one of its own."""
         return None
 
@@ -249,9 +249,9 @@ class TaskRunner(ABC):
 def report_missed(context: RunContext, name: TaskName) -> None:
     """Warn that a task has missed further events."""
     context.records.problems.report(
-        f"missed {name.work}",
+        f"missed {name.consumer}",
         (
-            f"events expired or were lost before {name.work} had read them (this is shown until the"
+            f"events expired or were lost before {name.consumer} had read them (this is shown until the"
             " node restarts)"
         ),
         fix="`meshfold consumer ls` counts them; keep more, or read sooner",

@@ -10,9 +10,9 @@ from typing import Final, Literal, NoReturn
 from meshfold_consensus import Electorate, Leadership
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.errors import ConfigError, MeshfoldError, NotLeader, TransportTimeout
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.member.work_names import TaskName
 from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
 from meshfold_mesh.protocol.consumers import CONSUMER_LETTERS, ChangedLetters, ChangeLetters
 from meshfold_mesh.rpc.requester import Requester

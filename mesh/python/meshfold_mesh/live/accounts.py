@@ -193,8 +193,8 @@ class LiveAccounts:
             unknown_tail=self._unknown_tails.get(producer, 0),
             rate_hz=self.rate.rate_hz(self._clock.mono_ns()),
             latency_ms=self.rate.latency_ms(),
-            behind_s=0.0,
-            behind_unknown=False,
+            lag_s=0.0,
+            lag_unknown=False,
         )
 
 

@@ -201,7 +201,7 @@ class IncomingBridge(Bridge):
         else:
             self._catch_up.received(Producer(opened.sender.tag, opened.header.incarnation), opened)
 
-    def position(self, producer: Producer) -> int | None:
+    def offset(self, producer: Producer) -> int | None:
         """The number of the last event of a producer that is here. None if this bridge does not follow it."""
         if self._state != "ready" or not self._catch_up.follows(producer):
             return None

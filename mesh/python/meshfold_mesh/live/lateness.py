@@ -54,10 +54,10 @@ class Lateness:
         while self._recent_bytes - self._recent[0][1] >= WAITING_BYTES_MAX:
             self._recent_bytes -= self._recent.popleft()[1]
         if first_seq != self._batch[0]:
-            self._batch = first_seq, self._is_far_behind(sent_ms, now_ms)
+            self._batch = first_seq, self._is_lagging(sent_ms, now_ms)
         return self._batch[1]
 
-    def _is_far_behind(self, sent_ms: int, now_ms: int) -> bool:
+    def _is_lagging(self, sent_ms: int, now_ms: int) -> bool:
         delay_ms = now_ms - sent_ms
         self._usual_ms = min(delay_ms, self._usual_ms + DRIFT * (now_ms - self._noted_ms))
         self._noted_ms = now_ms

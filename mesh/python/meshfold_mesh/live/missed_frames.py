@@ -132,7 +132,7 @@ class MissedFrames:
     async def _fetch(self, producer: Producer) -> None:
         bridges = {bridge.use: bridge for bridge, producers in self._paused.items() if producer in producers}
         after = [
-            (use, seq) for use, bridge in bridges.items() if (seq := bridge.position(producer)) is not None
+            (use, seq) for use, bridge in bridges.items() if (seq := bridge.offset(producer)) is not None
         ]
         owner = self._trust.directory.lookup(producer.tag)
         if owner is None:

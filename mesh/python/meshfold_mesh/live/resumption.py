@@ -26,7 +26,7 @@ from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.route_claims import RouteUse
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
-from meshfold_mesh.protocol.live import POSITIONS, Positions, PositionsQuery
+from meshfold_mesh.protocol.live import OFFSETS, Offsets, OffsetsQuery
 from meshfold_mesh.protocol.paging import pages
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
@@ -44,7 +44,7 @@ CLOSE_S: Final = 3.0
 _log = get_logger("meshfold.mesh")
 
 #: The last event of each route at one reader, by `FORM ADDRESS`.
-_Positions = dict[str, int]
+_Offsets = dict[str, int]
 
 
 async def ask_when_back(
@@ -81,14 +81,14 @@ class Resumption:
         self._job: asyncio.Task[object] | None = None
         scope.defer(self._finish)
         connection.transport.on_event(self._on_transport_event)
-        responder.serve(POSITIONS, self.answer)
+        responder.serve(OFFSETS, self.answer)
 
-    async def answer(self, sender: Identity, query: PositionsQuery) -> Positions:
-        """Answer `positions`: the last event that is here of some routes of the sender."""
+    async def answer(self, sender: Identity, query: OffsetsQuery) -> Offsets:
+        """Answer `offsets`: the last event that is here of some routes of the sender."""
         producer = Producer(sender.tag, query.incarnation)
         bridges = filter(None, map(self._bridges.incoming.get, query.addresses))
-        last_seqs = {bridge.use: bridge.position(producer) for bridge in bridges}
-        return Positions({use: seq for use, seq in last_seqs.items() if seq is not None})
+        last_seqs = {bridge.use: bridge.offset(producer) for bridge in bridges}
+        return Offsets({use: seq for use, seq in last_seqs.items() if seq is not None})
 
     def _on_transport_event(self, event: TransportEvent) -> None:
         if event.kind == "disconnected":
@@ -112,7 +112,7 @@ class Resumption:
     async def _resume(self) -> None:
         sent = self._bridges.sent.by_subject(self._me.clock.now_ms())
         async with Subtasks() as subtasks:
-            asked = {tag: subtasks.start(self._positions(tag, read)) for tag, read in self._read().items()}
+            asked = {tag: subtasks.start(self._offsets(tag, read)) for tag, read in self._read().items()}
             await all_of(
                 self._resume_one(bridge, [asked[tag] for tag in sorted(tags)], sent)
                 for bridge, tags in self._held.items()
@@ -126,24 +126,24 @@ class Resumption:
                 addresses.setdefault(tag, []).append(bridge.route.address)
         return addresses
 
-    async def _positions(self, tag: bytes, addresses: list[str]) -> _Positions:
+    async def _offsets(self, tag: bytes, addresses: list[str]) -> _Offsets:
         """Ask a reader until it answers.
 
         Routes are missing for which it does not in time, or not properly.
         """
         reader = self._directory.lookup(tag)
-        positions: _Positions = {}
+        offsets: _Offsets = {}
         if reader is None:
-            return positions
+            return offsets
         with contextlib.suppress(TimeoutError, MeshfoldError):
             async with asyncio.timeout(HOLD_S):
                 for page in pages(addresses):
-                    query = PositionsQuery(self._me.graph.incarnation, page)
-                    positions |= (await ask_when_back(self._requester, reader, POSITIONS, query)).last_seqs
-        return positions
+                    query = OffsetsQuery(self._me.graph.incarnation, page)
+                    offsets |= (await ask_when_back(self._requester, reader, OFFSETS, query)).last_seqs
+        return offsets
 
     async def _resume_one(
-        self, bridge: OutgoingBridge, asked: list[asyncio.Task[_Positions]], sent: dict[str, list[SentFrame]]
+        self, bridge: OutgoingBridge, asked: list[asyncio.Task[_Offsets]], sent: dict[str, list[SentFrame]]
     ) -> None:
         answers = [await address for address in asked]
         missing: list[SentFrame] = []

@@ -37,7 +37,7 @@ class OwnFile(NamedTuple):
         if self.ends_ms - now_ms < min(WARN_MS, (self.ends_ms - self.begins_ms) // WARN_PARTS):
             text = f"{node}: its {self.name} ends at {utc(self.ends_ms)}"
             fix = "replace the file; the node reads it at its next connect"
-            yield Problem(ProblemKind.ENDING, node, self.kind, text, fix, "warning")
+            yield Problem(ProblemKind.EXPIRING, node, self.kind, text, fix, "warning")
 
 
 def own_files(context: Context) -> Iterator[OwnFile]:

@@ -48,22 +48,24 @@ class _Known:
     """The claims of a node that were granted."""
 
     #: the capabilities of its valid grants
-    rights: frozenset[Capability] = frozenset()
+    permissions: frozenset[Capability] = frozenset()
     #: with the right that allows each
     routes: dict[tuple[Action, str], Capability] = field(default_factory=dict[tuple[Action, str], Capability])
 
     def add(self, action: Action, address: str) -> None:
         """Remember a claim that was granted."""
-        for right in self.rights if len(self.routes) < KNOWN_EACH_MAX else ():
-            if right.actions & action and pattern_covers(right.pattern, address):
-                self.routes[action, address] = right
+        for permission in self.permissions if len(self.routes) < KNOWN_EACH_MAX else ():
+            if permission.actions & action and pattern_covers(permission.pattern, address):
+                self.routes[action, address] = permission
                 return
 
-    def keep_for(self, rights: frozenset[Capability]) -> None:
+    def keep_for(self, permissions: frozenset[Capability]) -> None:
         """Forget the claims whose right the node holds no more."""
-        if not self.rights <= rights:
-            self.routes = {claim: right for claim, right in self.routes.items() if right in rights}
-        self.rights = rights
+        if not self.permissions <= permissions:
+            self.routes = {
+                claim: permission for claim, permission in self.routes.items() if permission in permissions
+            }
+        self.permissions = permissions
 
 
 class RouteUse(NamedTuple):
@@ -121,7 +123,7 @@ class RouteClaims:
         """The remembered routes of a node, as far as its grants allow them now."""
         known = self._known.pop(tag, None) or _Known()
         known.keep_for(
-            frozenset(right for grant in self._book.grants_of(tag) for right in grant.capabilities)
+            frozenset(permission for grant in self._book.grants_of(tag) for permission in grant.capabilities)
         )
         self._known[tag] = known
         if len(self._known) > KNOWN_NODES_MAX:

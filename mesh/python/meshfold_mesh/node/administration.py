@@ -10,10 +10,10 @@ from meshfold_core.errors import NoQuorum
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.authorization import missing_grant
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.member.work_names import TaskName
 from meshfold_mesh.node.failover import Failover
 from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
 from meshfold_mesh.protocol.policy import SignedChange
@@ -132,11 +132,11 @@ class Administration:
         """Return what shows a queue, and cancels and purges its jobs, without declaring it."""
         return self._failover.queues.host_of(name)
 
-    def task(self, work: str, task: str) -> TaskClient:
+    def task(self, consumer: str, task: str) -> TaskClient:
         """Return what sends the calls of `meshfold_mesh.protocol.consumers` to the node that runs a task
         with failover.
         """
-        return self._failover.task_client(TaskName(work, task))
+        return self._failover.task_client(TaskName(consumer, task))
 
     async def list_voters(self) -> VoterListing:
         """Ask every voter and learner for its state. This needs no majority."""

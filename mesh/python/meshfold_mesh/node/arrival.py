@@ -91,7 +91,7 @@ async def arrive_within(name: str, steps: Sequence[Step], wait_s: float) -> None
 
     def wait_for_server(error: MeshfoldError) -> None:
         nonlocal is_logged
-        if not _is_server_away(error) or loop.time() >= end:
+        if not _is_server_offline(error) or loop.time() >= end:
             raise error
         if not is_logged:
             _log.warning("%s waits for its server: %s", name, error)
@@ -101,7 +101,7 @@ async def arrive_within(name: str, steps: Sequence[Step], wait_s: float) -> None
         await _repeat(step, wait_for_server)
 
 
-def _is_server_away(error: MeshfoldError) -> bool:
+def _is_server_offline(error: MeshfoldError) -> bool:
     if isinstance(error, TransportTimeout):
         return error.fields.get("subject") == "PING"
     return isinstance(error, TransportClosed) and not error.fields.get("login")

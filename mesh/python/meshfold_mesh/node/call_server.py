@@ -152,7 +152,7 @@ class CallServer(Bridge):
         call = self._call
         try:
             with app_span(self._recorder, "serve", call.request.text, call.text, parent):
-                answer = typed_value(call.answer, await self._run(request), "the answer")
+                answer = typed_value(call.response, await self._run(request), "the answer")
         except Exception as error:  # noqa: BLE001 - the caller raises it
             return self._failed(error)
         except asyncio.CancelledError as error:

@@ -192,12 +192,12 @@ class DeclaresWork(Everyday):
             False needs only the grants of `WorkQueue.consumer`
         :raises SchemaMismatch: if `dead_letter_route` has another schema than `jobs`
         """
-        from meshfold_core.flow.mailbox import MailboxDescriptor
+        from meshfold_core.flow.mailbox import MailboxConfig
         from meshfold_mesh.consumers.options import ConsumerOptions
         from meshfold_mesh.consumers.queues.settings import QueueSettings
 
         options = ConsumerOptions.of(name, retry=retry, since=since, failover=True, lease=lease)
-        descriptor = MailboxDescriptor(
+        descriptor = MailboxConfig(
             capacity,
             delivery_mode,
             ordering_policy,

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.graph import Graph
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.member.work_names import TaskName
 from meshfold_mesh.presence.discovery import Discovery
-from meshfold_mesh.protocol.node_queries import DURABLE_POSITION, AskPosition, ReadPosition
+from meshfold_mesh.protocol.node_queries import DURABLE_OFFSET, OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.report import TaskRow
 from meshfold_mesh.rpc.election import MeshElectorate
 from meshfold_mesh.rpc.requester import Requester
@@ -121,11 +121,11 @@ class Failover:
             name, self._me, directory, self._requester, self._responder, self.electorate, self._find
         )
 
-    async def _ask_reader(self, name: str, asked: AskPosition) -> ReadPosition | None:
+    async def _ask_reader(self, name: str, asked: OffsetQuery) -> ReadOffset | None:
         identity = self._trust.directory.by_name(name, self._trust.book.policy.revoked)
         try:
             identity = identity or await self._discovery.find(name=name)
-            return None if identity is None else await self._requester.ask(identity, DURABLE_POSITION, asked)
+            return None if identity is None else await self._requester.ask(identity, DURABLE_OFFSET, asked)
         except MeshfoldError:
             return None
 
@@ -162,7 +162,7 @@ class Failover:
             await self._consumers.close_handlers()
 
     def graph(self, task: str | None) -> Graph:
-        """Return the graph of the task `WORK/TASK`, or with None the node's own.
+        """Return the graph of the task `CONSUMER/TASK`, or with None the node's own.
 
         :raises WiringError: if this node does not run the task
         """

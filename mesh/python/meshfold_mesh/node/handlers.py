@@ -27,7 +27,7 @@ from meshfold_mesh.protocol.call import Nothing
 from meshfold_mesh.protocol.lineage import WHY, AskWhy, Cause, filter_causes
 from meshfold_mesh.protocol.node_queries import (
     AUDIT,
-    DURABLE_POSITION,
+    DURABLE_OFFSET,
     EXCEPTION_ROWS_MAX,
     EXCEPTIONS,
     EXPLAIN,
@@ -36,13 +36,13 @@ from meshfold_mesh.protocol.node_queries import (
     AskAudit,
     AskExplain,
     AskLatest,
-    AskPosition,
     AuditTail,
     ExceptionRow,
     Explanation,
     LatestEvent,
+    OffsetQuery,
     QueriedEvent,
-    ReadPosition,
+    ReadOffset,
     RecentExceptions,
     RecentRefusals,
 )
@@ -91,19 +91,19 @@ class NodeHandlers:
         responder.serve(EXCEPTIONS, self._exceptions)
         responder.serve(EXPLAIN, self._explain)
         responder.serve(AUDIT, self._audit)
-        responder.serve(DURABLE_POSITION, self._durable_position)
+        responder.serve(DURABLE_OFFSET, self._durable_offset)
 
     def _sight_of_member(self, sender: Identity) -> GrantedSight:
         sight = GrantedSight(self._me, self._trust, sender)
         sight.require_member()
         return sight
 
-    async def _durable_position(self, sender: Identity, asked: AskPosition) -> ReadPosition:
+    async def _durable_offset(self, sender: Identity, asked: OffsetQuery) -> ReadOffset:
         if self._trust.book.probe(sender.tag, Action.OWN, Address.parse(asked.route)).allowed:
             for runner in self._failover.runners():
-                if (position := runner.read_position(asked)) is not None:
+                if (position := runner.read_offset(asked)) is not None:
                     return position
-        return ReadPosition(None, False)
+        return ReadOffset(None, False)
 
     async def _latest(self, sender: Identity, asked: AskLatest) -> LatestEvent:
         sight = GrantedSight(self._me, self._trust, sender)

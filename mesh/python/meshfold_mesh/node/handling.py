@@ -259,6 +259,6 @@ def _name_of(function: object, given: str | None, route: Route[Any]) -> str:
     text = (given or ("on/{route}" if own == "<lambda>" else own)).replace("{route}", route.text)
     if not route.has_history:
         return text
-    from meshfold_mesh.member.work_names import default_name
+    from meshfold_mesh.member.consumer_names import default_name
 
     return default_name(text)

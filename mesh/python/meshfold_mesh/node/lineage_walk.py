@@ -70,7 +70,7 @@ class LineageWalk:
             causes=causes,
             known=True,
             parents=parents,
-            cut=len(causes) < parents,
+            truncated=len(causes) < parents,
         )
 
     def _node_of(self, producer: bytes) -> str:
@@ -106,7 +106,7 @@ class LineageWalk:
         if not self._is_remote(producer):
             return unknown
         if depth <= 0:
-            return structs.replace(unknown, cut=True)
+            return structs.replace(unknown, truncated=True)
         if producer not in self._silent:
             try:
                 answer = await self._ask(producer, event, depth - 1) or unknown

@@ -42,7 +42,7 @@ class MeshSearch:
         self._nodes: dict[str, Callable[[FindEvents], Awaitable[FoundEvents]]] = {}
         self._silent: list[str] = []
         #: whether events were left out
-        self._is_cut = False
+        self._is_truncated = False
 
     async def _find_nodes(self) -> None:
         inspector = self._inspector
@@ -64,7 +64,7 @@ class MeshSearch:
                 del self._nodes[name]
                 self._silent.append(f"{name or 'this node'}: {error}")
                 return []
-            self._is_cut |= answer.more
+            self._is_truncated |= answer.more
             return answer.events
 
         names = sorted(self._nodes)
@@ -85,7 +85,7 @@ class MeshSearch:
         trees: list[Cause] = []
         for start in range(0, len(newest), WALKS_MAX):
             trees += await all_of(self._inspector.why(row.event) for row in newest[start : start + WALKS_MAX])
-        return FoundLineage(trees, self._is_cut or len(events) > limit, sorted(self._silent))
+        return FoundLineage(trees, self._is_truncated or len(events) > limit, sorted(self._silent))
 
     async def effects(self, event_id: str) -> Effect:
         """See `Node.effects`."""
@@ -104,11 +104,13 @@ class MeshSearch:
             if not newest:
                 break
         else:
-            self._is_cut = True
+            self._is_truncated = True
         rest = sorted((row for row in distant.values() if row.event not in placed), key=attrgetter("time"))
         room = EVENTS_MAX - len(placed)
         root.effects.extend(structs.replace(_effect(row), direct=False) for row in rest[:room])
-        return structs.replace(root, cut=self._is_cut or len(rest) > room, silent=sorted(self._silent))
+        return structs.replace(
+            root, truncated=self._is_truncated or len(rest) > room, silent=sorted(self._silent)
+        )
 
     def _place(self, events: list[FoundEvent], placed: dict[str, Effect]) -> list[str]:
         """Put each new event below one of its parents, and return the ids of these events."""

@@ -49,7 +49,7 @@ from meshfold_mesh.protocol.report import Report
 from meshfold_mesh.protocol.route_rows import SECTIONS
 from meshfold_mesh.rpc.control_log import NodeLog
 from meshfold_mesh.rpc.election import Election
-from meshfold_mesh.rpc.write_client import WriteAnswer
+from meshfold_mesh.rpc.write_client import WriteResponse
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_native import end_in_child
 
@@ -442,7 +442,7 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         time: Instant | None = None,
         correlation: str | None = None,
         parents: Iterable[Event[Any] | str] = (),
-    ) -> Reply[WriteAnswer[T]]:
+    ) -> Reply[WriteResponse[T]]:
         """Ask the node that shares the request route `r` to write `value`, and return the outcome.
 
         For a question, use `call`.

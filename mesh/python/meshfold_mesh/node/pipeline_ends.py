@@ -57,7 +57,7 @@ class NodeEnds(NamedTuple):
         from meshfold_mesh.consumers.options import ConsumerOptions
         from meshfold_mesh.consumers.pipelines.definitions import pipeline_tasks
         from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
-        from meshfold_mesh.member.work_names import default_name
+        from meshfold_mesh.member.consumer_names import default_name
 
         if not pipeline.outputs or is_private(pipeline.outputs[0]):
             raise WiringError(

@@ -15,17 +15,17 @@ from meshfold_core.model.problems import Problems
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.own_files import OwnFile, own_files
 from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.member.work_names import TaskName
 from meshfold_mesh.node.failover import Failover
 from meshfold_mesh.node.granted_sight import GrantedSight
 from meshfold_mesh.node.route_tables import RouteTables
 from meshfold_mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold_mesh.presence.heartbeats import Heartbeats
-from meshfold_mesh.protocol.figures import as_version_text
+from meshfold_mesh.protocol.field_types import as_version_text
 from meshfold_mesh.protocol.findings import backlog_problems, bridge_problem
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowTotals, totals_of
 from meshfold_mesh.protocol.link_summary import LinkSummary
@@ -48,7 +48,7 @@ from meshfold_mesh.protocol.report import (
 )
 from meshfold_mesh.protocol.route_rows import AskRows
 from meshfold_mesh.rpc.clock_check import ClockCheck
-from meshfold_mesh.voter.ending_rights import ending_rights
+from meshfold_mesh.voter.expiring_permissions import expiring_permissions
 from meshfold_mesh.voter.voter_role import VoterRole
 from meshfold_native import VERSION
 from meshfold_security import Identity, Opener
@@ -177,7 +177,7 @@ class Reporter:
                 sight.may_read_address(bridge.route.addr) for bridge in self._bridges.outgoing.values()
             ),
             totals=sums.totals,
-            work=self._task_rows(sender, sight),
+            tasks=self._task_rows(sender, sight),
             connectors=[row for row in connectors if sight.may_read(row.route)],
             declares=self._failover.declared(),
             campaigns=self._failover.electorate.campaigns(),
@@ -223,7 +223,7 @@ class Reporter:
             yield from file.problems(self._me.name, now_ms)
         control = self._voter.control
         if control is not None and control.leads and administers(self._trust.book, sender):
-            yield from ending_rights(control, now_ms)
+            yield from expiring_permissions(control, now_ms)
 
     def _disk(self) -> DiskSpace | None:
         try:

@@ -25,7 +25,7 @@ from meshfold_mesh.node.failover import Failover
 from meshfold_mesh.node.granted_sight import GrantedSight
 from meshfold_mesh.node.short_values import short_event
 from meshfold_mesh.presence.heartbeat_receiver import HeartbeatReceiver
-from meshfold_mesh.protocol.figures import clamp
+from meshfold_mesh.protocol.field_types import clamp
 from meshfold_mesh.protocol.route_rows import (
     AskRows,
     BridgeRow,

@@ -22,7 +22,7 @@ __all__ = ("VoterWatch",)
 
 CHECK_S: Final = 1.0
 #: Seconds without a heartbeat after which a voter counts as away. One that has closed does at once.
-AWAY_S: Final = 5.0
+OFFLINE_S: Final = 5.0
 #: While bytes have arrived within so many seconds, heartbeats may be queued behind them.
 RECEIVING_S: Final = 3.0
 
@@ -38,9 +38,9 @@ class VoterWatch:
         self._transport = transport
         self._problems = problems
         #: when the server was last found disconnected; the voters need some time after that to be heard again
-        self._disconnected_s = -AWAY_S
+        self._disconnected_s = -OFFLINE_S
         #: since when they are away; None if they are heard
-        self._away_s: float | None = None
+        self._offline_s: float | None = None
         #: the answer to a ping that was sent since their heartbeats are overdue
         self._pong: asyncio.Future[bool] | None = None
 
@@ -54,7 +54,7 @@ class VoterWatch:
 
     def _report_grace(self) -> None:
         age_ms = self._trust.policy.age_ms(self._me.clock.mono_ms())
-        if age_ms is None or not self._me.grants or (age_ms < POLICY_LATE_MS and self._away_s is None):
+        if age_ms is None or not self._me.grants or (age_ms < POLICY_LATE_MS and self._offline_s is None):
             self._problems.clear("grace")
             return
         left_ms = self._trust.policy.record.grace_ms - age_ms
@@ -77,24 +77,24 @@ class VoterWatch:
             # No voter can be heard. The transport logs that itself.
             self._disconnected_s = now_s
             return
-        away = [voter.name for voter in trust.voters if self._is_away(voter)]
-        majority = 2 * len(away) < len(trust.voters)
+        offline = [voter.name for voter in trust.voters if self._is_offline(voter)]
+        majority = 2 * len(offline) < len(trust.voters)
         if majority:
             self._pong = None
-        elif self._away_s is None and self._may_be_queued():
+        elif self._offline_s is None and self._may_be_queued():
             return
-        if self._away_s is not None and majority:
-            _log.warning("%s hears the voters again after %.0f s", self._me.name, now_s - self._away_s)
-            self._away_s = None
-        elif self._away_s is None and not majority and now_s - self._disconnected_s >= AWAY_S:
+        if self._offline_s is not None and majority:
+            _log.warning("%s hears the voters again after %.0f s", self._me.name, now_s - self._offline_s)
+            self._offline_s = None
+        elif self._offline_s is None and not majority and now_s - self._disconnected_s >= OFFLINE_S:
             _log.warning(
                 "%s does not hear %s, so nothing is granted or revoked; its routes stop after the grace"
                 " period of %s",
                 self._me.name,
-                f"the voter{'s' * (len(away) > 1)} {', '.join(away)}",
+                f"the voter{'s' * (len(offline) > 1)} {', '.join(offline)}",
                 duration_text(trust.policy.record.grace_ms),
             )
-            self._away_s = now_s
+            self._offline_s = now_s
 
     def _may_be_queued(self) -> bool:
         """Whether heartbeats may still be in transit behind bulk data. Then a ping is, too."""
@@ -103,11 +103,11 @@ class VoterWatch:
             self._pong.add_done_callback(lambda _: self._watch())
         return not self._pong.done() and self._transport.silent_s < RECEIVING_S
 
-    def _is_away(self, voter: Identity) -> bool:
+    def _is_offline(self, voter: Identity) -> bool:
         """Whether another voter was heard once, and is not heard now."""
         directory = self._trust.directory
         return (
             not self._me.is_ours(voter)
             and directory.last(voter.tag) is not None
-            and directory.gone(voter.tag, AWAY_S)
+            and directory.gone(voter.tag, OFFLINE_S)
         )

@@ -13,13 +13,12 @@ import msgspec
 
 from meshfold_core.flow.mailbox import GroupSnapshot
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
-from meshfold_mesh.protocol.figures import Counts, ElectionName, Name, Text
+from meshfold_mesh.protocol.field_types import Counts, ElectionName, Name, Text
 from meshfold_mesh.protocol.paging import Page
 
 __all__ = (
     "CONSUMER_CANCEL",
     "CONSUMER_COMMAND",
-    "CONSUMER_FORGET",
     "CONSUMER_LETTERS",
     "CONSUMER_LIST",
     "CONSUMER_MOVE",
@@ -28,6 +27,7 @@ __all__ = (
     "CONSUMER_SHOW",
     "CONSUMER_SYNC",
     "CONSUMER_TASKS",
+    "CONSUMER_UNREGISTER",
     "LETTERS_SHOWN_MAX",
     "OUTPUTS_MAX",
     "TASKS_SHOWN_MAX",
@@ -217,7 +217,7 @@ class TaskPage(Record, frozen=True):
 
 
 class ConsumerName(ChangeRequest, frozen=True):
-    """Names a consumer, as for the queries `consumer_cancel` and `consumer_forget`."""
+    """Names a consumer, as for the queries `consumer_cancel` and `consumer_unregister`."""
 
     name: ElectionName
     #: empty for the one with failover
@@ -403,8 +403,8 @@ CONSUMER_CANCEL: Final = Call(
     repeatable=True,
     changes_mesh=True,
 )
-CONSUMER_FORGET: Final = Call(
-    "consumer_forget",
+CONSUMER_UNREGISTER: Final = Call(
+    "consumer_unregister",
     ConsumerName,
     Nothing,
     answered_by="leader",

@@ -9,6 +9,7 @@ import msgspec
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
 
 __all__ = (
+    "CONSUMER_ROSTER",
     "ELECTION_CAMPAIGN",
     "ELECTION_CURRENT",
     "ELECTION_KEEP",
@@ -16,7 +17,6 @@ __all__ = (
     "GROUP_LEADER",
     "GROUP_STEP_DOWN",
     "REPORT_BYTES_MAX",
-    "WORK_ROSTER",
     "Campaign",
     "CampaignResult",
     "CandidateReport",
@@ -115,7 +115,7 @@ class GroupRow(Record, frozen=True, omit_defaults=True):
 class CandidateReport(ChangeRequest, frozen=True):
     """Says that the sender is a candidate for a consumer."""
 
-    work: str
+    consumer: str
     #: how long the sender counts as a candidate; 0 when it leaves
     ttl_ms: Annotated[int, msgspec.Meta(ge=0, le=60_000)]
     report: Annotated[bytes, msgspec.Meta(max_length=REPORT_BYTES_MAX)]
@@ -183,8 +183,8 @@ GROUP_STEP_DOWN: Final = Call(
     repeatable=False,
     changes_mesh=True,
 )
-WORK_ROSTER: Final = Call(
-    "work_roster",
+CONSUMER_ROSTER: Final = Call(
+    "consumer_roster",
     CandidateReport,
     CandidateReports,
     answered_by="leader",

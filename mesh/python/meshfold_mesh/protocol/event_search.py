@@ -9,7 +9,7 @@ from typing import Annotated, Final
 import msgspec
 
 from meshfold_mesh.protocol.call import Call, Record
-from meshfold_mesh.protocol.figures import Figure, Name
+from meshfold_mesh.protocol.field_types import Int64, Name
 from meshfold_mesh.protocol.lineage import EVENTS_MAX, Cause
 
 __all__ = ("FIND_EVENTS", "Effect", "FindEvents", "FoundEvent", "FoundEvents", "FoundLineage")
@@ -40,7 +40,7 @@ class FoundEvent(Record, frozen=True):
     task: Name | None
     operator: Name | None
     #: ns since 1970
-    time: Figure
+    time: Int64
     #: those of `caused_by` that are its parents
     parents: _EventIds
 
@@ -80,7 +80,7 @@ class Effect(Record, frozen=True, kw_only=True):
     direct: bool = True
     #: at the root: whether effects were left out because there are too many,
     #: and the nodes that did not answer
-    cut: bool = False
+    truncated: bool = False
     silent: list[str] = []
 
 

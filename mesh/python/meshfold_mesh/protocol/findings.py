@@ -10,8 +10,8 @@ from msgspec import structs
 
 from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.consumers import task_label
-from meshfold_mesh.protocol.figures import TEXT_CHARS_MAX
-from meshfold_mesh.protocol.flow_totals import backlogs_of, behind_text, reader_of
+from meshfold_mesh.protocol.field_types import TEXT_CHARS_MAX
+from meshfold_mesh.protocol.flow_totals import backlogs_of, lag_text, reader_of
 from meshfold_mesh.protocol.leaders import answering_voters, control_of, groups_of
 from meshfold_mesh.protocol.link_summary import LinkSummary
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
@@ -54,7 +54,7 @@ _LISTED_KINDS: Final = frozenset(
         ProblemKind.CLONE,
         ProblemKind.RESTORED,
         ProblemKind.DORMANT,
-        ProblemKind.ENDING,
+        ProblemKind.EXPIRING,
         ProblemKind.CONTROL_LOG,
         ProblemKind.BRIDGE,
         ProblemKind.BACKLOG,
@@ -165,7 +165,7 @@ def _of_credentials(report: Report) -> Iterator[Problem]:
         left_ms = report.expires_ms[kind] - report.now_ms
         if left_ms < days * DAY_MS:
             when = f"ends in less than {left_ms // DAY_MS + 1} days" if left_ms >= 0 else "has ended"
-            yield Problem(ProblemKind.ENDING, name, kind, f"{name}: {what} {when}", fix, "warning")
+            yield Problem(ProblemKind.EXPIRING, name, kind, f"{name}: {what} {when}", fix, "warning")
 
 
 def _of_link(name: str, link: LinkSummary) -> Iterator[Problem]:
@@ -173,17 +173,17 @@ def _of_link(name: str, link: LinkSummary) -> Iterator[Problem]:
     start = f"{name}: the link to {link.site}"
     fix = f"see `meshfold link show {link.site}`"
     waiting = link.outgoing.backlog + link.incoming.backlog
-    if link.state in ("waiting", "away"):
+    if link.state in ("waiting", "offline"):
         if link.state == "waiting" and link.reason:
             yield Problem(ProblemKind.LINK, name, link.site, f"{start} has never worked: {link.reason}", fix)
         elif link.overdue_s:
             text = f"{start} has heard nothing for {duration_text(int(link.silent_s) * 1000)}"
             text += f", and {waiting} events wait" if waiting else ""
             text += f" ({link.reason})" if link.reason else ""
-            fix = "check that site and its line, or raise `may_be_away` in rules.toml"
+            fix = "check that site and its line, or raise `offline_max` in rules.toml"
             yield Problem(ProblemKind.LINK, name, link.site, text, fix)
-    elif link.state == "behind":
-        text = f"{start} is behind: {waiting} events wait"
+    elif link.state == "lagging":
+        text = f"{start} is lagging: {waiting} events wait"
         yield Problem(ProblemKind.LINK, name, link.site, text, fix, "warning")
     elif link.state != "current":
         text = f"{start} is {link.state}" + (f": {link.reason}" if link.reason else "")
@@ -194,13 +194,13 @@ def _of_link(name: str, link: LinkSummary) -> Iterator[Problem]:
 
 
 def _of_dead_letters(report: Report) -> Iterator[Problem]:
-    for row in report.work:
+    for row in report.tasks:
         if count := row.gauges.get("dead_letters"):
-            label = task_label(row.work, row.task)
+            label = task_label(row.consumer, row.task)
             text = f"{report.name}: the consumer {label} has dead letters: {count}"
             node = "" if row.failover else f" --node {report.name}"
             fix = (
-                f"see `meshfold consumer show {row.work}{node}`, then use `consumer redrive` or"
+                f"see `meshfold consumer show {row.consumer}{node}`, then use `consumer redrive` or"
                 " `consumer discard`"
             )
             if row.gauges.get("dead_letters_full"):
@@ -217,9 +217,9 @@ def _of_losses(report: Report) -> Iterator[Problem]:
     if report.totals.unexplained:
         text = f"{name}: {report.totals.unexplained} events are unexplained"
         yield Problem(ProblemKind.UNEXPLAINED, name, "", text, "see `meshfold audit flow`", "warning")
-    for row in report.work:
+    for row in report.tasks:
         counters = Counter(row.counters)
-        task = f"{row.work}/{row.task}"
+        task = f"{row.consumer}/{row.task}"
         losses = {
             "events missed in the store": counters["missed"] - counters["recovered"],
             "commits lost": counters["lost_commits"],
@@ -303,8 +303,8 @@ def _of_elections(
 
 def _idle_task(saved: SavedTask, reports: Mapping[str, Report], *, all_answered: bool) -> Problem:
     """Removing the state is advised only if no node can still want it."""
-    work = saved.task.rpartition("/")[0]
-    if declaring := ", ".join(name for name, report in reports.items() if work in report.declares):
+    consumer = saved.task.rpartition("/")[0]
+    if declaring := ", ".join(name for name, report in reports.items() if consumer in report.declares):
         text = f"no node is known to run {saved.task}, which is declared by {declaring}"
         return Problem(
             ProblemKind.IDLE_TASK,
@@ -354,8 +354,8 @@ def backlog_problems(node: str, rows: Rows) -> list[Problem]:
             texts[f"{row.pending} events of {row.route} wait for {node}, which gets {row.rate_hz:.1f}/s"] = (
                 row.route
             )
-        if row.behind_s > BACKLOG_S_MAX or row.behind_unknown:
-            texts[f"{reader_of(row)} reads {row.route} {behind_text(row)}"] = row.route
+        if row.lag_s > BACKLOG_S_MAX or row.lag_unknown:
+            texts[f"{reader_of(row)} reads {row.route} {lag_text(row)}"] = row.route
     texts |= {backlog.text: backlog.route for backlog in backlogs_of({node: rows})}
     rates = {row.route: row.rate_hz for row in rows.flow}
     for queue in rows.queues:

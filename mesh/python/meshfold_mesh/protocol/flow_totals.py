@@ -8,7 +8,7 @@ from typing import Final
 
 from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.call import Answers, Record
-from meshfold_mesh.protocol.figures import Figure, Measure, Name, clamp
+from meshfold_mesh.protocol.field_types import Int64, Measure, Name, clamp
 from meshfold_mesh.protocol.route_rows import FlowRow, QueueRow, Rows
 
 __all__ = (
@@ -20,7 +20,7 @@ __all__ = (
     "Traffic",
     "audit_of",
     "backlogs_of",
-    "behind_text",
+    "lag_text",
     "reader_of",
     "readings_of",
     "refetched_text",
@@ -30,7 +30,7 @@ __all__ = (
 #: The sections of rows from which an audit is made.
 ACCOUNTING: Final = ("flow", "queues", "outboxes")
 #: A reader of the store that is fewer seconds behind counts as up to date.
-BEHIND_S_MIN: Final = 2.0
+LAG_S_MIN: Final = 2.0
 #: Reasons for which a reader skips events on purpose. Such events do not count as lost.
 SKIPPED: Final = ("coalesced", "sampled")
 
@@ -38,19 +38,19 @@ SKIPPED: Final = ("coalesced", "sampled")
 class Traffic(Record, frozen=True, kw_only=True):
     """What arrives on some routes."""
 
-    routes: Figure = 0
+    routes: Int64 = 0
     rate_hz: Measure = 0.0
-    pending: Figure = 0
-    behind_s: Measure = 0.0
-    behind_unknown: bool = False
+    pending: Int64 = 0
+    lag_s: Measure = 0.0
+    lag_unknown: bool = False
 
 
 class FlowTotals(Traffic, frozen=True, kw_only=True):
     """The sums of one reader. Their size depends on the number of producers, not of routes."""
 
-    lost: Figure = 0
-    unknown_tail: Figure = 0
-    unexplained: Figure = 0
+    lost: Int64 = 0
+    unknown_tail: Int64 = 0
+    unexplained: Int64 = 0
     #: by the name of each producer that runs
     producers: dict[Name, Traffic] = {}
 
@@ -78,8 +78,8 @@ class Reading(Record, frozen=True, kw_only=True):
     #: `pending`, and the events that wait inside the node
     lag: int = 0
     refetched: int = 0
-    behind_s: float = 0.0
-    behind_unknown: bool = False
+    lag_s: float = 0.0
+    lag_unknown: bool = False
     #: the names of those that run
     producers: list[str] = []
 
@@ -140,14 +140,14 @@ def reader_of(row: FlowRow | QueueRow) -> str:
     return row.reader if row.task is None else f"{row.reader} ({row.task})"
 
 
-def behind_text(row: FlowRow | Reading | Traffic) -> str:
+def lag_text(row: FlowRow | Reading | Traffic) -> str:
     """Return how far a reader of the store is behind, such as `19 min behind`.
 
     The text is empty if it is up to date.
     """
-    if row.behind_unknown:
+    if row.lag_unknown:
         return "an unknown time behind"
-    return f"{duration_text(int(row.behind_s * 1000))} behind" if row.behind_s >= BEHIND_S_MIN else ""
+    return f"{duration_text(int(row.lag_s * 1000))} behind" if row.lag_s >= LAG_S_MIN else ""
 
 
 def refetched_text(row: FlowRow | Reading) -> str:
@@ -199,8 +199,8 @@ def _reading(reader: str, flow: Sequence[FlowRow], queues: Sequence[QueueRow]) -
         credit=sum(credits) if credits else None,
         lag=_waiting(flow, queues),
         refetched=sum(row.refetched for row in flow),
-        behind_s=_behind_s(flow),
-        behind_unknown=any(row.behind_unknown for row in flow),
+        lag_s=_lag_s(flow),
+        lag_unknown=any(row.lag_unknown for row in flow),
         producers=list(_by_running_producer(flow)),
     )
 
@@ -221,8 +221,8 @@ def totals_of(flow: Sequence[FlowRow], queues: Sequence[QueueRow] = ()) -> FlowT
             routes=len(routes[name]),
             rate_hz=sum(rates[route] / sharing[route] for route in sorted(routes[name])),
             pending=clamp(_waiting(rows, ())),
-            behind_s=_behind_s(rows),
-            behind_unknown=any(row.behind_unknown for row in rows),
+            lag_s=_lag_s(rows),
+            lag_unknown=any(row.lag_unknown for row in rows),
         )
         for name, rows in running.items()
     }
@@ -230,8 +230,8 @@ def totals_of(flow: Sequence[FlowRow], queues: Sequence[QueueRow] = ()) -> FlowT
         routes=len(rates),
         rate_hz=sum(rates.values()),
         pending=clamp(_waiting(flow, queues)),
-        behind_s=_behind_s(flow),
-        behind_unknown=any(row.behind_unknown for row in flow),
+        lag_s=_lag_s(flow),
+        lag_unknown=any(row.lag_unknown for row in flow),
         lost=clamp(sum(_losses(flow, queues).values())),
         unknown_tail=clamp(sum(row.unknown_tail for row in flow)),
         unexplained=clamp(_unexplained(flow)),
@@ -275,5 +275,5 @@ def _unexplained(flow: Sequence[FlowRow]) -> int:
     return sum(abs(row.unexplained) for row in flow)
 
 
-def _behind_s(flow: Sequence[FlowRow]) -> float:
-    return max((row.behind_s for row in flow), default=0.0)
+def _lag_s(flow: Sequence[FlowRow]) -> float:
+    return max((row.lag_s for row in flow), default=0.0)

@@ -103,11 +103,11 @@ class FetchEarlierKey(Record, frozen=True):
 class EarlierKey(Record, frozen=True):
     """The keys of a route for an epoch that has ended, or why there are none.
 
-    `before_right`: it ended before the sender got its right. `gone`: the key was shredded, or the voters have
-    never had it. `not_ended`: the key comes in a key packet, if it exists.
+    `before_permission`: it ended before the sender got its right. `gone`: the key was shredded, or the voters
+    have never had it. `not_ended`: the key comes in a key packet, if it exists.
     """
 
-    result: Literal["given", "before_right", "gone", "not_ended"]
+    result: Literal["given", "before_permission", "gone", "not_ended"]
     #: by class
     keys: dict[str, Annotated[bytes, Meta(min_length=32, max_length=32)]] = {}
 

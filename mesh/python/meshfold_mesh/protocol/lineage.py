@@ -9,7 +9,7 @@ import msgspec
 
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.protocol.call import Call, Record
-from meshfold_mesh.protocol.figures import Figure, Name
+from meshfold_mesh.protocol.field_types import Int64, Name
 
 __all__ = (
     "DEPTH_MAX",
@@ -42,7 +42,7 @@ class Cause(Record, frozen=True, kw_only=True, omit_defaults=True):
     operator: str | None
     taints: list[Name]
     #: ns since 1970
-    time: Figure | None
+    time: Int64 | None
     trace: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")] | None
     causes: list[Cause]
     #: False if no node that answered remembers the event
@@ -50,7 +50,7 @@ class Cause(Record, frozen=True, kw_only=True, omit_defaults=True):
     #: how many causes a known event has
     parents: int | None = None
     #: whether causes were left out, because there are too many or they are too deep
-    cut: bool
+    truncated: bool
     #: the nodes that did not answer when they were asked for the event, each with the reason
     silent: list[str] = []
 
@@ -97,7 +97,7 @@ def unknown_event(event: str, node: str = "", route: str | None = None) -> Cause
         trace=None,
         causes=[],
         known=False,
-        cut=False,
+        truncated=False,
     )
 
 

@@ -7,11 +7,11 @@ from typing import Annotated, Literal
 import msgspec
 
 from meshfold_mesh.protocol.call import Record
-from meshfold_mesh.protocol.figures import Counts, Figure, Measure, Name
+from meshfold_mesh.protocol.field_types import Counts, Int64, Measure, Name
 
 __all__ = ("LaneRow", "LinkReport", "LinkState", "SiteBudget")
 
-LinkState = Literal["waiting", "away", "blocked", "behind", "current", "stopped"]
+LinkState = Literal["waiting", "offline", "blocked", "lagging", "current", "stopped"]
 
 
 class LaneRow(Record, frozen=True, kw_only=True):
@@ -23,15 +23,15 @@ class LaneRow(Record, frozen=True, kw_only=True):
     direction: Literal["in", "out"]
     #: the name of an incoming route in this mesh
     mirror: Name | None
-    delivered: Figure
-    backlog: Figure
-    backlog_bytes: Figure
+    delivered: Int64
+    backlog: Int64
+    backlog_bytes: Int64
     lag_s: Measure
-    missed: Figure
-    skipped: Figure
+    missed: Int64
+    skipped: Int64
     #: how long the receiving site keeps its events,
     #: if the space there allows less than the link's `retention`
-    kept_s: Figure | None = None
+    kept_s: Int64 | None = None
     #: why the receiving end does not take the route; empty if it does
     refused: str
 
@@ -54,18 +54,18 @@ class LinkReport(Record, frozen=True, kw_only=True):
     fingerprint: Name
     own_fingerprint: Name
     budget_bytes: int | None
-    sent_bytes: Figure
-    frame_bytes: Figure
-    repair_bytes: Figure
-    received_bytes: Figure
-    resets: Figure
-    refills: Figure
+    sent_bytes: Int64
+    frame_bytes: Int64
+    repair_bytes: Int64
+    received_bytes: Int64
+    resets: Int64
+    refills: Int64
     rejected: Counts
-    period: Figure
-    spent_bytes: Figure
+    period: Int64
+    spent_bytes: Int64
     their_budget: SiteBudget | None
-    heard_ms: Figure
-    sender_behind: bool
+    heard_ms: Int64
+    sender_lagging: bool
     #: by subject: those of this end, and those that the other one has told
     problems: dict[str, str]
     their_problems: dict[str, str] = {}

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Literal
 
 from meshfold_mesh.protocol.call import Record
-from meshfold_mesh.protocol.figures import Figure, Measure, Name, Text, clamp
+from meshfold_mesh.protocol.field_types import Int64, Measure, Name, Text, clamp
 from meshfold_mesh.protocol.link_report import LaneRow, LinkReport, LinkState
 
 __all__ = ("LinkSummary", "LinkTraffic", "summary_of")
@@ -20,10 +20,10 @@ REASON_CHARS_MAX = 300
 class LinkTraffic(Record, frozen=True):
     """The sums of the routes of one direction. All but `routes` and `lag_s` count events."""
 
-    routes: Figure = 0
-    delivered: Figure = 0
-    backlog: Figure = 0
-    missed: Figure = 0
+    routes: Int64 = 0
+    delivered: Int64 = 0
+    backlog: Int64 = 0
+    missed: Int64 = 0
     lag_s: Measure = 0.0
 
 
@@ -34,24 +34,24 @@ class LinkSummary(Record, frozen=True, kw_only=True):
     state: LinkState
     #: for how long nothing has come, and for how long the rules allow that
     silent_s: Measure = 0.0
-    may_be_away_s: Measure = 0.0
+    offline_max_s: Measure = 0.0
     #: the first reason for which it is blocked or keeps less than it should, if the asker may see it
     reason: Text = ""
     outgoing: LinkTraffic = LinkTraffic()
     incoming: LinkTraffic = LinkTraffic()
-    sent_bytes: Figure = 0
-    received_bytes: Figure = 0
+    sent_bytes: Int64 = 0
+    received_bytes: Int64 = 0
     #: of the present period
-    budget_bytes: Figure | None = None
-    spent_bytes: Figure = 0
+    budget_bytes: Int64 | None = None
+    spent_bytes: Int64 = 0
 
     @property
     def overdue_s(self) -> float:
         """For how much longer than the rules allow the site is away."""
-        return max(0.0, self.silent_s - self.may_be_away_s) if self.state in ("waiting", "away") else 0.0
+        return max(0.0, self.silent_s - self.offline_max_s) if self.state in ("waiting", "offline") else 0.0
 
 
-def summary_of(link: LinkReport, silent_s: float, may_be_away_s: float) -> LinkSummary:
+def summary_of(link: LinkReport, silent_s: float, offline_max_s: float) -> LinkSummary:
     """Return the summary of a report."""
     reasons = [f"{subject}: {problem}" for subject, problem in link.problems.items()]
     reasons += (f"at {link.site}, {subject}: {problem}" for subject, problem in link.their_problems.items())
@@ -65,7 +65,7 @@ def summary_of(link: LinkReport, silent_s: float, may_be_away_s: float) -> LinkS
         site=link.site,
         state=link.state,
         silent_s=round(max(0.0, silent_s), 1),
-        may_be_away_s=may_be_away_s,
+        offline_max_s=offline_max_s,
         reason=reasons[0][:REASON_CHARS_MAX] if reasons else "",
         outgoing=_traffic(link.routes, "out"),
         incoming=_traffic(link.routes, "in"),

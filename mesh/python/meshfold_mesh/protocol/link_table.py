@@ -47,7 +47,7 @@ class LinkTable(Record, frozen=True, kw_only=True, omit_defaults=True):
     #: the quota of each site in this site's store
     store_bytes: int | None = None
     #: a site that is silent for longer is a problem
-    may_be_away_s: float = 300.0
+    offline_max_s: float = 300.0
     # The rest is described by `meshfold_mesh.sites.Rules`.
     priority: tuple[str, ...] = ()
     newest_first: tuple[str, ...] = ()

@@ -9,7 +9,7 @@ from typing import Annotated, Final, Literal, TypeVar
 import msgspec
 
 from meshfold_mesh.protocol.call import Call, ChangeRequest, Nothing, Record
-from meshfold_mesh.protocol.figures import Name
+from meshfold_mesh.protocol.field_types import Name
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX, TypedValue
 from meshfold_mesh.protocol.link_report import LinkReport
 from meshfold_mesh.protocol.link_table import LinkTable

@@ -12,8 +12,8 @@ from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX, Page, RouteName
 
 __all__ = (
     "FRAMES",
+    "OFFSETS",
     "PAYLOAD",
-    "POSITIONS",
     "RETAINED",
     "Beginning",
     "ChunkPart",
@@ -21,8 +21,8 @@ __all__ = (
     "EventPart",
     "FramePage",
     "FramesQuery",
-    "Positions",
-    "PositionsQuery",
+    "Offsets",
+    "OffsetsQuery",
     "RetainedAnswer",
     "RetainedQuery",
     "RetainedRoute",
@@ -93,7 +93,7 @@ class RetainedAnswer(Record, frozen=True):
     routes: list[RetainedRoute]
 
 
-class PositionsQuery(Record, frozen=True):
+class OffsetsQuery(Record, frozen=True):
     """Asks a reader, after an outage, for the last event that it has of routes of the sender."""
 
     #: of the sender
@@ -101,7 +101,7 @@ class PositionsQuery(Record, frozen=True):
     addresses: Page[RouteName]
 
 
-class Positions(Record, frozen=True):
+class Offsets(Record, frozen=True):
     """The number of the last event of each route that the reader follows, by `FORM ADDRESS`."""
 
     last_seqs: dict[str, Count]
@@ -151,10 +151,10 @@ RETAINED: Final = Call(
     repeatable=True,
     changes_mesh=False,
 )
-POSITIONS: Final = Call(
-    "positions",
-    PositionsQuery,
-    Positions,
+OFFSETS: Final = Call(
+    "offsets",
+    OffsetsQuery,
+    Offsets,
     answered_by="node",
     timeout_s=2.0,
     repeatable=True,

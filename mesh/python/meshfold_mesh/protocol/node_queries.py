@@ -9,11 +9,11 @@ import msgspec
 from meshfold_core.query.commands import DEADLINE_MS, PAGE_ROWS
 from meshfold_core.query.rows import Answer
 from meshfold_mesh.protocol.call import Call, Nothing, Record
-from meshfold_mesh.protocol.figures import Figure, Measure, Name, Text
+from meshfold_mesh.protocol.field_types import Int64, Measure, Name, Text
 
 __all__ = (
     "AUDIT",
-    "DURABLE_POSITION",
+    "DURABLE_OFFSET",
     "EXCEPTIONS",
     "EXCEPTION_ROWS_MAX",
     "EXPLAIN",
@@ -25,13 +25,13 @@ __all__ = (
     "AskExplain",
     "AskGraph",
     "AskLatest",
-    "AskPosition",
     "AuditTail",
     "ExceptionRow",
     "Explanation",
     "LatestEvent",
+    "OffsetQuery",
     "QueriedEvent",
-    "ReadPosition",
+    "ReadOffset",
     "RecentExceptions",
     "RecentRefusals",
     "Refusal",
@@ -49,7 +49,7 @@ class AskGraph(Record, frozen=True, omit_defaults=True):
     limit: int = PAGE_ROWS
     after: str = ""
     deadline_ms: int = DEADLINE_MS
-    #: `WORK/TASK` asks the graph of that task, and None the node's own
+    #: `CONSUMER/TASK` asks the graph of that task, and None the node's own
     task: str | None = None
 
 
@@ -73,7 +73,7 @@ class QueriedEvent(Record, frozen=True, kw_only=True, omit_defaults=True):
     seq_link: int
     producer: Name
     incarnation: Name
-    time: Figure
+    time: Int64
     ingest_time: int
     key: str | None
     correlation: str | None
@@ -83,7 +83,7 @@ class QueriedEvent(Record, frozen=True, kw_only=True, omit_defaults=True):
     taints: list[Name]
     operator: str | None
     #: the size of a payload that is too large to be shown. `value` is None then
-    omitted_bytes: Figure | None = None
+    omitted_bytes: Int64 | None = None
 
 
 class LatestEvent(Record, frozen=True):
@@ -139,7 +139,7 @@ class ExceptionRow(Record, frozen=True):
     text: Text
     traceback: Annotated[str, msgspec.Meta(max_length=8192)] = ""
     #: since the node was started, and how long ago the last one was
-    count: Figure | None = None
+    count: Int64 | None = None
     age_s: Measure | None = None
 
 
@@ -172,11 +172,11 @@ class AuditTail(Record, frozen=True):
     broken: str
 
 
-#: The most names in `ReadPosition.waits_for`.
+#: The most names in `ReadOffset.waits_for`.
 WAITS_FOR_MAX: Final = 64
 
 
-class AskPosition(Record, frozen=True):
+class OffsetQuery(Record, frozen=True):
     """Asks a reader how far it has read what an incarnation of a producer has stored on a route."""
 
     route: str
@@ -184,13 +184,13 @@ class AskPosition(Record, frozen=True):
     incarnation: bytes
 
 
-class ReadPosition(Record, frozen=True):
+class ReadOffset(Record, frozen=True):
     """The number of the last event that a node has read, and whether it finds nothing more.
 
     None if it does not read.
     """
 
-    seq: Figure | None
+    seq: Int64 | None
     idle: bool
     #: the nodes that hold it up, also through others
     waits_for: Annotated[list[Name], msgspec.Meta(max_length=WAITS_FOR_MAX)] = []
@@ -240,10 +240,10 @@ EXCEPTIONS: Final = Call(
 AUDIT: Final = Call(
     "audit", AskAudit, AuditTail, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
 )
-DURABLE_POSITION: Final = Call(
-    "durable_position",
-    AskPosition,
-    ReadPosition,
+DURABLE_OFFSET: Final = Call(
+    "durable_offset",
+    OffsetQuery,
+    ReadOffset,
     answered_by="node",
     timeout_s=2.0,
     repeatable=True,

@@ -10,7 +10,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from meshfold_mesh.protocol.call import Record
-from meshfold_mesh.protocol.figures import FIGURE_MAX, TEXT_CHARS_MAX, Name, Text
+from meshfold_mesh.protocol.field_types import INT64_MAX, TEXT_CHARS_MAX, Name, Text
 
 __all__ = ("FAILED", "Problem", "ProblemKind", "Severity", "lines_of", "shortlist", "without_free_text")
 
@@ -34,7 +34,7 @@ class ProblemKind(StrEnum):
     #: a member is back after too long, and waits for an approval
     DORMANT = "dormant"
     #: a right or a credential ends soon, and nobody renews it
-    ENDING = "ending"
+    EXPIRING = "expiring"
     CONTROL_LOG = "control_log"
     BRIDGE = "bridge"
     BACKLOG = "backlog"
@@ -78,7 +78,7 @@ _FIXED_TEXT_KINDS: Final = frozenset(
         ProblemKind.CLONE,
         ProblemKind.RESTORED,
         ProblemKind.DORMANT,
-        ProblemKind.ENDING,
+        ProblemKind.EXPIRING,
         ProblemKind.CONTROL_LOG,
         ProblemKind.BRIDGE,
         ProblemKind.BACKLOG,
@@ -101,7 +101,7 @@ class Problem(Record, frozen=True):
     fix: Text = ""
     severity: Severity = "error"
     #: above 1 if it stands for problems that were left out
-    count: Annotated[int, msgspec.Meta(ge=1, le=FIGURE_MAX)] = 1
+    count: Annotated[int, msgspec.Meta(ge=1, le=INT64_MAX)] = 1
 
     @property
     def line(self) -> str:

@@ -15,7 +15,7 @@ import msgspec
 from meshfold_mesh.protocol.call import Call, Record
 from meshfold_mesh.protocol.consumers import ConsumerKind
 from meshfold_mesh.protocol.elections import GroupRow
-from meshfold_mesh.protocol.figures import Counts, ElectionName, Figure, Measure, Name, VersionText
+from meshfold_mesh.protocol.field_types import Counts, ElectionName, Int64, Measure, Name, VersionText
 from meshfold_mesh.protocol.flow_totals import FlowTotals
 from meshfold_mesh.protocol.link_summary import LinkSummary
 from meshfold_mesh.protocol.problem import Problem
@@ -37,8 +37,8 @@ __all__ = (
 class DiskSpace(Record, frozen=True):
     """The bytes of the disk that has the state of a node."""
 
-    free: Figure
-    total: Figure
+    free: Int64
+    total: Int64
 
 
 class MemberRow(Record, frozen=True):
@@ -54,7 +54,7 @@ class TaskRow(Record, frozen=True):
 
     #: its journal, or without failover its first input. Only members that may read that see the row
     route: Name
-    work: ElectionName
+    consumer: ElectionName
     task: ElectionName
     counters: Counts
     gauges: Counts
@@ -73,13 +73,13 @@ class ConnectorRow(Record, frozen=True):
     #: since it was started
     counters: Counts
     #: when its peer last gave or took something
-    worked_ms: Figure | None = None
+    worked_ms: Int64 | None = None
 
 
 class SavedTask(Record, frozen=True):
     """A task of which the store has a state."""
 
-    #: `WORK/TASK`
+    #: `CONSUMER/TASK`
     task: Name
     election: Name
     journal: Name
@@ -106,9 +106,9 @@ class Report(Record, frozen=True, kw_only=True):
     mesh: Name
     site: Name
     host: Name
-    pid: Figure
-    started_ms: Figure
-    now_ms: Figure
+    pid: Int64
+    started_ms: Int64
+    now_ms: Int64
     #: of Meshfold. These three are empty if they are not known
     version: VersionText = ""
     app: VersionText = ""
@@ -120,12 +120,12 @@ class Report(Record, frozen=True, kw_only=True):
     #: how long ago one of its heartbeats came back through the broker; None if none did yet
     echo_age_s: Measure | None
     #: how late its event loop was at worst, in the last seconds
-    delay_ms: Figure
+    delay_ms: Int64
     #: None if its folder cannot be reached
     disk: DiskSpace | None
     #: how many it holds, and when the first one expires
-    grants: Figure
-    grants_expire_ms: Figure | None
+    grants: Int64
+    grants_expire_ms: Int64 | None
     #: when the first credential of each kind expires
     expires_ms: Counts
     #: when what it connects with ends: its `login`,
@@ -135,11 +135,11 @@ class Report(Record, frozen=True, kw_only=True):
     #: what the node itself has noticed. `findings` adds what follows from the figures
     problems: Annotated[list[Problem], msgspec.Meta(max_length=1024)] = []
     #: exceptions in observers and operators, also of its tasks
-    failures: Figure = 0
+    failures: Int64 = 0
     #: those whose tracebacks it has noted: of handlers, served calls, connectors, links and bridges
-    exceptions: Figure = 0
+    exceptions: Int64 = 0
     #: actions that were refused for lack of a grant, and refused frames by reason
-    denials: Figure = 0
+    denials: Int64 = 0
     rejected: Counts = {}
     #: the counters of its connection, and of its spans
     transport: Counts = {}
@@ -147,10 +147,10 @@ class Report(Record, frozen=True, kw_only=True):
 
     #: the number of routes that it shares, and the sums of those that it reads.
     #: These and the backlogs among its problems can be a second old for each thousand routes
-    shared: Figure = 0
+    shared: Int64 = 0
     totals: FlowTotals = FlowTotals()
     #: the tasks that it runs. Another member gets a limited number, those with dead letters or losses first
-    work: list[TaskRow] = []
+    tasks: list[TaskRow] = []
     connectors: list[ConnectorRow] = []
     #: the names of the consumers that it declares, whether they run, wait or have failed
     declares: list[ElectionName] = []

@@ -9,7 +9,7 @@ import msgspec
 
 from meshfold_core.model.route import Secrecy
 from meshfold_mesh.protocol.call import Call, Record
-from meshfold_mesh.protocol.figures import Counts, Figure, Measure, Name
+from meshfold_mesh.protocol.field_types import Counts, Int64, Measure, Name
 
 __all__ = (
     "ONLY_MAX",
@@ -45,7 +45,7 @@ class RouteRow(Record, frozen=True, kw_only=True):
     direction: Literal["local", "share", "read"]
     #: whether the node sends it to plain readers
     live: bool
-    published: Figure
+    published: Int64
 
 
 class FlowRow(Record, frozen=True, kw_only=True, omit_defaults=True):
@@ -65,34 +65,34 @@ class FlowRow(Record, frozen=True, kw_only=True, omit_defaults=True):
     incarnation: Name
     #: whether the incarnation has ended. If it is only `silent`, it may still run
     ended: bool
-    published: Figure
-    offered: Figure
-    delivered: Figure
+    published: Int64
+    offered: Int64
+    delivered: Int64
     #: latest values that were delivered when the reader attached
-    replayed: Figure
+    replayed: Int64
     #: by reason
     dropped: Counts
     #: dropped events that a live reader got later, as latest values
-    refetched: Figure
-    pending: Figure
-    unexplained: Figure
+    refetched: Int64
+    pending: Int64
+    unexplained: Int64
     #: how many more events a producer that did not stop cleanly may have published
-    unknown_tail: Figure
+    unknown_tail: Int64
     #: of the whole route. Each row of a reader repeats them
     rate_hz: Measure
     latency_ms: dict[Name, Measure]
     #: for a reader of the store, the age of its next event; it is unknown while the store is silent
-    behind_s: Measure
-    behind_unknown: bool
+    lag_s: Measure
+    lag_unknown: bool
     silent: bool | None = None
     #: for a reader of the store: the id of the node that stored the newest batch,
     #: and whether it heard of a clean stop
     sender: Name | None = None
     stopped_cleanly: bool | None = None
-    #: `WORK/TASK`, if a task reads the route
+    #: `CONSUMER/TASK`, if a task reads the route
     task: Name | None = None
     #: further events that the reader accepts, if that is known
-    credit: Figure | None = None
+    credit: Int64 | None = None
     #: the latest value as a short text, if it was asked for and may be opened
     latest: Name | None = None
 
@@ -107,13 +107,13 @@ class QueueRow(Record, frozen=True, kw_only=True, omit_defaults=True):
     #: the name of the node
     reader: Name
     kind: Name
-    edges: Figure
-    offered: Figure
-    delivered: Figure
+    edges: Int64
+    offered: Int64
+    delivered: Int64
     dropped: Counts
-    depth: Figure
+    depth: Int64
     #: the part of `depth` that is a backlog. An operator holds events on purpose
-    waiting: Figure
+    waiting: Int64
     task: Name | None = None
 
 
@@ -121,7 +121,7 @@ class Latencies(Record, frozen=True):
     """All latencies since the start. `counts` has one more entry than `bounds_s`, for the rest."""
 
     bounds_s: Annotated[list[Measure], msgspec.Meta(max_length=64)]
-    counts: Annotated[list[Figure], msgspec.Meta(max_length=65)]
+    counts: Annotated[list[Int64], msgspec.Meta(max_length=65)]
     sum_s: Measure
 
 
@@ -131,11 +131,11 @@ class BridgeRow(Record, frozen=True, kw_only=True, omit_defaults=True):
     route: Name
     direction: Literal["in", "out"]
     state: Name
-    events: Figure
-    frames: Figure
-    pending: Figure
+    events: Int64
+    frames: Int64
+    pending: Int64
     dropped: Counts
-    keys_evicted: Figure
+    keys_evicted: Int64
     #: how long events have been waiting without one leaving
     stalled_s: Measure = 0.0
     latency: Latencies | None = None
@@ -150,15 +150,15 @@ class OutboxRow(Record, frozen=True, kw_only=True):
     """
 
     route: Name
-    events: Figure
-    backlog: Figure
-    unsent: Figure
-    unconfirmed: Figure
-    entries: Figure
+    events: Int64
+    backlog: Int64
+    unsent: Int64
+    unconfirmed: Int64
+    entries: Int64
     #: events that were stored again, because the broker had lost them
-    refilled: Figure
-    outbox_bytes: Figure
-    outbox_limit_bytes: Figure
+    refilled: Int64
+    outbox_bytes: Int64
+    outbox_limit_bytes: Int64
 
 
 class Rows(Record, frozen=True, omit_defaults=True):

@@ -13,8 +13,8 @@ __all__ = (
     "RULES_EXPORT",
     "RULES_PLAN",
     "AskRules",
+    "PermissionsChange",
     "Revision",
-    "RightsChange",
     "RulesPlan",
     "RulesText",
 )
@@ -45,7 +45,7 @@ class Revision(Record, frozen=True):
     applied_ms: int = 0
 
 
-class RightsChange(Record, frozen=True):
+class PermissionsChange(Record, frozen=True):
     """What some nodes gain and lose, in the words of the file."""
 
     members: list[str]
@@ -62,7 +62,7 @@ class RulesPlan(Record, frozen=True):
     revision: int
     #: whether the text is another one. It can be without `changes`, as when a comment was added
     differs: bool
-    changes: list[RightsChange]
+    changes: list[PermissionsChange]
     #: the routes that get new keys
     rotates: list[str]
     #: the valid grants that `meshfold grant issue` made, or that were passed on. The rules do not change them

@@ -487,7 +487,7 @@ class StoreSummary(Record, frozen=True):
     max_bytes: int | None = None
     size_bytes: int = 0
     #: the servers with a replica that was not heard lately
-    away: tuple[str, ...] = ()
+    offline: tuple[str, ...] = ()
 
 
 class AcknowledgingPartitions(ChangeRequest, frozen=True):

@@ -8,7 +8,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from meshfold_mesh.protocol.call import Call, Record
-from meshfold_mesh.protocol.figures import Figure, Name
+from meshfold_mesh.protocol.field_types import Int64, Name
 from meshfold_mesh.protocol.lineage import DEPTH_MAX
 
 __all__ = (
@@ -47,8 +47,8 @@ class Span(Record, frozen=True, kw_only=True):
     span_id: Name
     parent: Name | None
     links: list[SpanLink]
-    start_ns: Figure
-    end_ns: Figure
+    start_ns: Int64
+    end_ns: Int64
     event: Name | None
     route: Name
     error: str | None
@@ -102,7 +102,7 @@ class AskNewSpans(Record, frozen=True):
     """Asks for the spans that a node has recorded since an earlier answer."""
 
     #: by `run`, the last `place` of each node
-    places: dict[Name, Figure] = {}
+    places: dict[Name, Int64] = {}
 
 
 class NewSpans(Record, frozen=True):
@@ -112,10 +112,10 @@ class NewSpans(Record, frozen=True):
     """
 
     run: Name
-    place: Figure
+    place: Int64
     spans: list[TracedSpan]
     #: those that it no longer has
-    missed: Figure = 0
+    missed: Int64 = 0
 
 
 NEW_SPANS: Final = Call(

@@ -156,11 +156,11 @@ class CallClient:
         return await self._outcome(self._called_of(route), request, now_s + search_s)
 
     def _called_of(self, route: CallRoute[Any, Any]) -> _Called:
-        key = f"{route.request.address} {id(route.answer.schema)}"
+        key = f"{route.request.address} {id(route.response.schema)}"
         if key not in self._called:
             if len(self._called) >= CALLS_MAX:
                 del self._called[next(iter(self._called))]
-            self._called[key] = _Called(ValueReader(route.answer))
+            self._called[key] = _Called(ValueReader(route.response))
         return self._called[key]
 
     async def _outcome(

@@ -13,16 +13,16 @@ from meshfold_core.schema import Schema
 __all__ = ("CallRoute", "call")
 
 Request = TypeVar("Request")
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 
-class CallRoute(Generic[Request, Answer]):
+class CallRoute(Generic[Request, Response]):
     """The address of a call, with the schemas of its request and its answer. Made by `call`. Immutable."""
 
-    def __init__(self, request: Route[Request], answer: Route[Answer]) -> None:
+    def __init__(self, request: Route[Request], response: Route[Response]) -> None:
         #: grants name the address of this one. No event is published on either
         self.request = request
-        self.answer = answer
+        self.response = response
 
     @property
     def text(self) -> str:
@@ -30,7 +30,7 @@ class CallRoute(Generic[Request, Answer]):
         address = self.request.addr
         return "/".join(address.tokens[2:5]) + ("" if address.site is None else f"@{address.site}")
 
-    def at_site(self, site: str) -> CallRoute[Request, Answer]:
+    def at_site(self, site: str) -> CallRoute[Request, Response]:
         """Return this call at another site.
 
         It crosses the link with its deadline, and never begins after that.
@@ -40,35 +40,35 @@ class CallRoute(Generic[Request, Answer]):
 
         :raises WiringError: if the name is invalid
         """
-        return CallRoute(self.request.at(self.request.addr.at_site(check_site(site))), self.answer)
+        return CallRoute(self.request.at(self.request.addr.at_site(check_site(site))), self.response)
 
     def __repr__(self) -> str:
-        return f"<CallRoute {self.text} from {self.request.schema.name} to {self.answer.schema.name}>"
+        return f"<CallRoute {self.text} from {self.request.schema.name} to {self.response.schema.name}>"
 
 
 @overload
 def call(
-    path: str, request: Schema[Request] | type[Request], answer: Schema[Answer] | type[Answer]
-) -> CallRoute[Request, Answer]: ...
+    path: str, request: Schema[Request] | type[Request], response: Schema[Response] | type[Response]
+) -> CallRoute[Request, Response]: ...
 
 
 @overload
-def call(path: str, request: Schema[Request] | type[Request], answer: None) -> CallRoute[Request, None]: ...
+def call(path: str, request: Schema[Request] | type[Request], response: None) -> CallRoute[Request, None]: ...
 
 
 @overload
 def call(
-    path: str, request: Schema[Request] | type[Request], answer: UnionType
+    path: str, request: Schema[Request] | type[Request], response: UnionType
 ) -> CallRoute[Request, Any]: ...
 
 
 @overload
 def call(
-    path: str, request: UnionType | None, answer: Schema[Any] | type[Any] | UnionType | None
+    path: str, request: UnionType | None, response: Schema[Any] | type[Any] | UnionType | None
 ) -> CallRoute[Any, Any]: ...
 
 
-def call(path: str, request: Any, answer: Any) -> CallRoute[Any, Any]:
+def call(path: str, request: Any, response: Any) -> CallRoute[Any, Any]:
     """Declare a call. One node answers it with `Node.serve`, and others ask with `Node.call`.
 
     >>> call("math/numbers/square", int, int)
@@ -78,11 +78,11 @@ def call(path: str, request: Any, answer: Any) -> CallRoute[Any, Any]:
     :param path: `OWNER/FAMILY/NAME`, as for a route. The node named `OWNER` may serve it without a rule
     :param request: the type of the request, or a `Schema`, or None.
         Compatible versions understand each other, as on a route
-    :param answer: the same for the answer
+    :param response: the same for the answer
     :raises WiringError: if the path is not valid, or has a placeholder
     :raises SchemaMismatch: if a type is not supported
     """
-    return CallRoute(_route(path, "query_request", request), _route(path, "query_response", answer))
+    return CallRoute(_route(path, "query_request", request), _route(path, "query_response", response))
 
 
 def _route(path: str, variant: str, schema: Any) -> Route[Any]:

@@ -44,7 +44,7 @@ from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.write_server import WriteServer
 from meshfold_security import Identity
 
-__all__ = ("WriteAnswer", "WriteClient", "check_request_route")
+__all__ = ("WriteClient", "WriteResponse", "check_request_route")
 
 #: The part of the timeout that the owner may use. The rest is for the transport.
 OWNER_SHARE: Final = 0.8
@@ -56,7 +56,7 @@ _OUTCOME: Final = msgspec.json.Decoder(WriteOutcome)
 
 
 @dataclass(frozen=True, slots=True)
-class WriteAnswer(Generic[T]):
+class WriteResponse(Generic[T]):
     """The outcome of a write request.
 
     `state` is `acknowledged` or `refused` if the device answered; `reported` if it only published a
@@ -87,7 +87,9 @@ class WriteAnswer(Generic[T]):
 
     def __repr__(self) -> str:
         value = "unreadable" if self._unreadable else repr(self._value)
-        return f"WriteAnswer(write={self.write!r}, owner={self.owner!r}, state={self.state!r}, value={value})"
+        return (
+            f"WriteResponse(write={self.write!r}, owner={self.owner!r}, state={self.state!r}, value={value})"
+        )
 
 
 def check_request_route(r: Route[Any]) -> None:
@@ -145,7 +147,7 @@ class WriteClient:
         time: int | None,
         correlation: str | None,
         parents: Iterable[Event[Any] | str],
-    ) -> WriteAnswer[T]:
+    ) -> WriteResponse[T]:
         """Ask the owner of `r`. See `Node.request`."""
         check_request_route(r)
         if time is not None and not TIME_NS_MIN <= time <= TIME_NS_MAX:
@@ -314,11 +316,11 @@ def _decode(document: msgspec.Raw, owner: Identity) -> WriteOutcome:
         raise FrameRejected("format", f"{owner.name} answers a request with what is none") from None
 
 
-def _read(r: Route[T], outcome: WriteOutcome, owner: str) -> WriteAnswer[T]:
+def _read(r: Route[T], outcome: WriteOutcome, owner: str) -> WriteResponse[T]:
     try:
-        return WriteAnswer(outcome.write, owner, outcome.state, _reported(r, outcome))
+        return WriteResponse(outcome.write, owner, outcome.state, _reported(r, outcome))
     except (SchemaMismatch, DecodeError) as error:
-        return WriteAnswer(outcome.write, owner, outcome.state, None, error)
+        return WriteResponse(outcome.write, owner, outcome.state, None, error)
 
 
 def _reported(r: Route[Any], outcome: WriteOutcome) -> Any:

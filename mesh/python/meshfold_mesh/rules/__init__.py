@@ -10,6 +10,6 @@ invitations, except through `runs`, `consumes` and `leads`.
 """
 
 from meshfold_mesh.rules.parser import parse_rules
-from meshfold_mesh.rules.roles import NO_RULES, GrantedRights, MeshRules, Role
+from meshfold_mesh.rules.roles import NO_RULES, GrantedPermissions, MeshRules, Role
 
-__all__ = ("NO_RULES", "GrantedRights", "MeshRules", "Role", "parse_rules")
+__all__ = ("NO_RULES", "GrantedPermissions", "MeshRules", "Role", "parse_rules")

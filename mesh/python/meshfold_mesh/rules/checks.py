@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
 from meshfold_core.model.registry import Action
-from meshfold_mesh.rules.roles import MeshRules, Right, Role, date_text
+from meshfold_mesh.rules.roles import MeshRules, Permission, Role, date_text
 from meshfold_mesh.rules.verbs import SELF, Verb, spell
 from meshfold_security.capability import Capability, pattern_covers, pattern_overlap
 
@@ -61,21 +61,25 @@ def may_be_one_node(name: str, other: str) -> bool:
     return starts[1].startswith(starts[0]) and ends[1].startswith(ends[0])
 
 
-def check_can(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding]:
+def check_can(rules: MeshRules, role: Role, permission: Permission) -> Iterator[Finding]:
     """Find the nodes of a role that do not have all of a right.
 
     That they have it only until some day is a note.
     """
     for name in role.nodes or ("*",):
         node = name.replace("*", _ANY)[:48]
-        wanted = right.capabilities(node)[0].pattern
-        if right.target.split("/")[0] in (SELF, node) and right.verb in ("publishes", "reads", "serves"):
+        wanted = permission.capabilities(node)[0].pattern
+        if permission.target.split("/")[0] in (SELF, node) and permission.verb in (
+            "publishes",
+            "reads",
+            "serves",
+        ):
             continue
         ends_ms = [
             other.until_ms
             for other in (role, *rules.roles_of(node))
             for capability in other.capabilities(node)
-            if capability.actions & _ENOUGH[right.verb] and pattern_covers(capability.pattern, wanted)
+            if capability.actions & _ENOUGH[permission.verb] and pattern_covers(capability.pattern, wanted)
         ]
         if not ends_ms:
             yield Finding(f"no role of {name} has it")
@@ -83,7 +87,7 @@ def check_can(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding]:
             yield Finding(f"only until {date_text(max(end_ms or 0 for end_ms in ends_ms))}", fails=False)
 
 
-def check_cannot(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding]:
+def check_cannot(rules: MeshRules, role: Role, permission: Permission) -> Iterator[Finding]:
     """Find the rights by which a node of a role has some of a right.
 
     `line-7/>` and `*/kiln/reading` have `line-7/kiln/reading` in common, although neither is a part of the
@@ -92,7 +96,7 @@ def check_cannot(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding
     names = [name for other in rules.roles for name in other.nodes]
     for name in role.nodes or (_ANY,):
         node = _ANY if "*" in name else name
-        refused = right.capabilities(node)[0].pattern
+        refused = permission.capabilities(node)[0].pattern
         for other in rules.roles:
             if other is not role and not any(may_be_one_node(name, given) for given in other.nodes):
                 continue
@@ -101,10 +105,10 @@ def check_cannot(rules: MeshRules, role: Role, right: Right) -> Iterator[Finding
             for phrase, capability in _held(other, node):
                 pattern = capability.pattern if _ANY in refused else capability.pattern.replace(_ANY, "*")
                 common = pattern_overlap(pattern, refused)
-                if common is None or not capability.actions & _ENOUGH[right.verb]:
+                if common is None or not capability.actions & _ENOUGH[permission.verb]:
                     continue
                 owner = common.split(".")[2]
-                crosses = common not in (pattern, refused) and right.target.startswith("*/")
+                crosses = common not in (pattern, refused) and permission.target.startswith("*/")
                 fails = not crosses or owner == "*" or any(fnmatchcase(owner, given) for given in names)
                 including = "" if common == pattern else f", which includes {spell(common)}"
                 yield Finding(f"{name} has `{phrase}` from the role {other.name}{including}", fails)
@@ -115,7 +119,7 @@ def _held(role: Role, node: str) -> Iterator[tuple[str, Capability]]:
 
     Those for the node's own routes are left out.
     """
-    for right in role.rights:
-        if not right.target.startswith(f"{SELF}/"):
-            for capability in right.capabilities(node):
-                yield f"{right.verb} {right.target}", capability
+    for permission in role.permissions:
+        if not permission.target.startswith(f"{SELF}/"):
+            for capability in permission.capabilities(node):
+                yield f"{permission.verb} {permission.target}", capability

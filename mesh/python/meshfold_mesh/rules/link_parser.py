@@ -81,7 +81,7 @@ _TEXT_KEYS: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
     ),
     "listen": ("listen", _matching(r"\S{1,200}:\d{1,5}", "an address", "write HOST:PORT")),
     "store": ("store_bytes", parse_size),
-    "may_be_away": ("may_be_away_s", lambda text: parse_duration(text, "may_be_away", most_s=TIME_S_MAX)),
+    "offline_max": ("offline_max_s", lambda text: parse_duration(text, "offline_max", most_s=TIME_S_MAX)),
     "budget": ("budget", _budget),
     "retention": ("retention_s", lambda text: parse_duration(text, "retention", most_s=TIME_S_MAX)),
     "retention_bytes": ("retention_bytes", _retention_bytes),

@@ -11,7 +11,7 @@ from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.rules.verbs import EVENTS, route_pattern, spell
 from meshfold_security.capability import Capability
 
-__all__ = ("CARRYING", "carrying_rights", "link_pattern", "link_phrases", "serving_rights")
+__all__ = ("CARRYING", "carrying_permissions", "link_pattern", "link_phrases", "serving_permissions")
 
 #: Marks a grant whose other capabilities let routes leave the site.
 CARRYING: Final = Capability(Action.REPLAY_READ, "state.internal.invitations.>")
@@ -24,7 +24,7 @@ def link_pattern(route: str, start: str = EVENTS) -> str:
     return route_pattern(route.replace(SITE, _SOME_SITE), start).replace(_SOME_SITE, SITE)
 
 
-def carrying_rights(table: LinkTable) -> Iterator[Capability]:
+def carrying_permissions(table: LinkTable) -> Iterator[Capability]:
     """With REPLAY_READ a node may fetch sealed frames.
 
     The keys of a mirror only reveal the sealed frames in it.
@@ -35,7 +35,7 @@ def carrying_rights(table: LinkTable) -> Iterator[Capability]:
         yield Capability(forwarding if is_mirror(pattern) else sending, pattern)
 
 
-def serving_rights(table: LinkTable) -> Iterator[Capability]:
+def serving_permissions(table: LinkTable) -> Iterator[Capability]:
     """What a node needs to make calls and to fetch payloads for other sites."""
     for pattern in _for_all(table.serves):
         yield Capability(Action.WRITE_REQUEST, pattern)

@@ -17,7 +17,7 @@ from meshfold_mesh.rules.document import Document, choices
 from meshfold_mesh.rules.lines import Place
 from meshfold_mesh.rules.link_parser import parse_link
 from meshfold_mesh.rules.reserved_names import refuse_reserved_name
-from meshfold_mesh.rules.roles import MeshRules, Right, Role
+from meshfold_mesh.rules.roles import MeshRules, Permission, Role
 from meshfold_mesh.rules.verbs import VERBS
 
 __all__ = ("RULES_BYTES_MAX", "parse_rules")
@@ -72,8 +72,8 @@ class _Parser(Document):
         if not re.fullmatch(r"[A-Za-z0-9_-]{1,48}", name):
             raise self.error(place, f"{name!r} cannot be the name of a role", "use letters, digits, - and _")
         table = self.table(place, value, _ROLE_KEYS)
-        rights = [
-            self._right(at, Right(verb, self.typed(at, target, str)))
+        permissions = [
+            self._permission(at, Permission(verb, self.typed(at, target, str)))
             for verb in VERBS
             for at, target in self.items((*place, verb), table.get(verb, []))
         ]
@@ -83,7 +83,7 @@ class _Parser(Document):
             )
         return Role(
             name,
-            tuple(rights),
+            tuple(permissions),
             tuple(self._node(at, node) for at, node in self.items(("nodes", name), nodes)),
             admin=self.typed((*place, "admin"), table.get("admin", False), bool),
             reads_since_ms=self._time_ms((*place, "reads_since"), table.get("reads_since")),
@@ -92,12 +92,12 @@ class _Parser(Document):
             dormant_after_ms=self._duration_ms((*place, "dormant_after"), table.get("dormant_after")),
         )
 
-    def _right(self, place: Place, right: Right) -> Right:
+    def _permission(self, place: Place, permission: Permission) -> Permission:
         with self.at(place):
-            right.capabilities("self")
-        if right.verb in ("runs", "consumes", "leads") and "{self}" in right.target:
+            permission.capabilities("self")
+        if permission.verb in ("runs", "consumes", "leads") and "{self}" in permission.target:
             raise self.error(place, "{self} can only be a part of a route", "write the name")
-        return right
+        return permission
 
     def _node(self, place: Place, value: object) -> str:
         name = self.typed(place, value, str)
@@ -169,8 +169,10 @@ class _Parser(Document):
         for kind, check in (("can", check_can), ("cannot", check_cannot)):
             for verb, target in self.table((*place, kind), table.get(kind, {}), CHECKED_VERBS).items():
                 at = (*place, kind, verb)
-                right = self._right(at, Right(CHECKED_VERBS[verb], self.typed(at, target, str)))
-                for finding in check(rules, roles[name], right):
+                permission = self._permission(
+                    at, Permission(CHECKED_VERBS[verb], self.typed(at, target, str))
+                )
+                for finding in check(rules, roles[name], permission):
                     claim = f"{name} {kind} {verb} {target}"
                     if finding.fails:
                         raise self.error(at, f"the check that {claim} fails: {finding.text}")

@@ -14,19 +14,19 @@ from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.link_table import LinkTable, for_site
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
-from meshfold_mesh.rules.links import CARRYING, carrying_rights, link_phrases, serving_rights
+from meshfold_mesh.rules.links import CARRYING, carrying_permissions, link_phrases, serving_permissions
 from meshfold_mesh.rules.verbs import ADMIN, SELF, Verb, capabilities_of
 from meshfold_security.capability import Capability, covers
 from meshfold_security.caveat import Caveat, CaveatKind
 from meshfold_security.grant import CAPS_MAX
 
-__all__ = ("NO_RULES", "GrantedRights", "MeshRules", "Right", "Role", "date_text")
+__all__ = ("NO_RULES", "GrantedPermissions", "MeshRules", "Permission", "Role", "date_text")
 
 #: Bytes of the patterns in one grant. The rest of its 4096 is for the links of the chain.
 PATTERN_BYTES_MAX: Final = 2048
 
 
-class Right(NamedTuple):
+class Permission(NamedTuple):
     """A verb and its target, as the file has them."""
 
     verb: Verb
@@ -38,7 +38,7 @@ class Right(NamedTuple):
         return capabilities_of(self.verb, "/".join(parts))
 
 
-class GrantedRights(NamedTuple):
+class GrantedPermissions(NamedTuple):
     """What one grant of a node has to contain."""
 
     capabilities: tuple[Capability, ...]
@@ -51,7 +51,7 @@ class Role:
     """One table of `[roles]`. Times are in ms since 1970."""
 
     name: str
-    rights: tuple[Right, ...] = ()
+    permissions: tuple[Permission, ...] = ()
     #: names of nodes, in which `*` stands for any characters
     nodes: tuple[str, ...] = ()
     admin: bool = False
@@ -74,7 +74,7 @@ class Role:
 
     def publishes_under(self, owner: str) -> bool:
         """Whether the role names this owner in `publishes` or `serves`."""
-        targets = (target for verb, target in self.rights if verb in ("publishes", "serves"))
+        targets = (target for verb, target in self.permissions if verb in ("publishes", "serves"))
         # In full, the owner follows the plane and the layer.
         return any(target.startswith(f"{owner}/") or target.split(".")[2:3] == [owner] for target in targets)
 
@@ -82,10 +82,10 @@ class Role:
         """What the role allows a node."""
         if self.admin:
             yield ADMIN
-        for right in self.rights:
-            for capability in right.capabilities(node):
+        for permission in self.permissions:
+            for capability in permission.capabilities(node):
                 yield capability
-                if right.verb in ("reads", "runs") and self.reads_since_ms is not None:
+                if permission.verb in ("reads", "runs") and self.reads_since_ms is not None:
                     since = Caveat(CaveatKind.SINCE_MS, (self.reads_since_ms,))
                     yield Capability(Action.REPLAY_READ, capability.pattern, (since,))
 
@@ -94,7 +94,7 @@ class Role:
         until = "" if self.until_ms is None else f" until {date_text(self.until_ms)}"
         if self.admin:
             yield f"admin{until}"
-        for verb, target in self.rights:
+        for verb, target in self.permissions:
             yield f"{verb} {target}{until}"
             if verb == "reads" and self.reads_since_ms is not None:
                 yield f"reads {target} since {date_text(self.reads_since_ms)}{until}"
@@ -149,19 +149,24 @@ class MeshRules:
             return None
         return next(iter(owning), None)
 
-    def grants_of(self, node: str, now_ms: int) -> list[GrantedRights]:
+    def grants_of(self, node: str, now_ms: int) -> list[GrantedPermissions]:
         """The grants that a node has to hold, beside that for the routes of its own name."""
         by_end: dict[int | None, list[Capability]] = {}
         for role in self.roles_at(node, now_ms):
             by_end.setdefault(role.until_ms, []).extend(role.capabilities(member_of(node)))
         links = self._links_of(node)
-        by_end.setdefault(None, []).extend(right for table in links for right in serving_rights(table))
-        carrying = _widest(right for table in links for right in carrying_rights(table))
+        by_end.setdefault(None, []).extend(
+            permission for table in links for permission in serving_permissions(table)
+        )
+        carrying = _widest(permission for table in links for permission in carrying_permissions(table))
         return [
-            GrantedRights(capabilities, until_ms)
+            GrantedPermissions(capabilities, until_ms)
             for until_ms, allowed in by_end.items()
             for capabilities in _in_grants(_widest(allowed))
-        ] + [GrantedRights((*rights, CARRYING), None) for rights in _in_grants(carrying, CAPS_MAX - 1)]
+        ] + [
+            GrantedPermissions((*permissions, CARRYING), None)
+            for permissions in _in_grants(carrying, CAPS_MAX - 1)
+        ]
 
     def phrases_of(self, node: str, now_ms: int) -> list[str]:
         """What the roles of a node give it, in words."""
@@ -193,7 +198,8 @@ def date_text(at_ms: int) -> str:
 def _widest(capabilities: Iterable[Capability]) -> list[Capability]:
     """Those that no other one covers. They are sorted, so that moving a line of the file changes no grant."""
     different = sorted(
-        set(capabilities), key=lambda right: (right.pattern, right.actions, repr(right.caveats))
+        set(capabilities),
+        key=lambda permission: (permission.pattern, permission.actions, repr(permission.caveats)),
     )
     return [
         capability

@@ -49,7 +49,7 @@ REQUESTS: Final = "write.logical"
 SHADOWS: Final = "write.shadow"
 #: Where the addresses of calls begin.
 CALLS: Final = "query.logical"
-_WORK: Final = "state.internal.work"
+_CHECKPOINTS: Final = "state.internal.work"
 _ELECTIONS: Final = "state.internal.elections"
 #: Ends the address that stands for the keys of an owner in the control log. They go with all its routes.
 _APP_KEYS: Final = ".control.log.state"
@@ -74,7 +74,9 @@ def capabilities_of(verb: Verb, target: str) -> tuple[Capability, ...]:
         pattern = f"{_ELECTIONS}.>" if target == "*" else election_address(target).text
         return (Capability(Action.LEAD, pattern),)
     if verb in ("runs", "consumes"):
-        pattern = f"{_WORK}.>" if target == "*" else f"{_WORK}.{escape_token(check_name(target))}.>"
+        pattern = (
+            f"{_CHECKPOINTS}.>" if target == "*" else f"{_CHECKPOINTS}.{escape_token(check_name(target))}.>"
+        )
         return (Capability(_OWNING if verb == "runs" else Action.WRITE_REQUEST, pattern),)
     if "@" in target:
         if verb not in ("reads", "calls"):
@@ -83,11 +85,11 @@ def capabilities_of(verb: Verb, target: str) -> tuple[Capability, ...]:
         return tuple(Capability(actions, route_pattern(target, start)) for actions, start in usual)
     if "." in target and "/" not in target:
         return (Capability(_ON_ROUTES[verb][0][0], full_pattern(target)),)
-    rights = [Capability(actions, route_pattern(target, start)) for actions, start in _ON_ROUTES[verb]]
+    permissions = [Capability(actions, route_pattern(target, start)) for actions, start in _ON_ROUTES[verb]]
     owner, _, rest = target.partition("/")
     if verb in ("publishes", "reads") and rest == ">" and owner not in (*RESERVED_NAMES, "*"):
-        rights.append(Capability(rights[0].actions, f"state.internal.{owner}{_APP_KEYS}"))
-    return tuple(rights)
+        permissions.append(Capability(permissions[0].actions, f"state.internal.{owner}{_APP_KEYS}"))
+    return tuple(permissions)
 
 
 def route_pattern(route: str, start: str = EVENTS) -> str:
@@ -172,10 +174,10 @@ def advice(node: str, action: Action, pattern: str, election: str = "") -> str:
 def _line_for(action: Action, pattern: str, election: str) -> str:
     if action is Action.LEAD:
         return f'leads = ["{election or "*"}"]'
-    if pattern.startswith(f"{_WORK}.") and action is not Action.KEY_ADMIN:
-        work = pattern.split(".")[3]
+    if pattern.startswith(f"{_CHECKPOINTS}.") and action is not Action.KEY_ADMIN:
+        consumer = pattern.split(".")[3]
         verb = "consumes" if action is Action.WRITE_REQUEST else "runs"
-        return f'{verb} = ["{"*" if work == ">" else unescape_token(work)}"]'
+        return f'{verb} = ["{"*" if consumer == ">" else unescape_token(consumer)}"]'
     route = spell(re.sub(r"_7b\w+_7d", "*", pattern)) or "OWNER/FAMILY/STREAM"
     if action is Action.OWN:
         verb = "serves" if pattern.startswith((REQUESTS, SHADOWS, CALLS)) else "publishes"

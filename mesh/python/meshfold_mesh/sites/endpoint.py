@@ -10,7 +10,6 @@ from typing import Final
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.sites.journal import LANES_MAX, LinkJournal
-from meshfold_mesh.sites.line import Line
 from meshfold_mesh.sites.liveness import SILENT_INTERVALS
 from meshfold_mesh.sites.messages import (
     PIECE_BYTES_MIN,
@@ -29,6 +28,7 @@ from meshfold_mesh.sites.messages import (
 )
 from meshfold_mesh.sites.meter import Meter, Now
 from meshfold_mesh.sites.notes import Note, NoteAssembly, NoteQueue
+from meshfold_mesh.sites.peer_connection import PeerConnection
 from meshfold_mesh.sites.receiver import LaneReceiver
 from meshfold_mesh.sites.rules import ORDINARY, Rules
 from meshfold_mesh.sites.sender import WAITING_INTERVALS, LaneSender
@@ -91,7 +91,7 @@ class Endpoint:
         self._quota_bytes = quota_bytes
         self._totals = journal.totals
         self._meter = Meter(journal.totals, rules.budget)
-        self._line = Line(tunnel, journal.totals, self._meter, rules.interval_ms)
+        self._connection = PeerConnection(tunnel, journal.totals, self._meter, rules.interval_ms)
         self._meeting = self._new_meeting()
         self._prune_ms = 0
         #: when the budget last held something back
@@ -102,7 +102,7 @@ class Endpoint:
     def _new_meeting(self) -> _Meeting:
         """Assume nothing about the other end: it may have started with another journal."""
         receiver = LaneReceiver(self._journal, self._rules, self._refusal, self._quota_bytes)
-        return _Meeting(self._line.meetings, receiver)
+        return _Meeting(self._connection.meetings, receiver)
 
     @property
     def meetings(self) -> int:
@@ -110,16 +110,16 @@ class Endpoint:
 
         Notes that were on their way then are lost.
         """
-        return self._line.meetings
+        return self._connection.meetings
 
     def present(self, now: Now) -> bool:
         """Return whether the other end answers."""
-        return self._line.is_present(now)
+        return self._connection.is_present(now)
 
     def receive(self, message: bytes, now: Now) -> None:
         """Take any bytes from the path. Invalid ones are counted by reason, and change nothing else."""
-        messages = self._line.receive(message, now)
-        if self._meeting.number != self._line.meetings:
+        messages = self._connection.receive(message, now)
+        if self._meeting.number != self._connection.meetings:
             self._meeting = self._new_meeting()
         for inner in messages:
             try:
@@ -171,7 +171,7 @@ class Endpoint:
             Otherwise it takes turns with the routes that have no priority
         """
         until_ms = None if within_ms is None else now.mono_ms + within_ms
-        deadline_ms = None if until_ms is None else self._line.peer_clock.at(until_ms)
+        deadline_ms = None if until_ms is None else self._connection.peer_clock.at(until_ms)
         if not self.present(now) or self._meter.left_bytes(1 if urgent else ORDINARY_SHARE) <= 0:
             return False
         if until_ms is not None and (deadline_ms is None or until_ms <= now.mono_ms):
@@ -188,15 +188,15 @@ class Endpoint:
         if now.mono_ms >= self._prune_ms:
             self._prune_ms = now.mono_ms + self._rules.interval_ms
             self._prune()
-        self._line.start(now, online=online)
-        if self._line.room_bytes(now, urgent=True):
+        self._connection.start(now, online=online)
+        if self._connection.room_bytes(now, urgent=True):
             senders = sorted(self._allowed_senders(), key=self._rank_of)
             self._send_answers(now)
             self._send_pieces(deque([self._meeting.urgent_notes]), 1, now, urgent=True)
             self._send_offers(senders, now)
             self._send_lanes(senders, now)
             self._send_offers(senders, now)
-        out = self._line.finish(now)
+        out = self._connection.finish(now)
         self._journal.commit()
         return out
 
@@ -204,7 +204,7 @@ class Endpoint:
         """Return how long no `poll` is needed, unless a message arrives or a lane or a problem changes."""
         meeting = self._meeting
         soonest_ms = self._rules.interval_ms // 2
-        pause_ms = self._line.due_ms(now) - now.mono_ms
+        pause_ms = self._connection.due_ms(now) - now.mono_ms
         if pause_ms <= 0:
             # It waits for the allowance of control messages.
             return soonest_ms
@@ -223,13 +223,13 @@ class Endpoint:
         for lane in journal.lanes:
             journal.prune(lane, journal.now_ms - int(rules.retention_s * 1000), rules.retention_bytes)
         lag_ms = max(map(journal.lag_ms, journal.outgoing.values()), default=0)
-        self._line.behind = lag_ms > SILENT_INTERVALS * rules.interval_ms
+        self._connection.lagging = lag_ms > SILENT_INTERVALS * rules.interval_ms
 
     def _problems(self, now: Now) -> dict[str, str]:
         """Return what the other end should know about why this one does not send or store."""
         problems: dict[str, str] = {}
         since_ms = now.mono_ms - SILENT_INTERVALS * self._rules.interval_ms
-        if self._line.behind and self._limited_ms is not None and self._limited_ms > since_ms:
+        if self._connection.lagging and self._limited_ms is not None and self._limited_ms > since_ms:
             problems[BUDGET] = "it is spent, so events wait"
         lanes = self._journal.outgoing.items()
         if any(lane.backlog and not self._may_leave(route) for route, lane in lanes):
@@ -250,21 +250,21 @@ class Endpoint:
         return default if sender.rank is None else sender.rank, not sender.lane.route.endswith(METADATA)
 
     def _may_control(self, now: Now, *, needed: bool = True) -> bool:
-        return self._line.room_bytes(now, urgent=True) > 0 and self._meter.allows_control(needed=needed)
+        return self._connection.room_bytes(now, urgent=True) > 0 and self._meter.allows_control(needed=needed)
 
     def _send_answers(self, now: Now) -> None:
         meeting = self._meeting
         while meeting.receipts and self._may_control(now):
             self._sign(meeting.receipts.pop(next(iter(meeting.receipts))), now)
         while self._may_control(now) and (holding := meeting.receiver.next_holding(now.mono_ms)):
-            self._line.send(holding, now)
+            self._connection.send(holding, now)
         problems = self._problems(now)
         has_new_subjects = meeting.told is None or problems.keys() != meeting.told.keys()
         pause_ms = 0 if has_new_subjects else WAITING_INTERVALS * self._rules.interval_ms
         if problems != meeting.told and now.mono_ms >= meeting.told_ms + pause_ms and self._may_control(now):
             meeting.told = problems
             meeting.told_ms = now.mono_ms
-            self._line.send(Problems(problems), now)
+            self._connection.send(Problems(problems), now)
 
     def _send_offers(self, senders: list[LaneSender], now: Now) -> None:
         for sender in senders:
@@ -272,7 +272,7 @@ class Endpoint:
                 self._sign(sender.offer(now.mono_ms), now)
 
     def _sign(self, statement: Offer | LaneReceipt, now: Now) -> None:
-        self._line.send(Signed(self._tunnel.sign(encode(statement))), now)
+        self._connection.send(Signed(self._tunnel.sign(encode(statement))), now)
 
     def _send_lanes(self, senders: list[LaneSender], now: Now) -> None:
         meeting = self._meeting
@@ -293,10 +293,10 @@ class Endpoint:
         self, turns: deque[LaneSender | NoteQueue], share: float, now: Now, *, urgent: bool
     ) -> None:
         """Send pieces in turns, while the line has room and a part of the budget lasts."""
-        line = self._line
+        connection = self._connection
         senders = self._meeting.senders
-        while turns and (room_bytes := line.room_bytes(now, urgent=urgent)):
-            left_bytes = self._meter.left_bytes(share) - line.unsent_bytes
+        while turns and (room_bytes := connection.room_bytes(now, urgent=urgent)):
+            left_bytes = self._meter.left_bytes(share) - connection.unsent_bytes
             if left_bytes <= 0:
                 self._limited_ms = now.mono_ms
                 return
@@ -304,7 +304,7 @@ class Endpoint:
             piece = self._next_piece(source, max(min(room_bytes, left_bytes), PIECE_BYTES_MIN), now)
             if piece is None:
                 continue
-            line.send(piece, now)
+            connection.send(piece, now)
             if isinstance(source, LaneSender) and source.keeps_turn:
                 turns.appendleft(source)
                 continue

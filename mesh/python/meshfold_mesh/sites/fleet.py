@@ -150,7 +150,7 @@ class LinkFleet:
     def summaries(self, sender: Identity, *, with_reasons: bool) -> list[LinkSummary]:
         """Return the state of each link, as a member may see it."""
         running = [
-            summary_of(link.report(sender), link.silent_s, link.table.may_be_away_s)
+            summary_of(link.report(sender), link.silent_s, link.table.offline_max_s)
             for link in self.links.values()
         ]
         stopped = [

@@ -66,9 +66,9 @@ class LinkTotals(msgspec.Struct):
     their_budget: Budget | None = None
     heard_ms: int = 0
     #: whether the other end said last that one of its lanes lags
-    sender_behind: bool = False
+    sender_lagging: bool = False
     #: whether the other end does not answer
-    away: bool = False
+    offline: bool = False
     #: by subject: those of this end, and those that the other one has told
     problems: dict[str, str] = {}
     their_problems: dict[str, str] = {}

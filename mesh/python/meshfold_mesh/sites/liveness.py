@@ -44,7 +44,7 @@ class Liveness:
         if self._unanswered_ms is None:
             self._unanswered_ms = now_ms
 
-    def away_ms(self, patience_ms: int) -> int | None:
+    def offline_ms(self, patience_ms: int) -> int | None:
         """Return from when on the other end counts as away; None if no call is unanswered.
 
         :param patience_ms: the time that an answer may take on this line
@@ -56,8 +56,8 @@ class Liveness:
 
     def is_present(self, now_ms: int, patience_ms: int) -> bool:
         """Return whether the other end was heard, and has not failed to answer since."""
-        away_ms = self.away_ms(patience_ms)
-        return self._heard_ms is not None and (away_ms is None or now_ms < away_ms)
+        offline_ms = self.offline_ms(patience_ms)
+        return self._heard_ms is not None and (offline_ms is None or now_ms < offline_ms)
 
     def due_ms(self, wanted_ms: int | None, patience_ms: int) -> int:
         """Return when the next call is due.

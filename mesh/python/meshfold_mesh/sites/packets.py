@@ -45,7 +45,7 @@ class Packet(NamedTuple):
 
     acknowledgement: Acknowledgement
     #: whether a lane of the sender lags. Every packet says so, because the relay can choose which ones arrive
-    behind: bool
+    lagging: bool
     content: Segment | Ping | None
 
 

@@ -10,7 +10,7 @@ import msgspec
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.address import Address
 from meshfold_mesh.protocol.call import Record
-from meshfold_mesh.protocol.figures import clamp
+from meshfold_mesh.protocol.field_types import clamp
 from meshfold_mesh.protocol.link_report import LaneRow, LinkReport, LinkState, SiteBudget
 from meshfold_mesh.protocol.site_names import METADATA, address_of, mirror_of
 from meshfold_mesh.sites.endpoint import BUDGET
@@ -28,7 +28,7 @@ __all__ = ("LaneVerdict", "LinkVerdict", "describe", "status", "verify")
 #: Ranges of differing events that are listed for one route.
 RANGES_MAX: Final = 100
 
-Result = Literal["equal", "behind", "shortened", "gaps", "differs"]
+Result = Literal["equal", "lagging", "shortened", "gaps", "differs"]
 
 
 class Digest(Record, frozen=True):
@@ -113,13 +113,13 @@ def describe(site: str, settings: LinkSettings, journal: LinkJournal) -> LinkRep
     state: LinkState
     if not totals.heard_ms:
         state = "waiting"
-    elif totals.away:
-        state = "away"
+    elif totals.offline:
+        state = "offline"
     elif totals.problems or totals.their_problems.keys() - {BUDGET} or any(row.refused for row in routes):
         state = "blocked"
     else:
-        lags = totals.sender_behind or any(row.lag_s > limit_s for row in routes)
-        state = "behind" if lags else "current"
+        lags = totals.sender_lagging or any(row.lag_s > limit_s for row in routes)
+        state = "lagging" if lags else "current"
     their_budget = totals.their_budget
     return LinkReport(
         site=site,
@@ -142,7 +142,7 @@ def describe(site: str, settings: LinkSettings, journal: LinkJournal) -> LinkRep
         if their_budget is None
         else SiteBudget(their_budget.size_bytes, their_budget.period_s),
         heard_ms=totals.heard_ms,
-        sender_behind=totals.sender_behind,
+        sender_lagging=totals.sender_lagging,
         problems=dict(totals.problems),
         their_problems=dict(totals.their_problems),
         routes=routes,
@@ -195,8 +195,8 @@ def verify(folder: LinkFolder) -> LinkVerdict:
 def _doubts(totals: LinkTotals, *, runs: bool) -> list[str]:
     if not runs:
         return ["this end does not run"]
-    doubts = ["the other end does not answer"] if totals.away else []
-    doubts += ["the other end has a backlog"] if totals.sender_behind else []
+    doubts = ["the other end does not answer"] if totals.offline else []
+    doubts += ["the other end has a backlog"] if totals.sender_lagging else []
     doubts += [f"{subject}: {text}" for subject, text in totals.problems.items()]
     return doubts + [
         f"the other end says, {subject}: {text}" for subject, text in totals.their_problems.items()
@@ -240,7 +240,7 @@ def _compare(settings: LinkSettings, journal: LinkJournal, lane: Lane) -> LaneVe
         route=Address.parse(address_of(lane.route)).short,
         metadata=lane.route.endswith(METADATA),
         direction="out" if lane.outgoing else "in",
-        result=_result(differs=differs, gaps=missed > 0, shortened=removed > 0, behind=not has_all),
+        result=_result(differs=differs, gaps=missed > 0, shortened=removed > 0, lagging=not has_all),
         published=sent.events + lane.skipped + lane.unread,
         readable=max(0, stored.events - lane.missed - removed),
         ours=Digest(mark.events, mark.digest.hex()),
@@ -251,14 +251,14 @@ def _compare(settings: LinkSettings, journal: LinkJournal, lane: Lane) -> LaneVe
     )
 
 
-def _result(*, differs: bool, gaps: bool, shortened: bool, behind: bool) -> Result:
+def _result(*, differs: bool, gaps: bool, shortened: bool, lagging: bool) -> Result:
     if differs:
         return "differs"
     if gaps:
         return "gaps"
     if shortened:
         return "shortened"
-    return "behind" if behind else "equal"
+    return "lagging" if lagging else "equal"
 
 
 def _list_events(ranges: list[EventRange], parcel: Parcel, why: str) -> None:

@@ -139,8 +139,8 @@ class Accounts:
                 unexplained=account.offered - account.delivered - account.dropped.total() - account.pending,
                 unknown_tail=account.unknown_tail,
                 stopped_cleanly=account.stopped_cleanly,
-                behind_s=max(0.0, lag.behind_s),
-                behind_unknown=lag.behind_unknown,
+                lag_s=max(0.0, lag.lag_s),
+                lag_unknown=lag.lag_unknown,
                 rate_hz=self.rate.rate_hz(now_ns),
                 latency_ms=self.rate.latency_ms(),
             )

@@ -21,7 +21,7 @@ from meshfold_security.epochs import unpack_vector
 __all__ = ("EarlierKeys", "KeyResult")
 
 #: As in `EarlierKey`.
-KeyResult = Literal["given", "before_right", "gone", "not_ended"]
+KeyResult = Literal["given", "before_permission", "gone", "not_ended"]
 #: Refusals that are remembered, so that the frames of one epoch cause one query.
 REFUSALS_MAX: Final = 1024
 

@@ -101,9 +101,9 @@ class Lag(NamedTuple):
     """How far a reader of the store is behind."""
 
     #: how long ago its next event was written; 0 if none is known to wait
-    behind_s: float = 0.0
+    lag_s: float = 0.0
     #: whether the server is silent, so that events may wait of which the reader does not know
-    behind_unknown: bool = False
+    lag_unknown: bool = False
 
 
 class _Consumer:
@@ -322,7 +322,7 @@ class EntryReader:
         elif last is not None and (last.left or now_ms - last.time_ns // 1_000_000 <= RECENT_MS):
             written_ms = last.written_ms(-1)
         else:
-            return Lag(behind_unknown=self._loop.time() - self._heard_at > UNHEARD_S)
+            return Lag(lag_unknown=self._loop.time() - self._heard_at > UNHEARD_S)
         return Lag(round(max(0, now_ms - written_ms) / 1e3, 1))
 
     async def open(self) -> None:

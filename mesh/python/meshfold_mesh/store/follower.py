@@ -105,7 +105,7 @@ class MergedBatches:
         lag = Lag() if is_local else self._broker.lag()
         if (oldest_ms := own.oldest_ms()) is None:
             return lag
-        return lag._replace(behind_s=max(lag.behind_s, round((self._now_ms() - oldest_ms) / 1e3, 1)))
+        return lag._replace(lag_s=max(lag.lag_s, round((self._now_ms() - oldest_ms) / 1e3, 1)))
 
     async def _wait_for_broker(self) -> None:
         while True:

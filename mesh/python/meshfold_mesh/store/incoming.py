@@ -196,7 +196,7 @@ class DurableRead(Bridge):
         if not (self._inlet.held and self._sealed_ms):
             return lag
         held_s = round((self._clock.now_ms() - self._sealed_ms) / 1e3, 1)
-        return lag._replace(behind_s=max(lag.behind_s, held_s))
+        return lag._replace(lag_s=max(lag.lag_s, held_s))
 
     def _unseen(self) -> int:
         """The expired events of this run whose producer is not known."""

@@ -26,13 +26,13 @@ from meshfold_mesh.base.converters import outline_of, sent_description
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.sealing_rule import SealingRule
 from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.consumer_names import JOURNALS
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.member.work_names import JOURNALS
 from meshfold_mesh.protocol.site_names import account_of
 from meshfold_mesh.protocol.store import (
     DURABLE_ACKNOWLEDGE,

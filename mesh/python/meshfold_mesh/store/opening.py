@@ -47,7 +47,7 @@ PROBLEM_S: Final = 5.0
 #: An attempt counts only if the voters were heard within this time.
 VOTERS_HEARD_MS: Final = 15_000
 
-_NoKey = Literal["before_right", "gone"]
+_NoKey = Literal["before_permission", "gone"]
 
 _log = get_logger("meshfold.mesh")
 
@@ -193,7 +193,7 @@ class StoredOpener:
         self, route: Route[Any], header: Header, numbering: Numbering, why: _NoKey, may_skip: bool
     ) -> None:
         """Count the events of a frame without a key. Raises as `open`."""
-        if why == "before_right":
+        if why == "before_permission":
             refusal = self.earlier_keys.refusal(route, header)
             first_key = numbering.position.first_keys.get(route.address)
             if not may_skip or (first_key is not None and first_key <= header.key_epochs):
@@ -216,7 +216,7 @@ class StoredOpener:
         with contextlib.suppress(KeyMissing):
             return self._sealing.opener.open_stored(address, frame, writer, route.secrecy, payloads=True)
         result = await self._open_later(route, address, frame, writer, True, None)
-        if result == "before_right":
+        if result == "before_permission":
             raise self.earlier_keys.refusal(route, Header.parse(frame))
         return None if isinstance(result, str) else result
 
@@ -247,7 +247,7 @@ class StoredOpener:
                 # A forged answer says nothing about the frame.
                 with contextlib.suppress(FrameRejected, *TRANSIENT):
                     result = await self.earlier_keys.fetch(route, header.key_epochs, payloads=payloads)
-                    if result == "gone" or result == "before_right":
+                    if result == "gone" or result == "before_permission":
                         return result
                 with contextlib.suppress(KeyMissing):
                     return self._sealing.opener.open_stored(

@@ -77,14 +77,14 @@ class _Table(Generic[R]):
     rows: list[tuple[_Labels, R]]
 
     def gauge(
-        self, name: str, figure: Callable[[R], Mapping[str, float] | float | None], text: str, by: str = ""
+        self, name: str, value_of: Callable[[R], Mapping[str, float] | float | None], text: str, by: str = ""
     ) -> Metric:
-        return self._filled(GaugeMetricFamily(name, text, labels=self._labels(by)), figure)
+        return self._filled(GaugeMetricFamily(name, text, labels=self._labels(by)), value_of)
 
     def counter(
-        self, name: str, figure: Callable[[R], Mapping[str, float] | float | None], text: str, by: str = ""
+        self, name: str, value_of: Callable[[R], Mapping[str, float] | float | None], text: str, by: str = ""
     ) -> Metric:
-        return self._filled(CounterMetricFamily(name, text, labels=self._labels(by)), figure)
+        return self._filled(CounterMetricFamily(name, text, labels=self._labels(by)), value_of)
 
     def _labels(self, by: str) -> _Labels:
         return (*self.labels, by) if by else self.labels
@@ -92,11 +92,11 @@ class _Table(Generic[R]):
     def _filled(
         self,
         family: GaugeMetricFamily | CounterMetricFamily,
-        figure: Callable[[R], Mapping[str, float] | float | None],
+        value_of: Callable[[R], Mapping[str, float] | float | None],
     ) -> Metric:
         sums: defaultdict[_Labels, float] = defaultdict(float)
         for key, row in self.rows:
-            value = figure(row)
+            value = value_of(row)
             if isinstance(value, int | float):
                 sums[key] += value
             elif value is not None:
@@ -157,7 +157,7 @@ def _node_metrics(reports: list[Report]) -> Iterator[Metric]:
         "meshfold_transport_events",
         lambda node: node.transport,
         "What the connection to the broker counted.",
-        by="what",
+        by="type",
     )
     yield each.counter(
         "meshfold_telemetry_spans", lambda node: node.spans, "Spans by what became of them.", by="result"
@@ -268,13 +268,17 @@ def _outbox_metrics(reports: list[Report]) -> Iterator[Metric]:
 def _consumer_metrics(reports: list[Report]) -> Iterator[Metric]:
     tasks = _Table(
         ("node", "kind", "consumer", "task"),
-        [((report.name, row.kind, row.work, row.task), row) for report in reports for row in report.work],
+        [
+            ((report.name, row.kind, row.consumer, row.task), row)
+            for report in reports
+            for row in report.tasks
+        ],
     )
     yield tasks.counter(
         "meshfold_consumer_events",
         lambda row: row.counters,
         "What the tasks that run here have counted, on any node.",
-        by="what",
+        by="type",
     )
     yield tasks.gauge(
         "meshfold_consumer_size",
@@ -283,7 +287,7 @@ def _consumer_metrics(reports: list[Report]) -> Iterator[Metric]:
             "Dead letters, waiting events, jobs and workers of the tasks that run here,"
             " and 1 if a dead-letter store is full."
         ),
-        by="what",
+        by="type",
     )
 
 
@@ -299,7 +303,7 @@ def _connector_metrics(reports: list[Report]) -> Iterator[Metric]:
         "meshfold_connector_events",
         lambda row: row.counters,
         "What a source or a sink has counted.",
-        by="what",
+        by="type",
     )
     yield each.gauge(
         "meshfold_connector_success_timestamp_seconds",

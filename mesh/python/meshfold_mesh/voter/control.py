@@ -33,7 +33,7 @@ from meshfold_mesh.voter.credential_renewal import CredentialRenewal
 from meshfold_mesh.voter.dormancy import Dormancy
 from meshfold_mesh.voter.election_handlers import ElectionHandlers, election_row
 from meshfold_mesh.voter.enrol_keys import EnrolKeys
-from meshfold_mesh.voter.held_rights import HeldRights
+from meshfold_mesh.voter.held_permissions import HeldPermissions
 from meshfold_mesh.voter.log_handlers import LogHandlers
 from meshfold_mesh.voter.member_registry import MemberRegistry
 from meshfold_mesh.voter.policy_signing import PolicySigning
@@ -79,7 +79,9 @@ class Control:
         self.rules = RulesLog(log, me.clock, is_open=authority.is_open)
         self.renewal = CredentialRenewal(me.context, me.clock, trust, subjects, log, authority, self.rules)
         self.dormancy = Dormancy(me.clock, trust, log, self.rules, self.members)
-        self.held_rights = HeldRights(me.clock, log, lambda: policy_store.record.revoked, self._is_renewed)
+        self.held_permissions = HeldPermissions(
+            me.clock, log, lambda: policy_store.record.revoked, self._is_renewed
+        )
         self.signing = signing
         responder.serve(GROUP_LEADER, self.group_leader)
         responder.serve(GROUP_STEP_DOWN, self.group_step_down)

@@ -62,15 +62,15 @@ class Dormancy:
 
     def _seen_ms(self, member: Identity) -> int:
         """A member that has never asked was here when it joined. A member and its replicas count as one."""
-        member = self._members.member_behind(member)
+        member = self._members.member_for(member)
         saved = self._log.state.values.get(SEEN + member.tag.hex())
         return member.not_before_ms if saved is None else int(saved.value)
 
     def is_dormant(self, member: Identity) -> bool:
         """Whether a member needs an approval."""
         limit_ms = self._limit_ms(member)
-        away_ms = self._clock.now_ms() - self._seen_ms(member)
-        return limit_ms is not None and away_ms > limit_ms + _step_ms(limit_ms) + ASKS_MS
+        offline_ms = self._clock.now_ms() - self._seen_ms(member)
+        return limit_ms is not None and offline_ms > limit_ms + _step_ms(limit_ms) + ASKS_MS
 
     def require_awake(self, member: Identity) -> None:
         """Return unless the member is dormant.
@@ -92,15 +92,13 @@ class Dormancy:
 
         A time of a clock that was ahead is replaced. Raises as the log.
         """
-        away_ms = self._clock.now_ms() - self._seen_ms(member)
-        if abs(away_ms) >= _step_ms(self._limit_ms(member)):
+        offline_ms = self._clock.now_ms() - self._seen_ms(member)
+        if abs(offline_ms) >= _step_ms(self._limit_ms(member)):
             await self.approve(member)
 
     async def approve(self, member: Identity) -> None:
         """Count the absence of a member from now on. Raises as the log."""
-        await self._log.put(
-            SEEN + self._members.member_behind(member).tag.hex(), b"%d" % self._clock.now_ms()
-        )
+        await self._log.put(SEEN + self._members.member_for(member).tag.hex(), b"%d" % self._clock.now_ms())
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem for each dormant member that asks to come back."""

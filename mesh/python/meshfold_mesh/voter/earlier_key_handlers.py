@@ -44,7 +44,7 @@ class EarlierKeyHandlers:
     async def _forget_ended(self) -> None:
         if self._control.leads:
             await self._control.policy_store.lead()
-            await self._control.held_rights.forget_ended()
+            await self._control.held_permissions.forget_ended()
 
     async def earlier_key(self, sender: Identity, request: FetchEarlierKey) -> EarlierKey:
         """Answer `earlier_key`. The key of one route opens no other one.
@@ -75,16 +75,16 @@ class EarlierKeyHandlers:
             capability for grant in store.grants_with_keys(sender.tag) for capability in grant.capabilities
         ]
         # A replica has had its rights for as long as its member.
-        member = self._control.members.member_behind(sender)
+        member = self._control.members.member_for(sender)
         holders = dict.fromkeys((sender.node_pub, member.node_pub))
-        held = [right for holder in holders for right in self._control.held_rights.of(holder)]
+        held = [permission for holder in holders for permission in self._control.held_permissions.of(holder)]
         allowed = self._has_present_values(address) or all(
             may_have(key_class, address, term, capabilities, held) for key_class in wanted
         )
         self._audit.note(
             sender.name, "earlier key", address.short, allowed, "" if allowed else "before its right"
         )
-        return EarlierKey("given", keys) if allowed else EarlierKey("before_right")
+        return EarlierKey("given", keys) if allowed else EarlierKey("before_permission")
 
     def _has_present_values(self, address: Address) -> bool:
         """Whether it is a `latest` route of another site. No owner encrypts those again after a rotation."""

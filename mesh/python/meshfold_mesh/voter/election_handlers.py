@@ -11,9 +11,9 @@ from meshfold_consensus import Busy, Elections, Holder, Leadership, check_lease,
 from meshfold_core.errors import WiringError
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.authorization import require_action, require_admin
+from meshfold_mesh.member.consumer_names import TaskName, require_consumer_grant
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.member.work_names import TaskName, require_work
 from meshfold_mesh.protocol.call import NOTHING, Nothing
 from meshfold_mesh.protocol.elections import (
     ELECTION_CAMPAIGN,
@@ -72,7 +72,7 @@ class ElectionHandlers:
                 item="election",
             )
         if (task := TaskName.of_election(name)) is not None:
-            require_work(self._book, sender, task.work, Action.OWN)
+            require_consumer_grant(self._book, sender, task.consumer, Action.OWN)
         else:
             self._book.require(sender.tag, Action.LEAD, election_address(name), name)
 

@@ -24,7 +24,7 @@ from meshfold_mesh.voter.credential_renewal import (
     logged_grants,
 )
 from meshfold_mesh.voter.login_revoker import LoginRevoker
-from meshfold_mesh.voter.policy_rules import Path, loses_rights, lost_paths, shreddable_below, topmost
+from meshfold_mesh.voter.policy_rules import Path, loses_permissions, lost_paths, shreddable_below, topmost
 from meshfold_security import Grant, Identity
 from meshfold_security.epochs import ANNOUNCED_MS_MAX, DEPTH
 from meshfold_security.identity import SKEW_MS
@@ -188,7 +188,7 @@ class GrantExpiry:
                 for other in logged_grants(self._log, grant.subject_pub)
                 if now_ms < other.not_after_ms + DELAY_MS and not is_revoked(other, revoked)
             ]
-            if loses_rights(grant, remaining) or lost_paths(grant, remaining):
+            if loses_permissions(grant, remaining) or lost_paths(grant, remaining):
                 losses.append(_Loss(grant, self._control.members.by_tag(grant.tag), remaining))
         return losses
 

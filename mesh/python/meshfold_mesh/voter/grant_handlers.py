@@ -110,7 +110,7 @@ class GrantHandlers:
         self._renewal = control.renewal
         self._rules = control.rules
         self._dormancy = control.dormancy
-        self._held_rights = control.held_rights
+        self._held_permissions = control.held_permissions
         self._replica_grants = ReplicaGrants(me.clock, control)
         #: held while a grant is revoked, so that it is not issued again meanwhile
         self.revoking = asyncio.Lock()
@@ -314,7 +314,7 @@ class GrantHandlers:
         if key not in self._log.state.values:
             if len(self._log.state.snapshot(GRANTS)) >= GRANTS_MAX:
                 raise FrameRejected("limit", f"more than {GRANTS_MAX} grants")
-            await self._held_rights.note(grant)
+            await self._held_permissions.note(grant)
             await self._log.put(key, grant.raw)
 
     async def issue(self, sender: Identity, request: IssueGrant) -> SignedChange[GrantIssued]:

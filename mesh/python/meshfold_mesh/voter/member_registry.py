@@ -65,7 +65,7 @@ class MemberRegistry:
                 return identity
         return None
 
-    def member_behind(self, node: Identity) -> Identity:
+    def member_for(self, node: Identity) -> Identity:
         """The member of a replica.
 
         For any other node, and for a replica whose member is retired, the node itself.

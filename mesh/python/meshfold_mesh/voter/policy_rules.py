@@ -11,7 +11,7 @@ from typing import Final
 from meshfold_core.model.registry import Action
 from meshfold_core.ports.control_log import Versioned
 from meshfold_mesh.member.enrolment.link_grants import carried, carries
-from meshfold_mesh.rules import GrantedRights
+from meshfold_mesh.rules import GrantedPermissions
 from meshfold_security import Epochs, Grant, Identity, PolicyRecord
 from meshfold_security.capability import pattern_covers
 from meshfold_security.epochs import DEPTH
@@ -21,7 +21,7 @@ __all__ = (
     "Path",
     "ended_revocations",
     "follows",
-    "loses_rights",
+    "loses_permissions",
     "lost_paths",
     "paths_of",
     "shreddable_below",
@@ -88,7 +88,7 @@ def topmost(paths: Iterable[Path]) -> list[Path]:
     return sorted(path for path in given if not any(path[:size] in given for size in range(len(path))))
 
 
-def loses_rights(ended: Grant, remaining: Sequence[Grant]) -> bool:
+def loses_permissions(ended: Grant, remaining: Sequence[Grant]) -> bool:
     """Whether a grant allowed an action that none of the holder's remaining grants allows on its
     whole pattern.
     """
@@ -97,7 +97,9 @@ def loses_rights(ended: Grant, remaining: Sequence[Grant]) -> bool:
     )
 
 
-def lost_paths(ended: Grant, remaining: Sequence[Grant], coming: Sequence[GrantedRights] = ()) -> list[Path]:
+def lost_paths(
+    ended: Grant, remaining: Sequence[Grant], coming: Sequence[GrantedPermissions] = ()
+) -> list[Path]:
     """The nodes of the key tree of which a grant gave a key that the holder's remaining grants do not give.
 
     :param coming: what the holder is about to be granted
@@ -111,7 +113,7 @@ def lost_paths(ended: Grant, remaining: Sequence[Grant], coming: Sequence[Grante
     return topmost(map(path_of, patterns))
 
 
-def _allowed(grants: Iterable[Grant | GrantedRights], pattern: str) -> Action:
+def _allowed(grants: Iterable[Grant | GrantedPermissions], pattern: str) -> Action:
     """The actions that grants allow on every address of a pattern. Caveats change neither keys nor logins."""
     actions = Action(0)
     for grant in grants:

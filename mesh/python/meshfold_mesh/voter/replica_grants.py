@@ -42,7 +42,7 @@ class ReplicaGrants:
         Any other node lacks none.
         """
         control = self._control
-        member = control.members.member_behind(replica)
+        member = control.members.member_for(replica)
         if member.tag == replica.tag or control.members.is_retired(replica.node_pub):
             return {}
         now_ms = self._clock.now_ms()
@@ -76,7 +76,7 @@ class ReplicaGrants:
         holder = members.by_tag(grant.tag)
         if holder is None:
             return []
-        member = members.member_behind(holder)
+        member = members.member_for(holder)
         terms = self._control.renewal.terms_of(grant, holder)
         return [
             other

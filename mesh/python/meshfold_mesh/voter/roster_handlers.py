@@ -1,4 +1,5 @@
-"""Answers the query `work_roster`: which nodes are candidates for a consumer, and what each reported last.
+"""Answers the query `consumer_roster`: which nodes are candidates for a consumer,
+and what each reported last.
 
 The roster is in the memory of the leader of the voters.
 Candidates report several times a second, so a new leader soon has it.
@@ -12,9 +13,9 @@ from meshfold_consensus import Elections
 from meshfold_core.errors import QueueFull
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.member.work_names import TaskName, require_work
+from meshfold_mesh.member.consumer_names import TaskName, require_consumer_grant
 from meshfold_mesh.protocol.elections import (
-    WORK_ROSTER,
+    CONSUMER_ROSTER,
     CandidateReport,
     CandidateReports,
 )
@@ -23,8 +24,8 @@ from meshfold_security import GrantBook, Identity
 
 __all__ = ("RosterHandlers",)
 
-WORKS_MAX: Final = 1024
-WORKS_PER_NODE_MAX: Final = 256
+CONSUMERS_MAX: Final = 1024
+CONSUMERS_PER_NODE_MAX: Final = 256
 CANDIDATES_MAX: Final = 64
 
 
@@ -42,39 +43,46 @@ class RosterHandlers:
         self._clock = clock
         self._book = book
         self._elections = elections
-        self._works: dict[str, dict[str, _Entry]] = {}
-        responder.serve(WORK_ROSTER, self._answer)
+        self._rosters: dict[str, dict[str, _Entry]] = {}
+        responder.serve(CONSUMER_ROSTER, self._answer)
 
     async def _answer(self, sender: Identity, request: CandidateReport) -> CandidateReports:
-        require_work(self._book, sender, request.work, Action.OWN)
+        require_consumer_grant(self._book, sender, request.consumer, Action.OWN)
         # This raises on a voter that does not lead, so all candidates end up at the same one.
-        await self._elections.current(TaskName(request.work, "main").election)
+        await self._elections.current(TaskName(request.consumer, "main").election)
         now_ms = self._clock.mono_ms()
-        if request.work not in self._works:
-            self._works = {work: living for work in self._works if (living := self._living(work, now_ms))}
-        if sender.name not in self._living(request.work, now_ms):
-            self._require_place(sender.name, request.work, now_ms)
-        roster = self._living(request.work, now_ms) | {
+        if request.consumer not in self._rosters:
+            self._rosters = {
+                consumer: living for consumer in self._rosters if (living := self._living(consumer, now_ms))
+            }
+        if sender.name not in self._living(request.consumer, now_ms):
+            self._require_place(sender.name, request.consumer, now_ms)
+        roster = self._living(request.consumer, now_ms) | {
             sender.name: _Entry(now_ms + request.ttl_ms, request.report)
         }
-        if len(roster) > CANDIDATES_MAX or len(self._works) + (request.work not in self._works) > WORKS_MAX:
+        if (
+            len(roster) > CANDIDATES_MAX
+            or len(self._rosters) + (request.consumer not in self._rosters) > CONSUMERS_MAX
+        ):
             raise QueueFull(
-                f"a mesh has at most {WORKS_MAX} works with {CANDIDATES_MAX} candidates each",
-                route=request.work,
+                f"a mesh has at most {CONSUMERS_MAX} consumers with {CANDIDATES_MAX} candidates each",
+                route=request.consumer,
                 capacity=CANDIDATES_MAX,
             )
-        self._works[request.work] = roster
+        self._rosters[request.consumer] = roster
         return CandidateReports({name: entry.report for name, entry in roster.items()})
 
-    def _require_place(self, node: str, work: str, now_ms: int) -> None:
-        taken = sum(node in roster and roster[node].until_ms > now_ms for roster in self._works.values())
-        if taken >= WORKS_PER_NODE_MAX:
+    def _require_place(self, node: str, consumer: str, now_ms: int) -> None:
+        taken = sum(node in roster and roster[node].until_ms > now_ms for roster in self._rosters.values())
+        if taken >= CONSUMERS_PER_NODE_MAX:
             raise QueueFull(
-                f"{node} can be a candidate for at most {WORKS_PER_NODE_MAX} works",
+                f"{node} can be a candidate for at most {CONSUMERS_PER_NODE_MAX} consumers",
                 fix="declare this one on other nodes",
-                route=work,
-                capacity=WORKS_PER_NODE_MAX,
+                route=consumer,
+                capacity=CONSUMERS_PER_NODE_MAX,
             )
 
-    def _living(self, work: str, now_ms: int) -> dict[str, _Entry]:
-        return {name: entry for name, entry in self._works.get(work, {}).items() if entry.until_ms > now_ms}
+    def _living(self, consumer: str, now_ms: int) -> dict[str, _Entry]:
+        return {
+            name: entry for name, entry in self._rosters.get(consumer, {}).items() if entry.until_ms > now_ms
+        }

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.directory import Directory
-from meshfold_mesh.rules import GrantedRights, MeshRules
+from meshfold_mesh.rules import GrantedPermissions, MeshRules
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.credential_renewal import GRANTS, is_revoked, logged_grant
 from meshfold_mesh.voter.former_issuers import copies_of
@@ -37,7 +37,7 @@ class GrantDifference(NamedTuple):
     """How the grants of one member differ from some rules."""
 
     member: Identity
-    missing: list[GrantedRights]
+    missing: list[GrantedPermissions]
     #: grants from earlier rules, also those that have expired
     unwanted: list[Grant]
     #: the valid ones of those
@@ -99,14 +99,14 @@ class RuleGrants:
             terms = logged_terms(self._log, grant)
             is_valid = now_ms <= grant.not_after_ms + SKEW_MS and not is_revoked(grant, revoked)
             if terms is not None and terms.by_rules:
-                rights = GrantedRights(grant.capabilities, terms.until_ms)
-                if rights not in wanted or is_revoked(grant, revoked):
+                permissions = GrantedPermissions(grant.capabilities, terms.until_ms)
+                if permissions not in wanted or is_revoked(grant, revoked):
                     difference.unwanted.append(grant)
                     if is_valid:
                         difference.revoked.append(grant)
                     continue
-                if rights in difference.missing:
-                    difference.missing.remove(rights)
+                if permissions in difference.missing:
+                    difference.missing.remove(permissions)
             if is_valid:
                 difference.kept.append(grant)
         return difference

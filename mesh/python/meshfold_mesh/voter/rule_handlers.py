@@ -27,8 +27,8 @@ from meshfold_mesh.protocol.rules import (
     RULES_EXPORT,
     RULES_PLAN,
     AskRules,
+    PermissionsChange,
     Revision,
-    RightsChange,
     RulesPlan,
     RulesText,
 )
@@ -183,7 +183,7 @@ class RuleHandlers:
         )
 
 
-def _changes(old: MeshRules, new: MeshRules, members: Sequence[str], now_ms: int) -> list[RightsChange]:
+def _changes(old: MeshRules, new: MeshRules, members: Sequence[str], now_ms: int) -> list[PermissionsChange]:
     """Who gains and loses what. Nodes for which that is the same are named together."""
     known = set(members)
     future = dict.fromkeys(
@@ -191,14 +191,14 @@ def _changes(old: MeshRules, new: MeshRules, members: Sequence[str], now_ms: int
     )
     if not any(name.startswith(LINK_PREFIX) for name in members):
         future[f"{LINK_PREFIX}*"] = None
-    changes: dict[tuple[object, ...], RightsChange] = {}
+    changes: dict[tuple[object, ...], PermissionsChange] = {}
     for name in (*members, *future):
         before = old.phrases_of(name, now_ms)
         after = new.phrases_of(name, now_ms)
         gains = [phrase for phrase in after if phrase not in before]
         loses = [phrase for phrase in before if phrase not in after]
         if gains or loses:
-            change = changes.setdefault((*gains, None, *loses), RightsChange([], [], gains, loses))
+            change = changes.setdefault((*gains, None, *loses), PermissionsChange([], [], gains, loses))
             (change.future if name in future else change.members).append(name)
     return list(changes.values())
 

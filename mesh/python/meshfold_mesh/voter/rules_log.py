@@ -10,10 +10,10 @@ import msgspec
 from meshfold_consensus import RaftLog
 from meshfold_core.errors import VersionConflict
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.member.work_names import allow_running
+from meshfold_mesh.member.consumer_names import allow_running
 from meshfold_mesh.protocol.rules import EARLIER_MAX, Revision
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
-from meshfold_mesh.rules import NO_RULES, GrantedRights, MeshRules, parse_rules
+from meshfold_mesh.rules import NO_RULES, GrantedPermissions, MeshRules, parse_rules
 from meshfold_mesh.voter.renewal_terms import RenewalTerms
 from meshfold_security import Grant
 
@@ -109,12 +109,12 @@ class RulesLog:
 
     def gives(self, node: str, grant: Grant, terms: RenewalTerms, now_ms: int) -> bool:
         """Whether a node has to hold a grant with these capabilities and terms."""
-        return GrantedRights(grant.capabilities, terms.until_ms) in self.current.grants_of(node, now_ms)
+        return GrantedPermissions(grant.capabilities, terms.until_ms) in self.current.grants_of(node, now_ms)
 
     def lets_run(self, node: str, consumer: str) -> bool:
         """Whether the rules let a node run a consumer with failover."""
-        rights = () if self.is_open else self.current.grants_of(node, self._clock.now_ms())
-        return self.is_open or any(allow_running(given.capabilities, consumer) for given in rights)
+        permissions = () if self.is_open else self.current.grants_of(node, self._clock.now_ms())
+        return self.is_open or any(allow_running(given.capabilities, consumer) for given in permissions)
 
     def _site_bytes(self, site: str) -> int | None:
         """Return the `store` of the first link that names a site."""

@@ -80,7 +80,7 @@ def log(
         str | None, typer.Option("--node", help="one node; default: everyone that is here")
     ] = None,
     count: Annotated[int, typer.Option("--count", help="lines of each node", min=1, max=COUNT_MAX)] = 200,
-    refused: Annotated[bool, typer.Option("--refused", help="only what was refused")] = False,
+    denied: Annotated[bool, typer.Option("--denied", help="only the actions that were denied")] = False,
     file: Annotated[
         Path | None, typer.Option("--file", help="a log on disk instead of a running mesh")
     ] = None,
@@ -88,7 +88,7 @@ def log(
     """Show who did or was refused what, and verify the log's chain and signatures;
     exit code 1 if one does not hold or a node did not answer.
 
-    Example: meshfold audit log --refused
+    Example: meshfold audit log --denied
     """
 
     async def work(asking: Node) -> Answers[AuditTail]:
@@ -99,7 +99,7 @@ def log(
     everyone = Answers({"": _from_file(file)}) if file is not None else call.run(work)
     logs = [
         structs.replace(
-            whole, entries=[entry for entry in whole.entries if not (refused and entry["allowed"])]
+            whole, entries=[entry for entry in whole.entries if not (denied and entry["allowed"])]
         )
         for whole in map(_checked, everyone.answers.values())
     ]

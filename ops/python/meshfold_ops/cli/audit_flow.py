@@ -11,7 +11,7 @@ from msgspec import structs
 
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol.consumers import task_label
-from meshfold_mesh.protocol.flow_totals import FlowAudit, behind_text, refetched_text
+from meshfold_mesh.protocol.flow_totals import FlowAudit, lag_text, refetched_text
 from meshfold_mesh.protocol.route_rows import FlowRow, QueueRow
 from meshfold_ops.cli.ask_all import exit_code, unanswered
 from meshfold_ops.cli.options import Invocation, on_mesh
@@ -73,7 +73,7 @@ def _flow_line(row: FlowRow, *, one_of_several: bool) -> str:
         + ("" if row.incarnation or row.offered else "  has heard no producer")
         + _task(row)
         + (_life(row) if row.incarnation and one_of_several else "")
-        + (f"  reads the store {behind_text(row)}" if behind_text(row) else "")
+        + (f"  reads the store {lag_text(row)}" if lag_text(row) else "")
     )
 
 

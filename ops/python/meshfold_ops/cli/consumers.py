@@ -15,7 +15,7 @@ from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.registry import ExitCode
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_CANCEL,
-    CONSUMER_FORGET,
+    CONSUMER_UNREGISTER,
     ChangedLetters,
     CommandResult,
     LetterRow,
@@ -336,7 +336,7 @@ def cancel(call: Invocation, name: Name, node: OfNode = "") -> None:
 
 @app.command()
 @on_mesh
-def forget(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> None:
+def unregister(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) -> None:
     """Remove a stopped consumer from the list, with its pending command.
     Its checkpoint stays, so it can still continue.
 
@@ -344,9 +344,9 @@ def forget(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) ->
     copy, and without one as a new consumer, by default at the first event. If there may be such a node,
     `--yes` is needed.
 
-    Example: meshfold consumer forget save --yes
+    Example: meshfold consumer unregister save --yes
     """
-    from meshfold_mesh.member.work_names import TaskName
+    from meshfold_mesh.member.consumer_names import TaskName
 
     async def work(asking: Node) -> list[str]:
         tasks = await find_consumer(asking, name, node)
@@ -358,7 +358,7 @@ def forget(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False) ->
                 " and repeat results",
                 yes=yes,
             )
-        await asking.query(CONSUMER_FORGET, consumer_of(tasks[0]))
+        await asking.query(CONSUMER_UNREGISTER, consumer_of(tasks[0]))
         return [TaskName(name, task.task).journal.address for task in tasks if task.failover]
 
     journals = call.run(work)

@@ -23,7 +23,7 @@ def effects(call: Invocation, event: Annotated[str, typer.Argument(help="an even
     """
     tree = call.run(lambda node: node.effects(event))
     notes = [] if tree.effects else [f"no effect is retained: {RETENTION_HINT}"]
-    if tree.cut:
+    if tree.truncated:
         notes.append("there are further effects; run `meshfold effects` for one of these")
     call.emit(tree, lambda _: [*_lines(tree), *notes, *unanswered(tree.silent)])
     raise typer.Exit(exit_code(tree.silent))

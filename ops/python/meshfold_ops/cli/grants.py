@@ -136,7 +136,7 @@ def pattern_of(text: str, actions: Action) -> str:
     return election_address(text).text
 
 
-def _rights(target: str, names: list[str]) -> tuple[Capability, ...]:
+def _permissions(target: str, names: list[str]) -> tuple[Capability, ...]:
     """Return what one verb of the rules allows, or what some actions do."""
     from meshfold_mesh.rules.verbs import VERBS, capabilities_of
     from meshfold_security import Capability
@@ -184,8 +184,8 @@ def issue(
     passing_on = Action.DELEGATE if delegate else Action(0)
     caveats = parse_caveats(caveat or [])
     seconds = parse_duration(for_, "--for", most_s=TEMPORARY_S_MAX)
-    rights = _rights(pattern, action)
-    text = rights[0].pattern
+    permissions = _permissions(pattern, action)
+    text = permissions[0].pattern
     chosen = issuing_context(call.context)
     assert chosen.authority_dir is not None
     issuer = AuthorityFolder.open(chosen.authority_dir).issuer
@@ -200,7 +200,10 @@ def issue(
             limits = (*others, Caveat(CaveatKind.SINCE_MS, (now_ms,)))
         grant = issuer.issue_grant(
             await key_of(node, chosen, node_name),
-            [Capability(right.actions | passing_on, right.pattern, limits) for right in rights],
+            [
+                Capability(permission.actions | passing_on, permission.pattern, limits)
+                for permission in permissions
+            ],
             not_after_ms=until_ms,
             policy_epoch=node.admin.policy.policy_epoch,
             depth_left=delegate,

@@ -9,7 +9,7 @@ import typer
 
 from meshfold_core.errors import GrantDenied, WiringError
 from meshfold_core.model.registry import ExitCode
-from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
 from meshfold_ops.cli.options import Invocation, on_mesh
 

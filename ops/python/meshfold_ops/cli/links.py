@@ -178,7 +178,7 @@ def _listing_lines(listing: LinkListing) -> list[str]:
             for way, sums in ways
             if sums.routes
         ]
-        silence = [f"silent for {link.silent_s:,.0f} s"] * (link.state == "away")
+        silence = [f"silent for {link.silent_s:,.0f} s"] * (link.state == "offline")
         details = "; ".join(filter(None, (*traffic, *silence, link.reason)))
         lines.append(f"{link.site:<{width}}  {link.state:<7}  {row.fingerprint}  {details}".rstrip())
     return lines + ["no other sites; `meshfold link invite` admits some"] * (not listing.links)
@@ -212,7 +212,7 @@ def _report_lines(link: LinkReport) -> list[str]:
         + (f"; {row.refused}" if row.refused else "")
         for row in link.routes
     ]
-    if link.sender_behind:
+    if link.sender_lagging:
         lines.append(f"  {link.site} reports a backlog that does not arrive in time")
     lines += [f"  refused messages ({reason}): {count:,}" for reason, count in link.rejected.items()]
     lines += [f"  {subject}: {problem}" for subject, problem in link.problems.items()]

@@ -170,7 +170,7 @@ def _serve_on_node(
     """Run the part of a node as a consumer with the name of the network.
     Return False if a failure has stopped an actor.
     """
-    from meshfold_mesh.member.work_names import default_name
+    from meshfold_mesh.member.consumer_names import default_name
     from meshfold_mesh.node.placement import NodePlacement
 
     def install(graph: Graph) -> None:

@@ -48,7 +48,7 @@ _COLUMNS: Final = (
 )
 
 
-class _ActorFigures(Record, frozen=True, kw_only=True):
+class _ActorMetrics(Record, frozen=True, kw_only=True):
     actor: str
     received: int
     queued: int
@@ -61,7 +61,7 @@ class _ActorFigures(Record, frozen=True, kw_only=True):
 
 
 class _Sample(Record, frozen=True):
-    actors: list[_ActorFigures]
+    actors: list[_ActorMetrics]
     silent: list[str]
 
 
@@ -100,38 +100,38 @@ class NetworkWatch:
 
     def _sample(self, everyone: Answers[list[Row]]) -> _Sample:
         now = time.monotonic()
-        actors: list[_ActorFigures] = []
+        actors: list[_ActorMetrics] = []
         silent = list(everyone.silent)
         for node, rows in everyone.answers.items():
             try:
                 actors += self._actors(node, rows, now - self._at)
             except msgspec.ValidationError as error:
                 silent.append(f"{node}: its answer is not valid: {error}")
-        self._received = {(figures.node, figures.actor): figures.received for figures in actors}
+        self._received = {(metrics.node, metrics.actor): metrics.received for metrics in actors}
         self._at = now
         return _Sample(actors, sorted(silent))
 
-    def _actors(self, node: str, rows: list[Row], seconds: float) -> list[_ActorFigures]:
+    def _actors(self, node: str, rows: list[Row], seconds: float) -> list[_ActorMetrics]:
         edges: dict[str, list[EdgeRow]] = {}
         for row in rows:
             if isinstance(row, EdgeRow):
                 edges.setdefault(row.route, []).append(row)
-        actors: list[_ActorFigures] = []
+        actors: list[_ActorMetrics] = []
         for row in rows:
             if isinstance(row, OperatorRow) and row.label == "actor" and row.name.startswith(self._prefix):
                 inputs = [
                     edge for r in row.inputs for edge in edges.get(r, ()) if edge.name.startswith(row.name)
                 ]
-                actors.append(self._figures(node, row, inputs, seconds))
+                actors.append(self._metrics(node, row, inputs, seconds))
         return actors
 
-    def _figures(self, node: str, actor: OperatorRow, inputs: list[EdgeRow], seconds: float) -> _ActorFigures:
+    def _metrics(self, node: str, actor: OperatorRow, inputs: list[EdgeRow], seconds: float) -> _ActorMetrics:
         gauges = Counter[str]()
         for stage in actor.stages:
             gauges.update(msgspec.convert(stage.get("gauges"), dict[str, int]))
         received = sum(edge.offered for edge in inputs)
         new = received - self._received.get((node, actor.name), received)
-        return _ActorFigures(
+        return _ActorMetrics(
             actor=actor.name,
             received=received,
             queued=max(gauges["depth"], sum(edge.pending for edge in inputs)),
@@ -149,22 +149,22 @@ class NetworkWatch:
 def screen(sample: _Sample) -> Screen:
     """Return the table of a sample. Actors with problems come first."""
 
-    def cells(figures: _ActorFigures) -> list[str]:
+    def cells(metrics: _ActorMetrics) -> list[str]:
         state = (
-            "stopped" if figures.stopped else "",
-            f"dead letters {figures.dead_letters}" if figures.dead_letters else "",
-            reasons(figures.dropped),
+            "stopped" if metrics.stopped else "",
+            f"dead letters {metrics.dead_letters}" if metrics.dead_letters else "",
+            reasons(metrics.dropped),
         )
-        counts = map(str, (figures.received, figures.queued, figures.failed))
+        counts = map(str, (metrics.received, metrics.queued, metrics.failed))
         return [
-            figures.actor,
-            figures.node,
-            f"{figures.rate_hz:.1f}",
+            metrics.actor,
+            metrics.node,
+            f"{metrics.rate_hz:.1f}",
             *counts,
             ", ".join(filter(None, state)),
         ]
 
-    rows = [cells(figures) for figures in sorted(sample.actors, key=lambda figures: not figures.failed)]
+    rows = [cells(metrics) for metrics in sorted(sample.actors, key=lambda metrics: not metrics.failed)]
     return Screen(_COLUMNS, rows, [Text(line, style="yellow") for line in unanswered(sample.silent)])
 
 

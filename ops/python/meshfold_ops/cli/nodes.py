@@ -36,12 +36,12 @@ def _state(row: RecordedMember) -> str:
         return "retired"
     if row.dormant:
         return "dormant"
-    return "here" if row.alive else "away"
+    return "online" if row.alive else "offline"
 
 
 @on_mesh
 def ls(call: Invocation) -> None:
-    """List everyone who ever became a member, and whether they are here.
+    """List everyone who ever became a member, and whether they are online.
 
     Example: meshfold node ls
     """

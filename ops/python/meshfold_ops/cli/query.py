@@ -55,7 +55,7 @@ def query(
     limit: Annotated[int, typer.Option("--limit", help="rows of one page", min=1, max=1000)] = 100,
     after: Annotated[str, typer.Option("--after", help="`next` of the page before, of one node")] = "",
     task: Annotated[
-        str | None, typer.Option("--task", help="ask the graph of this WORK/TASK on the node")
+        str | None, typer.Option("--task", help="ask the graph of this CONSUMER/TASK on the node")
     ] = None,
 ) -> None:
     """Ask any query of the query plane by its name; exit code 1 if a node did not answer.

@@ -29,7 +29,7 @@ from meshfold_mesh.protocol.flow_totals import (
     FlowTotals,
     OutboxBacklog,
     audit_of,
-    behind_text,
+    lag_text,
     reader_of,
     totals_of,
 )
@@ -135,7 +135,7 @@ def _route_lines(route: MeshRoute, shown: _Shown) -> list[str]:
     readers = [
         f"reader {name}: {totals.rate_hz:.1f}/s, {totals.pending} waiting, {totals.lost} lost"
         + (" + an unknown tail (a producer has ended or is silent)" if totals.unknown_tail else "")
-        + (f", reads the store {behind_text(totals)}" if behind_text(totals) else "")
+        + (f", reads the store {lag_text(totals)}" if lag_text(totals) else "")
         for name, totals in shown.readers.items()
     ]
     fields = msgspec.to_builtins(route) | msgspec.to_builtins(shown)

@@ -102,10 +102,10 @@ def judge_store(server: Mapping[str, object], state: StoreState) -> tuple[str, s
     fixes = list[str]()
     replicas = store.replicas or (3 if server.get("cluster") else 1)
     parts = [f"{store.routes} durable routes and states of tasks survive a crash of the server"]
-    if away := store.away:
-        parts.append(f"only {replicas - len(away)} of {replicas} replicas are left")
+    if offline := store.offline:
+        parts.append(f"only {replicas - len(offline)} of {replicas} replicas are left")
         # For a server that it has not seen since its own start, NATS gives a sentence in place of the name.
-        which = "that is missing" if any(" " in name for name in away) else ", ".join(away)
+        which = "that is missing" if any(" " in name for name in offline) else ", ".join(offline)
         fixes.append(
             f"start the NATS server {which}, or a new one with its address and server name"
             ' (see "A lost host" in docs/operate/recovery.md)'

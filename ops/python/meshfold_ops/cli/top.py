@@ -19,7 +19,7 @@ from meshfold_mesh.protocol.flow_totals import (
     OutboxBacklog,
     Reading,
     audit_of,
-    behind_text,
+    lag_text,
     readings_of,
     refetched_text,
 )
@@ -94,7 +94,7 @@ def _sent(rows: Rows) -> dict[str, tuple[int, int]]:
 
 _ORDERS: Final[dict[Sort, Callable[[Reading], tuple[float, ...]]]] = {
     "rate": lambda row: (-row.rate_hz,),
-    "lag": lambda row: (-row.behind_s if behind_text(row) else 0, -row.lag),
+    "lag": lambda row: (-row.lag_s if lag_text(row) else 0, -row.lag),
     "dropped": lambda row: (-sum(row.dropped.values()),),
     "route": lambda row: (),
 }
@@ -182,7 +182,7 @@ def _cells(row: Reading) -> tuple[str, ...]:
         row.reader or "(no other node)",
         f"{row.rate_hz:.1f}",
         "-" if row.credit is None else str(row.credit),
-        "unknown" if row.behind_unknown else behind_text(row) or str(row.lag),
+        "unknown" if row.lag_unknown else lag_text(row) or str(row.lag),
         dropped + refetched_text(row) + (" + unknown tail" if row.unknown_tail else ""),
         f"{row.latency_ms.get('p99', 0):.2f}" if row.latency_ms else "-",
     )

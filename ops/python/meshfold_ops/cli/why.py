@@ -117,14 +117,14 @@ def cause_lines(tree: Cause, indent: str = "") -> Iterator[str]:
             same = same[-1:]
         for cause in same:
             yield from cause_lines(cause, indent)
-    if tree.cut:
+    if tree.truncated:
         yield f"{indent}(followed {len(tree.causes)} of {tree.parents or 'its'} causes)"
 
 
 def _why_unknown(tree: Cause) -> str:
     if tree.silent:
         return "no answer"
-    if tree.cut:
+    if tree.truncated:
         return "too deep; run `meshfold why` for this event"
     # A node names no route to those who may not read it, and does not say whether it knows the event.
     return "no node that could be asked retains it" + ("" if tree.route else ", or it is not granted")
@@ -136,7 +136,7 @@ def _retention_hint(tree: Cause) -> list[str]:
 
 
 def _has_forgotten(tree: Cause) -> bool:
-    return not (tree.known or tree.silent or tree.cut) or any(map(_has_forgotten, tree.causes))
+    return not (tree.known or tree.silent or tree.truncated) or any(map(_has_forgotten, tree.causes))
 
 
 def silent_in(tree: Cause) -> set[str]:

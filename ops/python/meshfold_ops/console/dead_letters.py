@@ -101,9 +101,9 @@ async def _candidates(node: Node, survey: Survey) -> list[tuple[ListedTask, int]
     The voters learn that number late.
     """
     reported = {
-        (name, row.work, row.task, row.failover): row.gauges.get("dead_letters", 0)
+        (name, row.consumer, row.task, row.failover): row.gauges.get("dead_letters", 0)
         for name, report in survey.reports().items()
-        for row in report.work
+        for row in report.tasks
     }
     counts = [
         (task, reported.get((task.node, task.name, task.task, task.failover), task.progress.dead))

@@ -15,7 +15,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import Record
-from meshfold_mesh.protocol.figures import Figure
+from meshfold_mesh.protocol.field_types import Int64
 from meshfold_ops.console.envelope import Envelope
 from meshfold_ops.console.event_rows import EventRow, Point, point_of, rows_of
 from meshfold_ops.console.schedule import STEP_S
@@ -30,8 +30,8 @@ GAPS_MAX: Final = 20
 
 class _Span(Record, frozen=True):
     route: str
-    since_ms: Figure | None = None
-    until_ms: Figure | None = None
+    since_ms: Int64 | None = None
+    until_ms: Int64 | None = None
 
 
 class _Progress(Record, frozen=True):

@@ -57,7 +57,7 @@ class StatusPart(Record, frozen=True, kw_only=True):
     #: how far its clock is ahead of the console's
     ahead_ms: int
     rejected: dict[str, int]
-    work: list[TaskRow]
+    tasks: list[TaskRow]
     connectors: list[ConnectorRow]
     at: float
 

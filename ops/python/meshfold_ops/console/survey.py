@@ -223,7 +223,7 @@ class Survey:
             delay_ms=report.delay_ms,
             ahead_ms=-ahead_ms(begun_ms, report.now_ms, time.time_ns() // 1_000_000),
             rejected=report.rejected,
-            work=report.work,
+            tasks=report.tasks,
             connectors=report.connectors,
             at=at,
         )

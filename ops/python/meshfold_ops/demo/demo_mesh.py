@@ -121,7 +121,7 @@ class DemoMesh:
         if message["event"] == "refused":
             self.refused.append(msgspec.convert(message, Refused))
 
-    async def mend(self) -> None:
+    async def repair(self) -> None:
         """Restart processes that have ended, once each."""
         if self._mesh.server is not None and not self._mesh.server.alive and self._may_restart("the server"):
             try:

@@ -158,7 +158,7 @@ class Supervisor:
         while not self._stop.is_set() and not self._demo.failed:
             if end is not None and time.monotonic() >= end:
                 return
-            await self._demo.mend()
+            await self._demo.repair()
             if self._show is not None and time.monotonic() - shown >= SHOW_S:
                 shown = time.monotonic()
                 with contextlib.suppress(MeshfoldError):

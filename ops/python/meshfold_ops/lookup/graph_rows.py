@@ -31,11 +31,11 @@ async def wiring_rows(ask: Callable[[AskGraph], Awaitable[Answer]], report: Repo
     :raises TransportTimeout: if they take longer than a `ListingDeadline` allows
     """
     rows = await _rows_of(ask, None)
-    for task in report.work:
+    for task in report.tasks:
         if task.task == "main":
             # The task has no graph, or has ended meanwhile.
             with contextlib.suppress(WiringError):
-                own = await _rows_of(ask, f"{task.work}/{task.task}")
+                own = await _rows_of(ask, f"{task.consumer}/{task.task}")
                 if any(isinstance(row, OperatorRow) and row.label == "actor" for row in own):
                     rows += own
     return rows

@@ -19,8 +19,8 @@ from meshfold_testing.broker.claims import Claims
 from meshfold_testing.broker.commands import CommandReader
 from meshfold_testing.broker.limits import BrokerLimits
 from meshfold_testing.broker.output import Output, WriteBatch
+from meshfold_testing.broker.permissions import Permissions
 from meshfold_testing.broker.refusals import ProtocolViolation, unsupported
-from meshfold_testing.broker.rights import Rights
 from meshfold_testing.broker.router import Packet, Router, Subscription
 from meshfold_testing.broker.subjects import is_pattern
 from meshfold_testing.broker.timers import Timer
@@ -76,7 +76,7 @@ class ClientConnection(asyncio.Protocol):
         self._account: Account | None = None
         #: None before the login, and at a server without accounts
         self.login: Claims | None = None
-        self._rights = Rights(None)
+        self._permissions = Permissions(None)
         self._subscriptions: dict[bytes, Subscription] = {}
         self._login_timer = Timer(self._login_ended, patient=True)
         self._expiry = Timer(partial(self.close, "User Authentication Expired"))
@@ -181,7 +181,7 @@ class ClientConnection(asyncio.Protocol):
                 raise ProtocolViolation(REFUSED) from None
             self._login_timer.stop()
             self._router = self._account.router
-            self._rights = Rights(self.login)
+            self._permissions = Permissions(self.login)
             if self.login.expires_s:
                 self._expiry.start(self.login.expires_s - int(time.time()))
         self._ping_timer.start(min(FIRST_PING_S, self._server.limits.ping_s))
@@ -206,7 +206,7 @@ class ClientConnection(asyncio.Protocol):
         if len(words) != 2:
             raise ProtocolViolation
         pattern, sid = words
-        if not self._rights.may_subscribe(pattern):
+        if not self._permissions.may_subscribe(pattern):
             self._send_error(b'Permissions Violation for Subscription to "%b"' % pattern)
         elif not is_pattern(pattern):
             self._send_error(b"Invalid Subject")
@@ -224,11 +224,11 @@ class ClientConnection(asyncio.Protocol):
 
     def _publish(self, packet: Packet) -> None:
         trace_to = packet.header(b"Nats-Trace-Dest") if packet.headers else None
-        if trace_to and not self._rights.may_publish(trace_to):
+        if trace_to and not self._permissions.may_publish(trace_to):
             self._send_error(b'Permissions Violation for Publish to "%b"' % trace_to)
             return
         error = b""
-        if not self._rights.may_publish(packet.subject):
+        if not self._permissions.may_publish(packet.subject):
             error = b'Permissions Violation for Publish to "%b"' % packet.subject
         elif packet.reply.startswith(RESERVED_REPLIES):
             error = b'Permissions Violation for Publish with Reply of "%b"' % packet.reply
@@ -260,7 +260,7 @@ class ClientConnection(asyncio.Protocol):
         self._router.publish(Packet(subject, data=msgspec.json.encode(report)))
 
     def _deliver(self, sid: bytes, packet: Packet) -> bool:
-        if self._closed or not self._rights.admit(packet):
+        if self._closed or not self._permissions.admit(packet):
             return False
         subject, reply, headers, data = packet
         target = b"%b %b %b" % (subject, sid, reply) if reply else b"%b %b" % (subject, sid)

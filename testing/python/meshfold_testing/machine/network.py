@@ -67,7 +67,7 @@ class Network:
         self.hash = hashlib.sha256()
         self._random = random.Random(f"{seed} network")
 
-    def mend(self) -> None:
+    def reconnect(self) -> None:
         """Send the bytes that have waited at a cut which is gone."""
         stalled = self.stalled
         self.stalled = {}

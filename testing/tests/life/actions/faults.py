@@ -18,24 +18,27 @@ def _any_node(plant: Plant, dice: Random) -> str:
 
 async def cut(plant: Plant, dice: Random) -> None:
     name = _any_node(plant, dice)
-    with plant.trouble("cut", shows=name), plant.mesh.cut(name):
+    with plant.trouble("cut", shows=name), plant.mesh.disconnect(name):
         await a_while(plant, dice)
 
 
 async def cut_one_way(plant: Plant, dice: Random) -> None:
     name = _any_node(plant, dice)
     directions: tuple[Literal["in", "out"], ...] = ("in", "out")
-    with plant.trouble("cut one way", shows=name), plant.mesh.cut(name, direction=dice.choice(directions)):
+    with (
+        plant.trouble("cut one way", shows=name),
+        plant.mesh.disconnect(name, direction=dice.choice(directions)),
+    ):
         await a_while(plant, dice)
 
 
 async def cut_most_voters(plant: Plant, dice: Random) -> None:
-    with plant.trouble("cut most voters", shows=""), plant.mesh.cut(*dice.sample(plant.voters, 2)):
+    with plant.trouble("cut most voters", shows=""), plant.mesh.disconnect(*dice.sample(plant.voters, 2)):
         await a_while(plant, dice)
 
 
 async def cut_between_sites(plant: Plant, dice: Random) -> None:
-    with plant.trouble("cut between sites"), plant.mesh.cut(dice.choice(("relay", "link-1"))):
+    with plant.trouble("cut between sites"), plant.mesh.disconnect(dice.choice(("relay", "link-1"))):
         await a_while(plant, dice)
 
 
@@ -112,7 +115,7 @@ async def wipe_broker(plant: Plant, dice: Random) -> None:
 
 async def boot_without_network(plant: Plant, dice: Random) -> None:
     name = dice.choice(plant.gateways)
-    with plant.trouble("cut", shows=name), plant.mesh.cut(name):
+    with plant.trouble("cut", shows=name), plant.mesh.disconnect(name):
         await plant.restart(name)
         await until_it_shows(plant)
         await plant.mesh.advance(RECORD_S)

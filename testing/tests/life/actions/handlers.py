@@ -100,7 +100,7 @@ async def dead_letters_fill_up(plant: Plant, dice: Random) -> None:
         await plant.consumers.run("redrive", SUMMARIES)
 
 
-async def work_is_slow_to_start(plant: Plant, dice: Random) -> None:
+async def consumer_is_slow_to_start(plant: Plant, dice: Random) -> None:
     """From now on it loads a model, which takes longer than its lease lasts."""
     async with plant.switched_off(*plant.workers):
         plant.world.install_s = LEASE_S + 1
@@ -266,7 +266,7 @@ async def events_come_late(plant: Plant, dice: Random) -> None:
 
     Sometimes the worker restarts after it has dropped the readings.
     """
-    with plant.trouble("cut"), plant.mesh.cut(dice.choice(plant.gateways)):
+    with plant.trouble("cut"), plant.mesh.disconnect(dice.choice(plant.gateways)):
         await plant.mesh.advance(dice.uniform(3, 5) * IDLE_S)
     await plant.catch_up()
     if dice.random() < 0.5:

@@ -26,14 +26,14 @@ async def rotate_keys(plant: Plant, dice: Random) -> None:
         await plant.mesh.command("key rotate '>'", check=False)
 
 
-async def rotate_keys_while_a_reader_is_off(plant: Plant, dice: Random) -> None:
+async def rotate_keys_while_a_reader_is_offline(plant: Plant, dice: Random) -> None:
     async with plant.switched_off(OFFICE):
         await plant.mesh.advance(2 * TICK_S)
         await plant.mesh.command("key rotate '>'")
         await plant.mesh.advance(TICK_S)
 
 
-async def retire_a_node_while_workers_are_off(plant: Plant, dice: Random) -> None:
+async def retire_a_node_while_workers_are_offline(plant: Plant, dice: Random) -> None:
     name = await plant.add_visitor()
     async with plant.switched_off(*plant.workers):
         await plant.mesh.stop(name)
@@ -69,7 +69,7 @@ async def reader_is_retired(plant: Plant, dice: Random) -> None:
         plant.mesh.kill(name)
 
 
-async def leader_loses_its_right(plant: Plant, dice: Random) -> None:
+async def leader_loses_its_permission(plant: Plant, dice: Random) -> None:
     name = plant.history.writes[-1].node
     with plant.trouble("a right is taken away"):
         await plant.let_write(name, allowed=False)
@@ -90,11 +90,11 @@ async def _withdraw_the_readings(plant: Plant, links: str, shows: str | None) ->
     before = await _rotations(plant)
     with plant.trouble("a site loses a right", shows=shows):
         await mesh.apply(plant_rules() + links)
-        plant.note_right(HEAD_OFFICE, "read", held=False)
+        plant.note_permission(HEAD_OFFICE, "read", held=False)
         after = await _rotations(plant)
         plant.history.withdrawals.append(RouteWithdrawn(mesh.elapsed_s, OTHER_SITE, before, after))
         await until_it_shows(plant)
-        plant.note_right(HEAD_OFFICE, "read", held=True)
+        plant.note_permission(HEAD_OFFICE, "read", held=True)
         await mesh.apply(plant_rules())
 
 
@@ -144,13 +144,13 @@ async def clone_is_refused(plant: Plant, dice: Random) -> None:
             mesh.clone(name, copy)
         plant.world.releases[copy] = plant.release
         plant.history.sensors[copy] = Period(mesh.elapsed_s)
-        plant.note_right(copy, "publish", held=True)
+        plant.note_permission(copy, "publish", held=True)
         mesh.launch(copy, plant.gateway_app(copy))
         await mesh.advance(3 * TICK_S)
         original = mesh.node(name)
         assert original is not None
         await mesh.command(f"node decide {name} {original.incarnation}")
-        plant.note_right(copy, "publish", held=False)
+        plant.note_permission(copy, "publish", held=False)
         await mesh.advance(REVOKE_S + 3 * TICK_S)
         plant.history.sensors[copy].end = mesh.elapsed_s
         plant.history.outbox_lost_at[copy] = mesh.elapsed_s

@@ -16,7 +16,7 @@ LONG_S: Final = 10.0
 
 
 async def _restart_offline(plant: Plant, dice: Random, name: str) -> None:
-    with plant.trouble("cut", shows=name), plant.mesh.cut(name):
+    with plant.trouble("cut", shows=name), plant.mesh.disconnect(name):
         for _ in range(dice.choice((1, 2, 6))):
             await plant.mesh.advance(dice.uniform(0.5, 2) * TICK_S)
             await plant.restart(name, kill=dice.random() < 0.5)

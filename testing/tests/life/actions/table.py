@@ -59,7 +59,7 @@ _SHORT_STORE: Final = only(TABLE, SUMMARIES, release=Release(retention_events=20
 _COUNTING: Final = replace(only(SUMMARIES, release=Release(has_counts=True)), gateways=2)
 #: A longer grace period gives longer logins, so that months pass in fewer steps.
 _FOR_MONTHS: Final = only(TABLE, grace="7d")
-_WITH_VOTERS_AND_WORK: Final = replace(only(TABLE, SUMMARIES, grace="7d"), voters=3)
+_WITH_VOTERS_AND_CONSUMERS: Final = replace(only(TABLE, SUMMARIES, grace="7d"), voters=3)
 
 _TABLE: Final = (
     # Faults
@@ -98,7 +98,7 @@ _TABLE: Final = (
     Action(handlers.handler_is_slow, needs=(TABLE,)),
     Action(handlers.function_is_slow, needs=(SUMMARIES,)),
     Action(handlers.dead_letters_fill_up, 4, layout=only(SUMMARIES)),
-    Action(handlers.work_is_slow_to_start, 0.5, layout=only(SUMMARIES)),
+    Action(handlers.consumer_is_slow_to_start, 0.5, layout=only(SUMMARIES)),
     Action(handlers.jobs_fail, alone=True, needs=(QUEUE,)),
     Action(handlers.jobs_fail_unnoticed, 0.5, alone=True, needs=(QUEUE,)),
     Action(handlers.job_waits_for_its_backoff, 0.5, layout=only(QUEUE, release=Release(backoff_s=20))),
@@ -143,12 +143,12 @@ _TABLE: Final = (
     Action(versions.new_unit_while_jobs_wait, 0.5, layout=only(QUEUE)),
     # Members and keys
     Action(members.rotate_keys, 2),
-    Action(members.rotate_keys_while_a_reader_is_off, 0.5, layout=only(TABLE)),
-    Action(members.retire_a_node_while_workers_are_off, 0.5, layout=only(QUEUE)),
+    Action(members.rotate_keys_while_a_reader_is_offline, 0.5, layout=only(TABLE)),
+    Action(members.retire_a_node_while_workers_are_offline, 0.5, layout=only(QUEUE)),
     Action(members.gateway_joins, 0.5, alone=True),
     Action(members.gateway_is_retired, 0.5, alone=True),
     Action(members.reader_is_retired, 0.5, alone=True),
-    Action(members.leader_loses_its_right, 0.5, alone=True, needs=(CONTROL,)),
+    Action(members.leader_loses_its_permission, 0.5, alone=True, needs=(CONTROL,)),
     Action(members.site_is_taken_out_of_the_rules, 0.5, layout=only(TABLE, SITE)),
     Action(members.site_loses_its_route, 0.5, layout=only(TABLE, SITE)),
     Action(members.restore_a_fresh_image, 0.5),
@@ -161,7 +161,7 @@ _TABLE: Final = (
     Action(years.months_pass_with_an_operator, 0.3, layout=_FOR_MONTHS),
     Action(years.months_pass_unattended, 0.3, layout=_FOR_MONTHS),
     Action(years.three_years_pass, 0, layout=_FOR_MONTHS),
-    Action(years.three_years_pass_with_voters_and_work, 0, layout=_WITH_VOTERS_AND_WORK),
+    Action(years.three_years_pass_with_voters_and_consumers, 0, layout=_WITH_VOTERS_AND_CONSUMERS),
     Action(years.weekend_off, 0.3, layout=only(TABLE)),
     Action(years.weekend_paused, 0.3, layout=only(TABLE)),
     Action(years.boot_in_1970, 0.3, layout=only(TABLE)),

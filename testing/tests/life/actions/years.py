@@ -104,7 +104,7 @@ async def three_years_pass(plant: Plant, dice: Random) -> None:
             await plant.measure("half a year")
 
 
-async def three_years_pass_with_voters_and_work(plant: Plant, dice: Random) -> None:
+async def three_years_pass_with_voters_and_consumers(plant: Plant, dice: Random) -> None:
     await three_years_pass(plant, dice)
 
 
@@ -112,7 +112,7 @@ async def _restart_anything(plant: Plant, dice: Random) -> None:
     await plant.restart(dice.choice([*plant.apps, *plant.voters, BROKER]), kill=dice.random() < 0.5)
 
 
-async def _a_machine_is_away(plant: Plant, dice: Random) -> None:
+async def _a_machine_is_offline(plant: Plant, dice: Random) -> None:
     """It is a gateway, or one of several voters."""
     names = [*plant.gateways, *(plant.voters if len(plant.voters) > 1 else ())]
     async with plant.switched_off(dice.choice(names)):
@@ -124,4 +124,4 @@ async def _the_plant_is_closed(plant: Plant, dice: Random) -> None:
         await plant.skip(f"{dice.choice((2, 20, 100))}d")
 
 
-_OUTAGES = (_restart_anything, _restart_anything, weekend_paused, _a_machine_is_away, _the_plant_is_closed)
+_OUTAGES = (_restart_anything, _restart_anything, weekend_paused, _a_machine_is_offline, _the_plant_is_closed)

@@ -37,7 +37,7 @@ RETRIES: Final = 3
 #: Stands for every node in `Trouble.halts`.
 EVERYONE: Final = "*"
 
-Right = Literal["read", "publish", "write", "lead"]
+Permission = Literal["read", "publish", "write", "lead"]
 
 
 @dataclass
@@ -142,12 +142,12 @@ class Audit(NamedTuple):
     unexplained: int
 
 
-class RightChanged(NamedTuple):
+class PermissionChanged(NamedTuple):
     """A node has got a right, or lost it."""
 
     at: float
     node: str
-    right: Right
+    permission: Permission
     held: bool
 
 
@@ -260,7 +260,7 @@ class History:
     # What was done to it.
     troubles: list[Trouble] = field(default_factory=list)
     slow_connections: list[SlowConnection] = field(default_factory=list)
-    rights: list[RightChanged] = field(default_factory=list)
+    permissions: list[PermissionChanged] = field(default_factory=list)
     commands: list[Command] = field(default_factory=list)
     withdrawals: list[RouteWithdrawn] = field(default_factory=list)
     #: when the broker lost its store, or the end of it

@@ -5,9 +5,9 @@ from __future__ import annotations
 from testing.tests.life.model.audits import check_audits
 from testing.tests.life.model.delivery import check_delivery
 from testing.tests.life.model.history import History
+from testing.tests.life.model.permissions import check_permissions
 from testing.tests.life.model.recovery import check_recovery
 from testing.tests.life.model.results import check_results
-from testing.tests.life.model.rights import check_rights
 from testing.tests.life.model.status import check_status
 from testing.tests.life.model.throughput import check_throughput
 from testing.tests.life.model.violation import Violation
@@ -16,7 +16,7 @@ CHECKS = (
     check_delivery,
     check_throughput,
     check_results,
-    check_rights,
+    check_permissions,
     check_status,
     check_recovery,
     check_audits,

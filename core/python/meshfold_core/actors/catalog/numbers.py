@@ -197,11 +197,11 @@ def statistics(digits: int | None = None) -> Program:
     """Describes a list of numbers. `deviation` is the population standard deviation.
     An empty list has only a `count`.
     """
-    figures = (value.mean(), value.median(), value.std(), value.min(), value.max(), value.length())
+    metrics = (value.mean(), value.median(), value.std(), value.min(), value.max(), value.length())
     return formulas(
-        Formula(len(figures) - 1, data(0), when=~value.to_bool(), last=True),
-        *(Formula(at, _rounded(figure, digits)) for at, figure in enumerate(figures[:-1])),
-        Formula(len(figures) - 1, figures[-1]),
+        Formula(len(metrics) - 1, data(0), when=~value.to_bool(), last=True),
+        *(Formula(at, _rounded(metric, digits)) for at, metric in enumerate(metrics[:-1])),
+        Formula(len(metrics) - 1, metrics[-1]),
     )
 
 

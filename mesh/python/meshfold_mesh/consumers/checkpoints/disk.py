@@ -19,8 +19,8 @@ from meshfold_core.errors import MeshfoldError, StoreDamaged
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
 from meshfold_mesh.consumers.checkpoints.records import JournalRecord, JournalState, OutputBatch, SavedParts
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.member.work_names import TaskName
 from meshfold_mesh.store import Origin
 from meshfold_mesh.store.committer import Committer
 from meshfold_mesh.store.local_store import OutboxTotals
@@ -95,7 +95,7 @@ class DiskCheckpoints(Checkpoints):
                 data = self._cipher.decrypt(row.frames)
                 if data is None or not state.apply(record := _RECORD.decode(data)):
                     raise StoreDamaged(
-                        f"the checkpoint of {self._task.work} is corrupt, or from another node",
+                        f"the checkpoint of {self._task.consumer} is corrupt, or from another node",
                         fix="restore the node's folder, or give the consumer a new name to begin"
                         " without a state",
                         path="durable.db",

@@ -78,7 +78,7 @@ class Candidacy(TaskSupervisor):
         self._epoch = 0
         self._copy = LocalCopy(host.me, context.scope, context.log, host.durable.committer.store, journal)
         self._standby = Standby(context.log, journal)
-        self._behind_since: float | None = None
+        self._lagging_since: float | None = None
         self._last_term = _EndedTerm()
         self._resigning: asyncio.Task[object] | None = None
 
@@ -110,11 +110,11 @@ class Candidacy(TaskSupervisor):
         if self._standby.memory.number < self._roster.highest[task]:
             self._standby.memory = JournalState()
         if (holder := self._roster.holder(task)) is not None:
-            self._behind_since = None
+            self._lagging_since = None
             if holder[1].is_large and holder[0] != self._host.me.name:
                 self._standby.follow()
         return TaskReport(
-            0, self._standby.memory.number, self._behind_since is not None, {}, self._is_outdated
+            0, self._standby.memory.number, self._lagging_since is not None, {}, self._is_outdated
         )
 
     async def run(self) -> None:
@@ -248,14 +248,14 @@ class Candidacy(TaskSupervisor):
             state.number = highest
             state.outputs = []
             journal.request_snapshot()
-        self._behind_since = None
+        self._lagging_since = None
         return lost
 
     def _give_up_commits(self, lost: int) -> None:
         now = self._scope.loop.time()
         path = self.definition.name.journal.text
-        self._behind_since = self._behind_since or now
+        self._lagging_since = self._lagging_since or now
         what = f"the broker has lost {lost} or more commits of {path}"
-        if now - self._behind_since < REPAIR_S:
+        if now - self._lagging_since < REPAIR_S:
             raise StoreDamaged(what, fix="waiting for the node that made them", path=path, offset=0)
         _log.error("%s, and no node has them; outputs may be repeated or missing", what)

@@ -19,7 +19,7 @@ from meshfold_mesh.consumers.options import PARTITIONS_MAX, ConsumerOptions
 from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition
 from meshfold_mesh.consumers.task_consumer import ConsumerHost
-from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.consumers import CONSUMER_TASKS, SetTasks
 
 __all__ = ("TaskClaims",)

@@ -26,7 +26,7 @@ from meshfold_mesh.consumers.partitions.totals import Totals
 from meshfold_mesh.consumers.runner import TaskDefinition
 from meshfold_mesh.consumers.supervisor import may_pass
 from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
-from meshfold_mesh.member.work_names import TaskName, require_work
+from meshfold_mesh.member.consumer_names import TaskName, require_consumer_grant
 
 __all__ = ("FailoverConsumer",)
 
@@ -98,7 +98,7 @@ class FailoverConsumer(TaskConsumer):
 
     def _require_grants(self) -> None:
         trust = self._host.trust
-        require_work(trust.book, self._host.me.identity, self.name, Action.OWN)
+        require_consumer_grant(trust.book, self._host.me.identity, self.name, Action.OWN)
         super()._require_grants()
         for route in self._inputs:
             trust.require(Action.PAYLOAD_OPEN, route)

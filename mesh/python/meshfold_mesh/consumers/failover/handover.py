@@ -78,7 +78,7 @@ class AssignmentChange(NamedTuple):
         else:
             change = "its state has no partitions"
         raise WiringError(
-            f"{task.name.work} cannot continue: {change}",
+            f"{task.name.consumer} cannot continue: {change}",
             fix="go back to the earlier version, or declare the pipeline with reset_state=True,"
             " so that all partitions begin empty",
             item="by" if self.saved_partitions == self.partitions else "partitions",

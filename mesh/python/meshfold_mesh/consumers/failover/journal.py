@@ -191,7 +191,7 @@ class TaskJournal:
             raise TooLarge(
                 f"the state and outputs of {self._spec.name.election} have {size} bytes, above {limit}",
                 fix="raise state_bytes; the consumer then continues from its last commit",
-                item=self._spec.name.work,
+                item=self._spec.name.consumer,
                 size_bytes=size,
                 limit_bytes=limit,
                 because="state" if was_large and state_bytes >= limit * STATE_PART else "step",

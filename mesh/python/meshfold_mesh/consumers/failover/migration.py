@@ -37,7 +37,7 @@ from meshfold_mesh.consumers.failover.handover import AssignmentChange, ClaimedT
 from meshfold_mesh.consumers.failover.roster import Roster, TaskReport
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT
 from meshfold_mesh.consumers.supervisor import may_pass
-from meshfold_mesh.member.work_names import may_run
+from meshfold_mesh.member.consumer_names import may_run
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_LIST,
     CONSUMER_MOVE,
@@ -243,7 +243,7 @@ class MigrationToBroker(_Migration):
         self._report(
             f"for its checkpoint, which is on the disk of {nodes}",
             f"start {holders[0]} with failover. If it is gone for good, give up that checkpoint: "
-            f"`meshfold consumer forget {self._name} --node {holders[0]} --yes`",
+            f"`meshfold consumer unregister {self._name} --node {holders[0]} --yes`",
         )
         self._waits()
 

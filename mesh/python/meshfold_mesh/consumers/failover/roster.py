@@ -11,14 +11,14 @@ import msgspec
 
 from meshfold_core.errors import TransportTimeout
 from meshfold_mesh.consumers.failover.placement import place
-from meshfold_mesh.member.work_names import TaskName
-from meshfold_mesh.protocol.elections import WORK_ROSTER, CandidateReport
+from meshfold_mesh.member.consumer_names import TaskName
+from meshfold_mesh.protocol.elections import CONSUMER_ROSTER, CandidateReport
 from meshfold_mesh.rpc.voter_client import VoterClient
 
 __all__ = ("Roster", "TaskReport")
 
 #: Timeout of a report, in seconds. It doubles while the voters are too slow for it.
-ASK_S: Final = WORK_ROSTER.timeout_s
+ASK_S: Final = CONSUMER_ROSTER.timeout_s
 ASK_S_MAX: Final = 8.0
 #: Equal answers in a row before tasks are handed over.
 #: A new leader of the voters does not know all candidates at first.
@@ -33,7 +33,7 @@ class TaskReport(msgspec.Struct, array_like=True, frozen=True):
     #: number of the last commit that it has in memory
     commit: int
     #: whether it found that the journal has lost commits
-    behind: bool
+    lagging: bool
     #: as of that commit
     counters: dict[str, int]
     #: whether it waits before an event that only another version of the program can use
@@ -77,9 +77,9 @@ class Roster:
 
     async def exchange(self, own: dict[str, TaskReport], ttl_s: float) -> None:
         """Send our report, and take those of the others. Raises as `VoterClient.ask_once`."""
-        request = CandidateReport(self._tasks[0].work, int(ttl_s * 1000), msgspec.msgpack.encode(own))
+        request = CandidateReport(self._tasks[0].consumer, int(ttl_s * 1000), msgspec.msgpack.encode(own))
         try:
-            answer = await self._voters.ask_once(WORK_ROSTER, request, self._ask_s)
+            answer = await self._voters.ask_once(CONSUMER_ROSTER, request, self._ask_s)
         except TransportTimeout:
             waited_s = self._ask_s
             self._ask_s = min(2 * self._ask_s, ASK_S_MAX)
@@ -165,8 +165,8 @@ class Roster:
         if (placed := reports.get(self._placed.get(name.election, ""))) is not None and placed.outdated:
             return True
         # A journal that has lost commits is repaired by the node that has them in memory.
-        behind = any(reported.behind for reported in reports.values())
-        return behind and max(reports, key=lambda node: (reports[node].commit, node)) == self._node
+        lagging = any(reported.lagging for reported in reports.values())
+        return lagging and max(reports, key=lambda node: (reports[node].commit, node)) == self._node
 
     def holder(self, task: str) -> tuple[str, TaskReport] | None:
         """The node that runs a task, with its report."""

@@ -38,7 +38,7 @@ from meshfold_mesh.consumers.supervisor import may_pass
 from meshfold_mesh.live.handler_calls import CLOSE_S, FOR_EVER, HandlerCalls
 from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.live.lanes import WaitingEvent
-from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.store import Position
@@ -203,7 +203,7 @@ class HandlerRunner(TaskRunner):
 
     def _create_calls(self, context: RunContext, spec: HandlerSpec) -> HandlerCalls[Ticket]:
         task = self.definition
-        what = f"the {task.kind} {task.name.work} of {task.route.text}"
+        what = f"the {task.kind} {task.name.consumer} of {task.route.text}"
         retry = task.options.retry or FOR_EVER
         counters = self._state.counters
         return HandlerCalls[Ticket](

@@ -29,7 +29,7 @@ from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.runner import RunContext, report_missed
-from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.store import Anchor
 from meshfold_mesh.store import Origin, Position
 from meshfold_mesh.store.acknowledger import Acknowledger
@@ -69,9 +69,9 @@ class HandlerHead(msgspec.Struct, array_like=True):
             return cls()
         if _HEAD not in saved:
             raise WiringError(
-                f"the checkpoint of {name.work} is that of a pipeline or a queue",
+                f"the checkpoint of {name.consumer} is that of a pipeline or a queue",
                 fix="pass another name=",
-                item=name.work,
+                item=name.consumer,
             )
         return msgspec.msgpack.decode(saved[_HEAD], type=cls)
 
@@ -117,7 +117,7 @@ class HandlerState:
             self.commands = AppliedCommands.of(saved)
         except msgspec.MsgspecError as error:
             raise StoreDamaged(
-                f"the checkpoint of {name.work} is not valid: {error}", path=name.text, offset=0
+                f"the checkpoint of {name.consumer} is not valid: {error}", path=name.text, offset=0
             ) from None
         self.counters = Counter(self.head.counters)
         if checkpoints.lost:
@@ -235,7 +235,7 @@ class HandlerState:
         scope = self._context.scope
         subject = f"outputs of {self._name.text}"
         text = (
-            f"the offset of {self._name.work} is not saved, because what it may have published is"
+            f"the offset of {self._name.consumer} is not saved, because what it may have published is"
             " not stored yet"
         )
         timer = scope.call_later(OUTPUTS_S, lambda: scope.report(subject, text))

@@ -29,7 +29,7 @@ from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner, report_missed
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, QueueDetails, TaskProgress
-from meshfold_mesh.protocol.node_queries import WAITS_FOR_MAX, AskPosition, ReadPosition
+from meshfold_mesh.protocol.node_queries import WAITS_FOR_MAX, OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.store import Position
 
@@ -182,7 +182,7 @@ class GraphRunner(TaskRunner):
         position = self.position()
         read_ns = max(position.anchor.time_ns, position.since_ns or 0)
         if letters and read_ns < self.commands.rewound_from_ns and not self.inputs.caught_up:
-            name = self.spec.name.work
+            name = self.spec.name.consumer
             raise WiringError(
                 f"{name} is reading events again after a backward seek, so a redrive could count them twice",
                 fix="wait until it has caught up. If its dead-letter store is full,"
@@ -298,14 +298,14 @@ class GraphRunner(TaskRunner):
         self._wake.set()
         self.check_room()
 
-    def read_position(self, asked: AskPosition) -> ReadPosition | None:
-        """See `TaskRunner.read_position`."""
+    def read_offset(self, asked: OffsetQuery) -> ReadOffset | None:
+        """See `TaskRunner.read_offset`."""
         for port in self.spec.remote_ports:
             if not port.is_output and port.route.address == asked.route:
                 seen = self.inputs.position().sources.get(port.route.tag + asked.producer + asked.incarnation)
                 full = [] if self.task.has_room() else [own for own in self.task.windows if own.is_full]
                 waits_for = sorted({name for window in full for name in window.waits_for})
-                return ReadPosition(
+                return ReadOffset(
                     0 if seen is None else seen.last, self.inputs.caught_up, waits_for[:WAITS_FOR_MAX]
                 )
         return None

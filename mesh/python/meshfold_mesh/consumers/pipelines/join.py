@@ -43,7 +43,7 @@ class MeshJoinPlan:
         self._options = options
         self._reset_state = reset_state
         self._start = start
-        self._work: Consumer | None = None
+        self._consumer: Consumer | None = None
         with Graph() as graph:
             local = self._local(graph)
         #: the kind of join, as of `JoinPlan`
@@ -68,8 +68,8 @@ class MeshJoinPlan:
         """
         wiring = OperatorWiring.of(self.name, lambda graph: self._local(graph).install(combine, sink), [sink])
         wiring = replace(wiring, reset_state=self._reset_state, measure=_measure)
-        self._work = self._start(pipeline_tasks(self._options, wiring, self._keys))
-        return self._work
+        self._consumer = self._start(pipeline_tasks(self._options, wiring, self._keys))
+        return self._consumer
 
     def explain(self) -> JoinExplanation:
         """Return the choice, its reason, and the distribution of the keys over the running
@@ -78,7 +78,7 @@ class MeshJoinPlan:
         plain = JoinExplanation(
             self.name, self.kind, self.reason, (self.left.route.text, self.right.route.text)
         )
-        counters = [] if self._work is None else [task.counters for task in self._work.tasks()]
+        counters = [] if self._consumer is None else [task.counters for task in self._consumer.tasks()]
         sizes = {
             side: [counted.get(side, 0) for counted in counters]
             for side in ("left", "right")[: len(self._keys)]

@@ -28,7 +28,7 @@ from meshfold_mesh.consumers.pipelines.step_attempts import DEFAULT_RETRY, StepA
 from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH, STEP_S
 from meshfold_mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_actors import TaskActors
-from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_native import (
     StageInfo,
     has_busy_operator,

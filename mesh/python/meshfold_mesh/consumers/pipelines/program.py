@@ -93,13 +93,13 @@ class SavedOperators:
             self._absent[_OPERATOR + name] = data
 
     def _drop_or_refuse(self, name: str, why: str, cause: Exception | None = None) -> None:
-        work = self._graph.name
+        consumer = self._graph.name
         if self._reset_state:
-            _log.warning("%s resets the state of %s: %s", work, name, why)
+            _log.warning("%s resets the state of %s: %s", consumer, name, why)
             self.dropped += 1
             return
         is_actor = cause is not None and named_operators(self._graph)[name].label == "actor"
-        what = f"{work} cannot continue: {why}"
+        what = f"{consumer} cannot continue: {why}"
         fix = (
             "go back to the earlier version, or declare the pipeline with reset_state=True,"
             " so that this operator begins empty"

@@ -20,7 +20,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.runner import RunContext
-from meshfold_mesh.protocol.node_queries import AskPosition
+from meshfold_mesh.protocol.node_queries import OffsetQuery
 
 __all__ = ("ReaderWindow",)
 
@@ -49,7 +49,7 @@ class ReaderWindow:
         self._route = route
         self._reader = reader
         self._capacity = capacity
-        self._query = AskPosition(route.address, graph.producer, graph.incarnation)
+        self._query = OffsetQuery(route.address, graph.producer, graph.incarnation)
         self._has_events = asyncio.Event()
         self._waits = 0
         #: the reader, and the nodes that it waits for

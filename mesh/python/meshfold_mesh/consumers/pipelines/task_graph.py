@@ -71,7 +71,7 @@ class TaskHead(msgspec.Struct, array_like=True):
         if not has_run(saved):
             return cls(spec.shape, os.urandom(8), wall_ns)
         if _HEAD not in saved:
-            name = spec.name.work
+            name = spec.name.consumer
             raise WiringError(
                 f"the checkpoint of {name} is that of a handler or a sink",
                 fix="pass another name=",
@@ -84,9 +84,9 @@ class TaskHead(msgspec.Struct, array_like=True):
             raise StoreDamaged(f"the state in {path} is not valid: {error}", path=path, offset=0) from None
         if head.shape != spec.shape:
             raise WiringError(
-                f"the saved state of {spec.name.work} is that of {head.shape}, not of {spec.shape}",
+                f"the saved state of {spec.name.consumer} is that of {head.shape}, not of {spec.shape}",
                 fix="declare it as before, or under a new name",
-                item=spec.name.work,
+                item=spec.name.consumer,
             )
         return head
 
@@ -131,7 +131,10 @@ class TaskGraph:
         self._clock = TaskClock(clock, head.steady_ns)
         origin = self.origin = Origin.logical(checkpoints.origin_name, head.incarnation)
         graph = Graph(
-            name=spec.name.work, clock=self._clock, producer=origin.producer, incarnation=origin.incarnation
+            name=spec.name.consumer,
+            clock=self._clock,
+            producer=origin.producer,
+            incarnation=origin.incarnation,
         )
         self.graph = graph
         if problems is not None:
@@ -269,7 +272,7 @@ class TaskGraph:
     def _drain(self, route: Route[Any], tap: Tap) -> list[OutputBatch]:
         if tap.counters().dropped:
             raise TooLarge(
-                f"{self.spec.name.work} published more than {OUTPUT_EVENTS_MAX} events, or 128 MiB,"
+                f"{self.spec.name.consumer} published more than {OUTPUT_EVENTS_MAX} events, or 128 MiB,"
                 f" on {route.text} at once",
                 fix="emit fewer events for each input",
                 item=route.text,

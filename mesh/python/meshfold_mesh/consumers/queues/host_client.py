@@ -30,7 +30,7 @@ class HostClient(TaskClient):
 
     async def snapshot(self, timeout_s: float) -> QueueSnapshot:
         """Return the state of the queue; see `WorkQueue.snapshot`."""
-        query = ShowTasks([(self._name.work, TASK)], LETTERS_SHOWN_MAX)
+        query = ShowTasks([(self._name.consumer, TASK)], LETTERS_SHOWN_MAX)
         (task,) = (await self.ask(CONSUMER_SHOW, query, timeout_s)).tasks
         assert task.queue is not None
         return QueueSnapshot(
@@ -48,13 +48,13 @@ class HostClient(TaskClient):
         ids = [jobs] if isinstance(jobs, str) else list(jobs)
         count = 0
         for first in range(0, len(ids), JOBS_MAX):
-            query = Cancel(self._name.work, secrets.token_hex(8), ids[first : first + JOBS_MAX])
+            query = Cancel(self._name.consumer, secrets.token_hex(8), ids[first : first + JOBS_MAX])
             count += (await self.ask(QUEUE_CANCEL, query, timeout_s)).cancelled
         return count
 
     async def purge(self, timeout_s: float) -> int:
         """Empty the queue; see `WorkQueue.purge`."""
-        query = PurgeQueue(self._name.work)
+        query = PurgeQueue(self._name.consumer)
         loop = asyncio.get_running_loop()
         first = await self.ask(QUEUE_PURGE, query, timeout_s)
         last = first
@@ -65,10 +65,10 @@ class HostClient(TaskClient):
                 progress_s = loop.time()
             elif not answer.finished and loop.time() - progress_s > timeout_s:
                 raise TransportTimeout(
-                    f"{self._name.work} has removed {answer.after - first.before} jobs,"
+                    f"{self._name.consumer} has removed {answer.after - first.before} jobs,"
                     " but cannot read the rest of its route",
                     fix="see `meshfold status`, and purge it again",
-                    subject=self._name.work,
+                    subject=self._name.consumer,
                     timeout_s=timeout_s,
                 )
             last = answer

@@ -148,7 +148,7 @@ class Leases(Generic[T]):
         and those that were dropped or have run too long.
         """
         now_s = time.monotonic()
-        lease_s = to_seconds(self._settings.descriptor.lease, "lease")
+        lease_s = to_seconds(self._settings.config.lease, "lease")
         if self._waiting and now_s - max(self._waiting[0].since_s, self._taken_s) >= lease_s:
             # All go back, so that none passes another.
             while self._waiting:

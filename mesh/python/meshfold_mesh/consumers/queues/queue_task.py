@@ -18,7 +18,7 @@ from meshfold_mesh.consumers.queues.cancellations import Cancellations
 from meshfold_mesh.consumers.queues.conversion import converted, obstacle
 from meshfold_mesh.consumers.queues.members import QueueMembers
 from meshfold_mesh.consumers.queues.settings import DELAYED_MAX, QueueSettings
-from meshfold_mesh.member.work_names import TaskName
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.consumers import QueueDetails
 from meshfold_mesh.protocol.queues import (
     JOB_BYTES_MAX,
@@ -59,7 +59,7 @@ _BLOCK: Final = "block "
 
 def queue_spec(settings: QueueSettings) -> TaskSpec:
     """Return the task of a queue."""
-    given = settings.descriptor
+    given = settings.config
     return TaskSpec(
         TaskName(settings.name, TASK),
         lambda context: QueueTask(context, settings),
@@ -124,7 +124,7 @@ class QueueTask(Task):
     def _room(self) -> int:
         """How many more jobs the mailbox takes."""
         table = self._table
-        return self.settings.descriptor.capacity + min(table.set_aside, DELAYED_MAX) - table.depth
+        return self.settings.config.capacity + min(table.set_aside, DELAYED_MAX) - table.depth
 
     def _restore(self, saved: Mapping[str, bytes]) -> None:
         self._table.load(saved["progress"], [data for name, data in saved.items() if name.startswith(_BLOCK)])
@@ -497,6 +497,4 @@ class QueueTask(Task):
             for name, members, waiting, leased, counts in table.groups()
         )
         oldest_age_s = table.oldest_age(self._now) / 1e9
-        return QueueDetails(
-            table.depth, table.set_aside, self.settings.descriptor.capacity, oldest_age_s, groups
-        )
+        return QueueDetails(table.depth, table.set_aside, self.settings.config.capacity, oldest_age_s, groups)

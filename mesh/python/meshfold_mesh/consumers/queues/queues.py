@@ -16,9 +16,9 @@ from meshfold_mesh.consumers.queues.server import QueueServer
 from meshfold_mesh.consumers.queues.settings import QueueSettings
 from meshfold_mesh.consumers.queues.work_queue import WorkQueue
 from meshfold_mesh.consumers.task_consumer import TaskConsumer
+from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.member.work_names import TaskName
 from meshfold_mesh.protocol.queues import TASK
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
@@ -76,10 +76,12 @@ class Queues:
         name = settings.name
         if name in self._queues and not self._queues[name].closed:
             raise WiringError(f"this node has declared {name} already", fix="close it first", item=name)
-        work = None if start is None else start([GraphDefinition(queue_spec(settings))])
-        if work is not None:
-            self._server.hosted[name] = work
-        self._queues[name] = WorkQueue(self._me, self._trust, self._scope, self.host_of(name), settings, work)
+        consumer = None if start is None else start([GraphDefinition(queue_spec(settings))])
+        if consumer is not None:
+            self._server.hosted[name] = consumer
+        self._queues[name] = WorkQueue(
+            self._me, self._trust, self._scope, self.host_of(name), settings, consumer
+        )
         return self._queues[name]
 
     async def _close_all(self) -> None:

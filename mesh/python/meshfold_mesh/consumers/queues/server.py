@@ -13,7 +13,7 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.consumers.queues.queue_task import QueueTask
 from meshfold_mesh.consumers.task_consumer import TaskConsumer
-from meshfold_mesh.member.work_names import require_work
+from meshfold_mesh.member.consumer_names import require_consumer_grant
 from meshfold_mesh.protocol.call import NOTHING, Nothing
 from meshfold_mesh.protocol.queues import (
     QUEUE_CANCEL,
@@ -64,8 +64,8 @@ class QueueServer:
         responder.serve(QUEUE_PURGE, self._purge)
 
     def _running(self, name: str) -> tuple[GraphRunner, QueueTask]:
-        work = self.hosted.get(name)
-        runner = None if work is None else work.runner(TASK)
+        consumer = self.hosted.get(name)
+        runner = None if consumer is None else consumer.runner(TASK)
         if not isinstance(runner, GraphRunner) or not isinstance(runner.task, QueueTask):
             raise NotLeader(f"{self._node_name} does not run {name[:60]}", group=name, leader=None)
         runner.step()
@@ -76,7 +76,7 @@ class QueueServer:
 
         Its name gets that of its node in front, so that no node can act for another.
         """
-        require_work(self._book, sender, query.queue, Action.WRITE_REQUEST, Action.OWN)
+        require_consumer_grant(self._book, sender, query.queue, Action.WRITE_REQUEST, Action.OWN)
         return structs.replace(query, member=f"{sender.name}/{query.member.replace('/', '-')}")
 
     def _require_jobs(self, sender: Identity, task: QueueTask) -> None:
@@ -129,14 +129,14 @@ class QueueServer:
         return NOTHING
 
     async def _cancel(self, sender: Identity, query: Cancel) -> Cancelled:
-        require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
+        require_consumer_grant(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
         runner, task = self._running(query.queue)
         count = task.cancel(f"{sender.name}/cancel/{query.request}", query.jobs)
         await runner.commit()
         return Cancelled(count)
 
     async def _purge(self, sender: Identity, query: PurgeQueue) -> QueuePurged:
-        require_work(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
+        require_consumer_grant(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
         runner, task = self._running(query.queue)
         before = task.purged
         task.purge()

@@ -8,11 +8,11 @@ from typing import Any, Final
 
 from meshfold_core.durations import to_seconds
 from meshfold_core.errors import WiringError
-from meshfold_core.flow.mailbox import MailboxDescriptor
+from meshfold_core.flow.mailbox import MailboxConfig
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route, require_same_schema
 from meshfold_mesh.consumers.dead_letters import DEAD_BYTES_MAX
-from meshfold_mesh.member.work_names import work_pattern
+from meshfold_mesh.member.consumer_names import consumer_pattern
 from meshfold_mesh.store.options import ReadOptions
 from meshfold_native import JobTable
 
@@ -41,7 +41,7 @@ class QueueSettings:
 
     name: str
     jobs: Route[Any]
-    descriptor: MailboxDescriptor
+    config: MailboxConfig
     results: Route[Any] | None
     dead_letter_route: Route[Any] | None
     #: groups that keep their jobs while they have no consumers
@@ -54,7 +54,7 @@ class QueueSettings:
         cls,
         name: str,
         jobs: Route[Any],
-        descriptor: MailboxDescriptor,
+        config: MailboxConfig,
         results: Route[Any] | None,
         dead_letter_route: Route[Any] | None,
         groups: Iterable[str] | None,
@@ -68,13 +68,13 @@ class QueueSettings:
                     fix="let a pipeline pass its events on to one route",
                     item=route.text,
                 )
-        descriptor = replace(descriptor, retry=descriptor.retry or DEFAULT_RETRY)
+        config = replace(config, retry=config.retry or DEFAULT_RETRY)
         if groups is None:
-            groups = () if descriptor.delivery_mode == "mpmc_replicated" else DEFAULT_GROUP
+            groups = () if config.delivery_mode == "mpmc_replicated" else DEFAULT_GROUP
         return cls(
             name,
             jobs,
-            descriptor,
+            config,
             results,
             dead_letter_route,
             (groups,) if isinstance(groups, str) else tuple(groups),
@@ -82,8 +82,8 @@ class QueueSettings:
         )
 
     def __post_init__(self) -> None:
-        work_pattern(self.name)
-        given = self.descriptor
+        consumer_pattern(self.name)
+        given = self.config
         if given.ordering_policy == "latest_only":
             raise WiringError(
                 f"{self.name} never overflows, because further jobs wait in {self.jobs.text}",
@@ -109,22 +109,22 @@ class QueueSettings:
     @property
     def replicated(self) -> bool:
         """Whether a consumer may have a group of its own."""
-        return self.descriptor.delivery_mode == "mpmc_replicated"
+        return self.config.delivery_mode == "mpmc_replicated"
 
     @property
     def attempts_max(self) -> int:
         """How often a job is delivered before it becomes a dead letter."""
-        return (self.descriptor.retry or DEFAULT_RETRY).times + 1
+        return (self.config.retry or DEFAULT_RETRY).times + 1
 
     @property
     def jobs_bytes(self) -> int:
         """The limit for the payloads in the mailbox."""
-        return self.descriptor.max_bytes or JOBS_BYTES
+        return self.config.max_bytes or JOBS_BYTES
 
     @property
     def state_bytes(self) -> int:
         """The limit for a commit. Jobs and dead letters can turn into each other, so both count twice."""
-        entries = self.descriptor.capacity + DELAYED_MAX
+        entries = self.config.capacity + DELAYED_MAX
         return 2 * (self.jobs_bytes + DEAD_BYTES_MAX) + entries * ENTRY_BYTES + BATCHES_BYTES
 
     @property
@@ -134,6 +134,6 @@ class QueueSettings:
 
     def table(self) -> JobTable:
         """Return an empty mailbox."""
-        capacity = self.descriptor.capacity + DELAYED_MAX
-        rules = replace(self.descriptor, capacity=capacity, max_bytes=self.jobs_bytes, lease=_ENDLESS_S)
+        capacity = self.config.capacity + DELAYED_MAX
+        rules = replace(self.config, capacity=capacity, max_bytes=self.jobs_bytes, lease=_ENDLESS_S)
         return JobTable(self.jobs, rules.policy(pauses_by_key=True))

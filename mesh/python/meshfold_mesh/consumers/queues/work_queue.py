@@ -20,9 +20,9 @@ from meshfold_mesh.consumers.queues.consumer import QueueConsumer
 from meshfold_mesh.consumers.queues.host_client import HostClient
 from meshfold_mesh.consumers.queues.settings import QueueSettings
 from meshfold_mesh.consumers.task_consumer import TaskConsumer
+from meshfold_mesh.member.consumer_names import require_consumer_grant
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.member.work_names import require_work
 from meshfold_mesh.protocol.queues import JOBS_MAX, MemberQuery, QueueSnapshot
 
 __all__ = ("WorkQueue",)
@@ -46,7 +46,7 @@ class WorkQueue(Consumer, Generic[T]):
         scope: Scope,
         host: HostClient,
         settings: QueueSettings,
-        work: TaskConsumer | None,
+        consumer: TaskConsumer | None,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -57,7 +57,7 @@ class WorkQueue(Consumer, Generic[T]):
         self._consumers: list[QueueConsumer[T]] = []
         self.name = settings.name
         #: this node's part in running the queue; None with `host=False`
-        self._hosted = work
+        self._hosted = consumer
         #: whether `close` was called
         self.closed = False
 
@@ -118,7 +118,9 @@ class WorkQueue(Consumer, Generic[T]):
         """
         job_timeout = None if job_timeout is None else to_seconds(job_timeout, "job_timeout")
         settings = self._settings
-        require_work(self._trust.book, self._me.identity, self.name, Action.WRITE_REQUEST, Action.OWN)
+        require_consumer_grant(
+            self._trust.book, self._me.identity, self.name, Action.WRITE_REQUEST, Action.OWN
+        )
         self._trust.require(Action.PAYLOAD_OPEN, settings.jobs)
         if not 0 <= prefetch <= JOBS_MAX:
             raise WiringError(f"prefetch cannot be {prefetch}", fix=f"use 0 to {JOBS_MAX}", item="prefetch")

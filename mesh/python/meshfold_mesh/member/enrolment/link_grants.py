@@ -28,7 +28,9 @@ def carried(grants: Iterable[Grant]) -> list[str]:
     A grant that was passed on lets none.
     """
     marked = (grant for grant in grants if len(grant.links) == 2 and CARRYING in grant.capabilities)
-    return [right.pattern for grant in marked for right in grant.capabilities if right != CARRYING]
+    return [
+        permission.pattern for grant in marked for permission in grant.capabilities if permission != CARRYING
+    ]
 
 
 def carries(grants: Iterable[Grant], address: str) -> bool:

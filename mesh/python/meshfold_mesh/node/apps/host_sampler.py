@@ -38,11 +38,11 @@ class Top:
     mark: str
 
 
-def _numbers(figures: Any) -> dict[str, float]:
+def _numbers(metrics: Any) -> dict[str, float]:
     """Return the numeric fields of a psutil result. Empty if this host has no such counters."""
-    if figures is None:
+    if metrics is None:
         return {}
-    return {key: float(value) for key, value in figures._asdict().items() if isinstance(value, (int, float))}
+    return {key: float(value) for key, value in metrics._asdict().items() if isinstance(value, (int, float))}
 
 
 def _measure() -> dict[str, dict[str, float]]:

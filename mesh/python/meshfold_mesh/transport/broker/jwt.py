@@ -190,23 +190,23 @@ def mint_user(
     :param signing_key: the account's own key, or one of its signing keys together with `account_pub`
     :param issued_s: seconds since 1970, default now. A revocation covers logins issued until its time.
     """
-    rights: dict[str, Any] = {
+    nats_permissions: dict[str, Any] = {
         "pub": {"allow": list(permissions.pub)},
         "sub": {"allow": list(permissions.sub)},
     }
     # The server reads an empty allow list as no restriction at all.
     for side, allowed in (("pub", permissions.pub), ("sub", permissions.sub)):
         if not allowed:
-            rights[side] = {"deny": [">"]}
+            nats_permissions[side] = {"deny": [">"]}
     if permissions.allow_responses:
-        rights["resp"] = {"max": 1, "ttl": RESPONSE_S * 1_000_000_000}
+        nats_permissions["resp"] = {"max": 1, "ttl": RESPONSE_S * 1_000_000_000}
     if account_pub is not None:
-        rights["issuer_account"] = key_text("account", account_pub)
+        nats_permissions["issuer_account"] = key_text("account", account_pub)
     claims = {
         "sub": key_text("user", login_pub),
         "name": name,
         **({} if expires_s is None else {"exp": expires_s}),
         **({} if issued_s is None else {"iat": issued_s}),
-        "nats": {"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1, **rights},
+        "nats": {"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1, **nats_permissions},
     }
     return _sign(claims, signing_key, "account")

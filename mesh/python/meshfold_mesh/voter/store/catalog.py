@@ -18,7 +18,7 @@ from typing import Final, Literal, TypeVar
 import msgspec
 
 from meshfold_consensus import RaftLog
-from meshfold_mesh.member.work_names import JOURNALS, TaskName
+from meshfold_mesh.member.consumer_names import JOURNALS, TaskName
 from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.store import Anchor, Retention, Writer
 from meshfold_mesh.voter.credential_renewal import GRANTS, logged_grant
@@ -246,7 +246,7 @@ class StoreCatalog:
         writers = [f"writer/{address}/{tag}" for tag in self.writers(address)]
         task = TaskName.of_journal(address)
         of_task = (
-            [f"{kind}/{task_key(task.work, '', task.task)}" for kind in ("command", "consumer")]
+            [f"{kind}/{task_key(task.consumer, '', task.task)}" for kind in ("command", "consumer")]
             if task
             else []
         )

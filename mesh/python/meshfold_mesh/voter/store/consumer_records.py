@@ -21,24 +21,24 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.authorization import require_action
-from meshfold_mesh.member.work_names import (
+from meshfold_mesh.member.consumer_names import (
     TaskName,
     allow_running,
+    consumer_pattern,
     may_list_consumer,
     require_consumer_control,
-    require_work,
-    work_pattern,
+    require_consumer_grant,
 )
 from meshfold_mesh.protocol.call import NOTHING, Nothing
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_CANCEL,
     CONSUMER_COMMAND,
-    CONSUMER_FORGET,
     CONSUMER_LIST,
     CONSUMER_MOVE,
     CONSUMER_PRODUCER,
     CONSUMER_REGISTER,
     CONSUMER_TASKS,
+    CONSUMER_UNREGISTER,
     ConsumerCommand,
     ConsumerKind,
     ConsumerName,
@@ -117,7 +117,7 @@ class ConsumerRecords:
         handlers.serve(CONSUMER_LIST, self._list)
         handlers.serve(CONSUMER_COMMAND, self._submit)
         handlers.serve(CONSUMER_CANCEL, self._cancel)
-        handlers.serve(CONSUMER_FORGET, self._forget)
+        handlers.serve(CONSUMER_UNREGISTER, self._unregister)
         handlers.serve(CONSUMER_PRODUCER, self._find_producer)
 
     def _command(self, key: str) -> ConsumerCommand | None:
@@ -133,20 +133,20 @@ class ConsumerRecords:
 
     def _checked(self, sender: Identity, query: RegisterTask) -> TaskRecord:
         name = TaskName(query.name, query.task)
-        work_pattern(name.work)
+        consumer_pattern(name.consumer)
         try:
             progress = msgspec.msgpack.decode(query.progress, type=TaskProgress)
         except msgspec.MsgspecError as error:
             raise WiringError(f"the progress of {name.text} is not valid: {error}", item="progress") from None
         if query.token:
-            require_work(self._book, sender, name.work, Action.OWN)
+            require_consumer_grant(self._book, sender, name.consumer, Action.OWN)
         inputs = [
             msgspec.structs.replace(count, route=self._require(sender, Action.META_READ, count.route).text)
             for count in progress.inputs
         ]
         origin = name.election.encode() if query.token else name.local_origin_name(sender.tag)
         return TaskRecord(
-            name=name.work,
+            name=name.consumer,
             task=name.task,
             kind=query.kind,
             token=query.token,
@@ -175,7 +175,7 @@ class ConsumerRecords:
         return PendingCommand(command)
 
     async def _set_tasks(self, sender: Identity, query: SetTasks) -> Nothing:
-        require_work(self._book, sender, query.name, Action.OWN)
+        require_consumer_grant(self._book, sender, query.name, Action.OWN)
         values = await self._values(task_key(query.name, "", ""))
         async with self._changing_commands:
             if (waiting := next(filter(self._command, values), None)) is not None:
@@ -223,7 +223,7 @@ class ConsumerRecords:
     async def _move(self, sender: Identity, query: MoveTask) -> Nothing:
         name = query.task.name
         token = query.task.token
-        require_work(self._book, sender, name, Action.OWN)
+        require_consumer_grant(self._book, sender, name, Action.OWN)
         to_disk = query.to == "disk"
         record = self._checked(sender, msgspec.structs.replace(query.task, token=0 if to_disk else token))
         async with self._changing_commands:
@@ -245,7 +245,7 @@ class ConsumerRecords:
 
     def has_task(self, name: TaskName) -> bool:
         """Return whether a task with failover has run, and its consumer still has it."""
-        saved = self._log.state.values.get(TASKS + task_key(name.work, "", name.task))
+        saved = self._log.state.values.get(TASKS + task_key(name.consumer, "", name.task))
         return saved is not None and not _decode(saved.value).is_removed
 
     def _may_list(self, sender: Identity, record: TaskRecord) -> bool:
@@ -361,8 +361,8 @@ class ConsumerRecords:
                 await self._log.delete(COMMANDS + key)
         return NOTHING
 
-    async def _forget(self, sender: Identity, query: ConsumerName) -> Nothing:
-        forgotten = await self._controlled(sender, query, "forget")
+    async def _unregister(self, sender: Identity, query: ConsumerName) -> Nothing:
+        forgotten = await self._controlled(sender, query, "unregister")
         moved = [key for key, value in (await self._values(f"{query.name} ")).items() if _has_moved(value)]
         for key in dict.fromkeys([*forgotten, *moved]):
             await self._log.delete(COMMANDS + key)

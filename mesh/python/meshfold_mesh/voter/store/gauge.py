@@ -86,7 +86,7 @@ class Gauge:
             )
 
     async def _measure(self, info: StreamInfo) -> int:
-        if info.replicas_away:
+        if info.offline_replicas:
             raise StoreUnavailable("a server of the cluster is away", path="jetstream", because="unsure")
         # An earlier leader may have ended before it deleted its probe.
         await self._stream.delete_probe()

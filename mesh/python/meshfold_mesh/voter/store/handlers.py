@@ -21,11 +21,11 @@ from meshfold_core.schema.descriptor import parse_description
 from meshfold_mesh.live.payloads.server import authorize
 from meshfold_mesh.member.authorization import grants_about, require_action, require_admin
 from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.consumer_names import JOURNALS, TaskName
 from meshfold_mesh.member.enrolment.link_grants import carried, carries
 from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.member.work_names import JOURNALS, TaskName
 from meshfold_mesh.protocol.call import NOTHING, Nothing
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, account_of, is_mirror
 from meshfold_mesh.protocol.store import (
@@ -504,7 +504,7 @@ class StoreHandlers:
             replicas=info.settings.num_replicas,
             max_bytes=info.settings.max_bytes,
             size_bytes=info.state.size_bytes,
-            away=tuple(info.replicas_away),
+            offline=tuple(info.offline_replicas),
         )
 
 

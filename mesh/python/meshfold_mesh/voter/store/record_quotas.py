@@ -131,7 +131,7 @@ class RecordQuotas:
         reason = f"a member and its replicas may use half of what the others leave of {pool}"
         fix = (
             "use keys instead of routes, or remove unused ones with `meshfold route purge` and `meshfold"
-            " consumer forget`"
+            " consumer unregister`"
         )
         if resource == "bytes" and limit > NO_ROLE_BYTES and not self._rules.is_trusted(account):
             limit = NO_ROLE_BYTES

@@ -48,7 +48,7 @@ UNACKNOWLEDGED_S: Final = 30
 #: Copies of the stream on a cluster.
 REPLICAS: Final = 3
 #: A replica that was silent for so long is away.
-AWAY_NS: Final = 5 * 10**9
+OFFLINE_NS: Final = 5 * 10**9
 #: Consumers of the stream. Without a number, the server allows 1,000.
 STREAM_CONSUMERS_MAX: Final = 32_768
 #: A cluster that does not answer a call for a reader within the first time counts as degraded for the
@@ -110,8 +110,8 @@ class _Replica(msgspec.Struct):
     active_ns: int = msgspec.field(default=0, name="active")
 
     @property
-    def is_away(self) -> bool:
-        return self.offline or not (self.current or self.active_ns) or self.active_ns > AWAY_NS
+    def is_offline(self) -> bool:
+        return self.offline or not (self.current or self.active_ns) or self.active_ns > OFFLINE_NS
 
 
 class _Cluster(msgspec.Struct):
@@ -133,10 +133,10 @@ class StreamInfo(msgspec.Struct, kw_only=True):
     cluster: _Cluster | None = None
 
     @property
-    def replicas_away(self) -> list[str]:
+    def offline_replicas(self) -> list[str]:
         """The servers with a replica that the leader has not heard lately."""
         replicas = self.cluster.replicas if self.cluster is not None else None
-        return [replica.name for replica in replicas or () if replica.is_away]
+        return [replica.name for replica in replicas or () if replica.is_offline]
 
     @property
     def now_ns(self) -> int:

@@ -58,7 +58,7 @@ function useVisible() {
 }
 
 /**
- * The state of a feed: {data}, {error}, {locked}, or {} at first. An error replaces the data, so old figures never look live.
+ * The state of a feed: {data}, {error}, {locked}, or {} at first. An error replaces the data, so old metrics never look live.
  * With `once` it is not asked again after an error or when the tab comes back, because that is expensive.
  */
 export function useFeed(name, subject = "", { onData, once = false } = {}) {
@@ -83,7 +83,7 @@ export function useFeed(name, subject = "", { onData, once = false } = {}) {
   return state;
 }
 
-/** Keep figures fresh. `shown` returns what is on the screen: "map", "health", or routes. */
+/** Keep metrics fresh. `shown` returns what is on the screen: "map", "health", or routes. */
 export function useWatch(shown) {
   useEffect(() => {
     let told = { at: 0 };

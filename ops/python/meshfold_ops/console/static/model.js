@@ -5,7 +5,7 @@ import { byName, count, duration, sum } from "./format.js";
 const digests = new WeakMap();
 const NOTHING = { routes: [] };
 /** A reader of the store that is fewer seconds behind counts as up to date. */
-const BEHIND_S_MIN = 2;
+const LAG_S_MIN = 2;
 
 function entry(map, key, make) {
   if (!map.has(key)) map.set(key, make());
@@ -32,8 +32,8 @@ function digest(reader, flow) {
     delivered: row.delivered,
     unknownTail: row.unknown_tail > 0,
     pending: row.lag,
-    behind: row.behind_s,
-    behindUnknown: row.behind_unknown,
+    lagS: row.lag_s,
+    lagUnknown: row.lag_unknown,
     unexplained: row.unexplained,
   }));
   const sources = new Map();
@@ -42,14 +42,14 @@ function digest(reader, flow) {
 }
 
 /** The fields of a node's totals that `backlog` needs. */
-export const waitingOf = (totals) => ({ pending: totals.pending, behind: totals.behind_s ?? 0, behindUnknown: totals.behind_unknown });
+export const waitingOf = (totals) => ({ pending: totals.pending, lagS: totals.lag_s ?? 0, lagUnknown: totals.lag_unknown });
 
 /** What waits for some readers: a number of events, or how far the slowest reader of the store is behind. */
 export function backlog(readings) {
   if (!readings.length) return "–";
-  if (readings.some((reading) => reading.behindUnknown)) return "unknown";
-  const behind = Math.max(0, ...readings.map((reading) => reading.behind));
-  return behind >= BEHIND_S_MIN ? `${duration(1000 * behind)} behind` : count(sum(readings, (reading) => reading.pending));
+  if (readings.some((reading) => reading.lagUnknown)) return "unknown";
+  const lagS = Math.max(0, ...readings.map((reading) => reading.lagS));
+  return lagS >= LAG_S_MIN ? `${duration(1000 * lagS)} behind` : count(sum(readings, (reading) => reading.pending));
 }
 
 /** What to add to the losses of some readers, if a producer has ended or is silent and may have published more. */
@@ -109,8 +109,8 @@ function routesOf(mesh) {
 }
 
 /** How bad a backlog is, by the seconds that it takes to deliver it. */
-export function backlogTone({ pending, rate, behind, behindUnknown }) {
-  const seconds = Math.max(pending / Math.max(1, rate), behind >= BEHIND_S_MIN ? behind : 0);
-  if (seconds <= 1) return behindUnknown ? "plain" : "good";
+export function backlogTone({ pending, rate, lagS, lagUnknown }) {
+  const seconds = Math.max(pending / Math.max(1, rate), lagS >= LAG_S_MIN ? lagS : 0);
+  if (seconds <= 1) return lagUnknown ? "plain" : "good";
   return seconds <= 10 ? "warn" : "bad";
 }

@@ -5,7 +5,7 @@ import { count, href } from "./format.js";
 
 const PAGE_ROWS = 50;
 const OLD_S = 5;
-export const SITE_TONES = { current: "good", behind: "warn", waiting: "warn", away: "warn", blocked: "bad", stopped: "bad" };
+export const SITE_TONES = { current: "good", lagging: "warn", waiting: "warn", offline: "warn", blocked: "bad", stopped: "bad" };
 export const ICONS = {
   map: "M1.5 6h4v4h-4zM10.5 2h4v4h-4zM10.5 10h4v4h-4zM5.5 8H8m2.5-4H8v8h2.5",
   routes: "M2 5h11m-3-3 3 3-3 3M2 11h6m2 0h1m2 0h1",
@@ -50,8 +50,8 @@ export const Head = ({ title, about, children }) => html`
 export const Card = ({ title, aside, children }) => html`
   <section class="card"><header><h2>${title}</h2>${aside && html`<div class="aside">${aside}</div>`}</header>${children}</section>`;
 
-export const Figures = ({ items }) => html`
-  <dl class="figures">${items.map(([name, value, tone]) => html`<div><dt>${name}</dt><dd class=${tone || ""}>${value}</dd></div>`)}</dl>`;
+export const Metrics = ({ items }) => html`
+  <dl class="metrics">${items.map(([name, value, tone]) => html`<div><dt>${name}</dt><dd class=${tone || ""}>${value}</dd></div>`)}</dl>`;
 
 /** Links to the pages of one subject. Each is [title, URL]. */
 export const Tabs = ({ label, links, current }) => html`

@@ -47,7 +47,7 @@ export function AccessView({ mesh, subject }) {
   return html`
     <${Head} title="Access" about="Who may do what, until when, and what was refused.">${field}<//>
     <${Card} title="Refused">
-      ${refusals.data ? html`<${Table} columns=${REFUSED} rows=${refused} empty=${"No running node reports a refusal. See also `meshfold audit log --refused`."} />` : waiting(refusals)}
+      ${refusals.data ? html`<${Table} columns=${REFUSED} rows=${refused} empty=${"No running node reports a refusal. See also `meshfold audit log --denied`."} />` : waiting(refusals)}
       ${unanswered(refusals.data?.silent)}
     <//>
     <${Card} title="Grants">

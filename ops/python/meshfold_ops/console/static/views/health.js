@@ -38,7 +38,7 @@ const CONNECTORS = [
   ["Last worked", (row) => (row.worked_ms ? ago((Date.now() - row.worked_ms) / 1000) : "never"), "number"],
 ];
 const TASKS = [
-  ["Consumer", (task) => html`<b>${task.work}</b> ${badge(task.kind)}`],
+  ["Consumer", (task) => html`<b>${task.consumer}</b> ${badge(task.kind)}`],
   ["Task", (task) => task.task],
   ["Node", (task) => task.node],
   ["Read", (task) => count(task.counters.read), "number"],
@@ -54,7 +54,7 @@ export function HealthView({ mesh, subject }) {
   const fleets = fleetsOfNodes(mesh.nodes);
   const nodes = mesh.nodes.filter((node) => fits(node.name, node.status?.host, fleets.get(node.name)?.title)).sort((a, b) => urgency(b) - urgency(a));
   const rowsOf = (section) => nodes.flatMap(({ name, status }) => (status?.[section] ?? []).map((row) => ({ ...row, node: name })));
-  const [tasks, connectors] = [rowsOf("work"), rowsOf("connectors")];
+  const [tasks, connectors] = [rowsOf("tasks"), rowsOf("connectors")];
   const aged = [...NODES, ["Age", (node) => age(mesh, [node.status].filter(Boolean)), "number"]];
   const columns = mesh.administers ? [...GROUPS, ["Change", stepDown]] : GROUPS;
   return html`
@@ -62,6 +62,6 @@ export function HealthView({ mesh, subject }) {
     <${Card} title="Nodes"><${Table} columns=${aged} rows=${nodes} id=${(node) => node.name} first=${FIRST_ROWS} empty="No node matches." /><//>
     ${connectors.length > 0 && html`<${Card} title="Connectors"><${Table} columns=${CONNECTORS} rows=${connectors} first=${FIRST_ROWS} /><//>`}
     ${tasks.length > 0 && html`
-      <${Card} title="Consumers" aside="Counted across takeovers and restarts"><${Table} columns=${TASKS} rows=${tasks} first=${FIRST_ROWS} id=${(task) => `${task.node}/${task.work}/${task.task}`} /><//>`}
+      <${Card} title="Consumers" aside="Counted across takeovers and restarts"><${Table} columns=${TASKS} rows=${tasks} first=${FIRST_ROWS} id=${(task) => `${task.node}/${task.consumer}/${task.task}`} /><//>`}
     <${Card} title="Elections"><${Table} columns=${columns} rows=${mesh.groups} id=${(group) => group.group} empty="No voter answers." /><//>`;
 }

@@ -5,7 +5,7 @@ import { Diagram } from "../diagram.js";
 import { fleetsOfNodes, fleetsOfSites } from "../fleets.js";
 import { byName, count, href, plural, rate, sum } from "../format.js";
 import { backlog, backlogTone, linksOf, waitingOf } from "../model.js";
-import { Card, Figures, Head, Icon, SITE_TONES, age } from "../parts.js";
+import { Card, Metrics, Head, Icon, SITE_TONES, age } from "../parts.js";
 
 const width = (hz) => Math.min(9, 1 + 1.8 * Math.log10(1 + hz)).toFixed(1);
 const TONES = ["bad", "warn", "plain", "good"];
@@ -115,7 +115,7 @@ export function MapView({ mesh }) {
   const total = (field) => sum(totals, (one) => one[field]);
   const shares = new Map(mesh.nodes.map((node) => [node.name, node.shares]));
   const shared = useMemo(() => new Set([...shares.values()].flat().map((row) => row.route)).size, [...shares.values()]);
-  const figures = [
+  const metrics = [
     ["Nodes that answer", `${mesh.nodes.length - mesh.silent.length} of ${mesh.nodes.length}`, mesh.silent.length && "bad"],
     ["Shared routes", count(shared)],
     ["Events delivered", rate(total("rate_hz"))],
@@ -127,7 +127,7 @@ export function MapView({ mesh }) {
     <${Head} title="Map" about="Who sends events to whom. Choose a node or a line to see its routes.">
       ${totals.length > 0 && html`<p>Age of the counters: ${age(mesh, totals)}</p>`}
     <//>
-    <${Figures} items=${figures} />
+    <${Metrics} items=${metrics} />
     <${Card} title="Machines, nodes and sites">
       <${Diagram} label="Map of the mesh" ...${drawingOf(mesh.nodes, shares)} />
       <p class="legend">

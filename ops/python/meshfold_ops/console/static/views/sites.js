@@ -5,8 +5,8 @@ import { byName, count, duration, href, size, sum } from "../format.js";
 import { Card, Head, SITE_TONES, Table, badge, note, problem, routeLink, waiting } from "../parts.js";
 
 const FIRST_ROWS = 12;
-const STATES = ["stopped", "blocked", "away", "waiting", "behind", "current"];
-/** A link that is stopped has no figures. */
+const STATES = ["stopped", "blocked", "offline", "waiting", "lagging", "current"];
+/** A link that is stopped has no metrics. */
 const ifRunning = (cell) => (site) => (site.state === "stopped" ? "–" : cell(site));
 const SITES = [
   ["Site", (site) => html`<a href=${href("sites", site.site)}>${site.site}</a>`],
@@ -35,7 +35,7 @@ function Link({ runner, site }) {
     <${Card} title="The link to ${site}" aside=${html`Its fingerprint <code>${link.fingerprint}</code>`}>
       ${Object.entries(link.problems).map(([subject, text]) => problem(`${subject}: ${text}`))}
       ${Object.entries(link.their_problems).map(([subject, text]) => problem(`At ${site}, ${subject}: ${text}`))}
-      ${link.sender_behind && problem(`${site} reports a backlog that does not arrive in time`)}
+      ${link.sender_lagging && problem(`${site} reports a backlog that does not arrive in time`)}
       <${Table} columns=${LANES} rows=${link.routes} empty="No route that you may see has crossed yet." />
       <p class="legend">
         <span>${size(link.sent_bytes)} sent</span><span>${size(link.received_bytes)} received</span>

@@ -19,7 +19,7 @@ function cause(event) {
         ${event.operator && html`<span>by ${event.operator}</span>`}
         ${event.taints?.map((taint) => badge(taint))}
         ${!event.known && (event.silent?.length ? badge("no answer", "bad") : badge("causes unknown", "warn"))}
-        ${event.cut && badge(`${event.causes.length} of ${event.parents ?? "its"} causes`, "warn")}
+        ${event.truncated && badge(`${event.causes.length} of ${event.parents ?? "its"} causes`, "warn")}
         <a class="when" href=${href("why", event.event)}>${event.time ? moment(event.time / 1e6) : "open"}</a>
       </div>
       <ul>

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant, doubling, singleton
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, doubling, singleton
 from meshfold.core import Graph, Schema, route, sum_, value
 from meshfold.testing import SimulatedMesh
 from meshfold_core.operators.pipeline import Pipeline

@@ -1,4 +1,4 @@
-"""`Line`: carries messages to the other end, once and in order, at the rate of the path.
+"""`PeerConnection`: carries messages to the other end, once and in order, at the rate of the path.
 
 It has no socket, clock or task.
 
@@ -21,7 +21,7 @@ from meshfold_mesh.sites.peer_clock import PeerClock
 from meshfold_mesh.sites.stream import ACKNOWLEDGE_MS, InboundStream, OutboundStream
 from meshfold_security.tunnel import KNOCK, Tunnel, is_handshake
 
-__all__ = ("Line",)
+__all__ = ("PeerConnection",)
 
 #: Replies to hellos that wait for `finish`.
 REPLIES_MAX: Final = 4
@@ -44,7 +44,7 @@ class _Filling:
         self.deflate = True
 
 
-class Line:
+class PeerConnection:
     """One end of the line. Each round is `start`, any number of `send`, and `finish`."""
 
     def __init__(self, tunnel: Tunnel, totals: LinkTotals, meter: Meter, interval_ms: int) -> None:
@@ -63,7 +63,7 @@ class Line:
         #: whether the allowance had room when this round began
         self._may_answer = False
         #: said in each packet
-        self.behind = False
+        self.lagging = False
         #: how often the ends have met anew
         self.meetings = 0
         self._begin()
@@ -123,9 +123,9 @@ class Line:
     def _take(self, message: bytes, now: Now) -> list[Message]:
         counter, body = self._tunnel.open(message)
         self._follow_conversation()
-        acknowledgement, behind, content = decode_packet(body)
+        acknowledgement, lagging, content = decode_packet(body)
         totals = self._totals
-        totals.sender_behind = behind
+        totals.sender_lagging = lagging
         totals.received_bytes += len(message)
         totals.heard_ms = now.wall_ms
         self._knocked = False
@@ -163,10 +163,10 @@ class Line:
 
     def due_ms(self, now: Now) -> int:
         """Return when the next round is due, unless something arrives before."""
-        away_ms = self._liveness.away_ms(self._patience_ms) if self.is_present(now) else None
+        offline_ms = self._liveness.offline_ms(self._patience_ms) if self.is_present(now) else None
         acknowledge_ms = self._inbound.due_ms if self._online else None
         owes = self._online and (self._ping is not None or self._replies or self._outbound.lost())
-        times_ms = (self._call_due_ms(), away_ms, acknowledge_ms, now.mono_ms if owes else None)
+        times_ms = (self._call_due_ms(), offline_ms, acknowledge_ms, now.mono_ms if owes else None)
         return min(at_ms for at_ms in times_ms if at_ms is not None)
 
     def start(self, now: Now, *, online: bool) -> None:
@@ -256,7 +256,7 @@ class Line:
             elif due_ms is not None and now.mono_ms >= due_ms:
                 self._send_packet(None, control=True)
             self._ping = None
-        self._totals.away = not self.is_present(now)
+        self._totals.offline = not self.is_present(now)
         out = self._out
         self._out = []
         return out
@@ -267,7 +267,7 @@ class Line:
         return size_bytes
 
     def _send_packet(self, content: Segment | Ping | None, *, control: bool) -> int:
-        packet = Packet(self._inbound.acknowledge(), self.behind, content)
+        packet = Packet(self._inbound.acknowledge(), self.lagging, content)
         return self._emit(self._tunnel.seal(encode(packet)), control=control)
 
     def _emit(self, message: bytes, *, control: bool) -> int:

@@ -1,4 +1,4 @@
-"""`Rights`: what one connection may publish and subscribe."""
+"""`Permissions`: what one connection may publish and subscribe."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from meshfold_testing.broker.claims import Claims, SubjectRule
 from meshfold_testing.broker.router import Packet
 from meshfold_testing.broker.subjects import PatternTree
 
-__all__ = ("Rights",)
+__all__ = ("Permissions",)
 
 #: Subjects for which a decision is remembered.
 CACHED_MAX: Final = 1024
@@ -50,7 +50,7 @@ class _OpenRequest:
     until_ns: int
 
 
-class Rights:
+class Permissions:
     """The permissions of a login; without one, everything is allowed."""
 
     def __init__(self, login: Claims | None) -> None:

@@ -14,7 +14,7 @@ __all__ = (
     "TEXT_CHARS_MAX",
     "Counts",
     "ElectionName",
-    "Figure",
+    "Int64",
     "Measure",
     "Name",
     "Text",
@@ -23,11 +23,11 @@ __all__ = (
     "clamp",
 )
 
-FIGURE_MAX: Final = 2**63 - 1
+INT64_MAX: Final = 2**63 - 1
 TEXT_CHARS_MAX: Final = 4096
 
 #: A whole number. It may be negative, because some are differences of what two nodes have counted.
-Figure = Annotated[int, msgspec.Meta(ge=-FIGURE_MAX - 1, le=FIGURE_MAX)]
+Int64 = Annotated[int, msgspec.Meta(ge=-INT64_MAX - 1, le=INT64_MAX)]
 #: A rate or a duration.
 Measure = Annotated[float, msgspec.Meta(ge=0, le=1e18)]
 #: Of a node, a route, a task or a reason.
@@ -40,7 +40,7 @@ _VERSION_CHARS_MAX: Final = 96
 #: A version, or the name of an app. It is one word, for the same reason.
 VersionText = Annotated[str, msgspec.Meta(pattern=rf"\A[{_VERSION_CHARS}]{{0,{_VERSION_CHARS_MAX}}}\Z")]
 Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
-Counts = Annotated[dict[Name, Figure], msgspec.Meta(max_length=256)]
+Counts = Annotated[dict[Name, Int64], msgspec.Meta(max_length=256)]
 
 
 def as_version_text(text: str) -> str:
@@ -49,8 +49,8 @@ def as_version_text(text: str) -> str:
 
 
 def clamp(number: int) -> int:
-    """Return the nearest `Figure`.
+    """Return the nearest `Int64`.
 
     Otherwise a producer that claims huge counters would spoil the reports of its readers.
     """
-    return max(-FIGURE_MAX, min(number, FIGURE_MAX))
+    return max(-INT64_MAX, min(number, INT64_MAX))

@@ -14,7 +14,7 @@ from meshfold_mesh.sites.endpoint import Now
 SUBJECT_BYTES = 40
 
 
-class TimedLine:
+class TimedLink:
     """`edge` has joined `centre`. Both directions have the rate, and queues without a limit."""
 
     def __init__(self, rules: Rules, *, bytes_per_s: int = 8000, delay_ms: int = 300) -> None:

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from meshfold.core import (
     Event,
     Graph,
-    MailboxDescriptor,
     ManualClock,
     Retry,
     Route,
@@ -22,6 +21,7 @@ from meshfold.core import (
     value,
 )
 from meshfold.core.errors import WiringError
+from meshfold_core.flow.mailbox import MailboxConfig
 from meshfold_mesh.base.partition_key import Key
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import JournalRecord, JournalState
@@ -36,7 +36,7 @@ from meshfold_mesh.consumers.queues.settings import QueueSettings
 from meshfold_mesh.protocol.queues import LeaseQuery, Outcome, Settled, SettleQuery
 from meshfold_native import batch_events, unpack_events
 
-SHARED = MailboxDescriptor(1024, "mpmc_unique")
+SHARED = MailboxConfig(1024, "mpmc_unique")
 NUMBERS = route("hub", "in", "numbers", schema=Schema.int(), retention="7d")
 MEANS = route("line", "out", "means", schema=Schema.float(), retention="7d")
 TOTALS = route("line", "out", "totals", schema=Schema.int(), retention="7d")
@@ -210,11 +210,18 @@ def test_wiring_that_would_lose_events_is_refused() -> None:
 def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: Any, seed: int) -> None:
     # Only with this ordering do both hold up the same jobs during a backoff.
     backoff = 0.25 if ordering == "unordered" else 0.0
-    rules = MailboxDescriptor(256, "mpmc_unique", ordering, retry=Retry(2, backoff=backoff))
+    rules = MailboxConfig(256, "mpmc_unique", ordering, retry=Retry(2, backoff=backoff))
     chance = random.Random(seed)
     host = Host(queue_spec(QueueSettings.of("test", NUMBERS, rules, TOTALS, None, None)))
     alone = Graph(clock=host.clock)
-    box = alone.mailbox("test", rules, schema=Schema.int())
+    box = alone.mailbox(
+        "test",
+        schema=Schema.int(),
+        capacity=rules.capacity,
+        delivery_mode=rules.delivery_mode,
+        ordering_policy=ordering,
+        retry=rules.retry,
+    )
     consumer = box.consumer()
     acked = list[int]()
     for at in range(150):

@@ -31,7 +31,7 @@ from meshfold_mesh.consumers.failover import candidacy
 from meshfold_mesh.consumers.failover.journal import CHANGES_MAX
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.node.local import LocalMesh
-from meshfold_mesh.protocol.elections import GROUP_LEADER, WORK_ROSTER, CandidateReport, GroupName
+from meshfold_mesh.protocol.elections import CONSUMER_ROSTER, GROUP_LEADER, CandidateReport, GroupName
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
@@ -128,11 +128,11 @@ async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> No
             outsider.pipeline("totals", failover=True)(add_up)
         with pytest.raises(GrantDenied):
             await outsider.election("work/totals/main").campaign()
-        work = await a.pipeline("totals", partitions=1)(add_up).ready(WAIT_S)
+        consumer = await a.pipeline("totals", partitions=1)(add_up).ready(WAIT_S)
         hub.share(NUMBERS)
         hub.graph.publish(NUMBERS, 1)
-        await until(lambda: work.counters["read"] == 1)
-        await work.close()
+        await until(lambda: consumer.counters["read"] == 1)
+        await consumer.close()
         with pytest.raises(WiringError, match="spread over 1 partitions"):
             await a.pipeline("totals", partitions=2)(add_up).ready(WAIT_S)
 
@@ -146,16 +146,16 @@ async def test_a_join_spreads_over_nodes_and_measures_its_skew(mesh: LocalMesh, 
     )
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         plans = [node.plan_join("bills", left, right, partitions=3) for node in (a, b)]
-        works = [plan.install(value[0]["count"] * value[1]["price"], TOTALS) for plan in plans]
+        consumers = [plan.install(value[0]["count"] * value[1]["price"], TOTALS) for plan in plans]
         prices = hub.share(PRICES)
         hub.share(ORDERS)
         hub.graph.publish_many(PRICES, [{"article": at, "price": at} for at in range(10)])
         await prices.reached("broker", timeout=WAIT_S)
-        await until(lambda: [len(work.running) for work in works] in ([1, 2], [2, 1]))
+        await until(lambda: [len(consumer.running) for consumer in consumers] in ([1, 2], [2, 1]))
         totals = collect(hub, TOTALS)
         hub.graph.publish_many(ORDERS, [{"article": 7, "count": 1}] * 30)
         await until(lambda: len(totals) == 30)
-        await works[0].close()
+        await consumers[0].close()
         hub.graph.publish_many(ORDERS, [{"article": at, "count": 100} for at in range(10)])
         await until(lambda: len(totals) >= 40 and plans[1].explain().items == 40)
         assert sorted(one.value for one in totals) == sorted([7] * 30 + list(range(0, 1000, 100)))
@@ -182,18 +182,20 @@ async def test_a_backlog_larger_than_the_queue_of_a_partition_loses_nothing(mesh
 async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         hub.share(NUMBERS)
-        works = [await node.pipeline("totals", failover=True)(add_up).ready(WAIT_S) for node in (a, b)]
+        consumers = [await node.pipeline("totals", failover=True)(add_up).ready(WAIT_S) for node in (a, b)]
         totals = collect(hub, TOTALS)
         hub.graph.publish(NUMBERS, 1)
-        await until(lambda: totals and all(work.tasks()[0].counters.get("read") for work in works))
+        await until(
+            lambda: totals and all(consumer.tasks()[0].counters.get("read") for consumer in consumers)
+        )
         assert mesh.server is not None
         mesh.server.stop()
         shutil.rmtree(next(mesh.state_dir.rglob("jetstream")))
-        await until(lambda: not any(work.running for work in works))
+        await until(lambda: not any(consumer.running for consumer in consumers))
         mesh.restart_server()
         hub.graph.publish(NUMBERS, 2)
         await until(lambda: len(totals) >= 2)
-        await next(work for work in works if work.running).close()
+        await next(consumer for consumer in consumers if consumer.running).close()
         hub.graph.publish(NUMBERS, 3)
         await until(lambda: len(totals) >= 3)
         assert [one.value for one in totals] == [1, 3, 6]
@@ -210,8 +212,8 @@ async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_si
         totals = collect(hub, TOTALS)
         for number, name in enumerate(("outdated", "newest"), 1):
             async with worker(mesh, name) as node:
-                work = await node.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
-                await eventually(partial(is_trimmed, work))
+                consumer = await node.pipeline("totals", failover=True, lease=LEASE_S)(add_up).ready(WAIT_S)
+                await eventually(partial(is_trimmed, consumer))
                 hub.graph.publish(NUMBERS, number)
                 await eventually(lambda: len(totals) == hub.graph.flow.published(NUMBERS))
         assert not any(
@@ -220,17 +222,17 @@ async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_si
         )
         restart_server(mesh)
         async with worker(mesh, returns) as node:
-            work = node.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
+            consumer = node.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
             hub.graph.publish(NUMBERS, 3)
-            await eventually(lambda: totals[-1].value == 6 and work.tasks()[0].counters.get("read") == 3)
-            lost = "lost_commits" in work.tasks()[0].counters
+            await eventually(lambda: totals[-1].value == 6 and consumer.tasks()[0].counters.get("read") == 3)
+            lost = "lost_commits" in consumer.tasks()[0].counters
         assert (values(totals), lost) == (
             ([1, 3, 6], False) if returns == "newest" else ([1, 3, 1, 3, 6], True)
         )
 
 
-def is_trimmed(work: Consumer) -> bool:
-    return bool(work.running and vars(vars(checkpoints_of(work))["_trimmer"])["_marked"])
+def is_trimmed(consumer: Consumer) -> bool:
+    return bool(consumer.running and vars(vars(checkpoints_of(consumer))["_trimmer"])["_marked"])
 
 
 @pytest.mark.slow
@@ -315,15 +317,15 @@ async def test_a_state_that_outgrows_its_limit_continues_with_a_higher_one(mesh:
 
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(NUMBERS)
-        work = a.pipeline("big", failover=True, state_bytes=1 << 20)(grow)
+        consumer = a.pipeline("big", failover=True, state_bytes=1 << 20)(grow)
         totals = collect(hub, TOTALS)
         hub.graph.publish_many(NUMBERS, [600_000, 2_400_000])
-        await until(lambda: work.state == "failed")
+        await until(lambda: consumer.state == "failed")
         with pytest.raises(TooLarge):
-            await work.ready()
+            await consumer.ready()
         for more in (1, 2):
-            await work.close()
-            work = a.pipeline("big", failover=True, lease=LEASE_S)(grow)
+            await consumer.close()
+            consumer = a.pipeline("big", failover=True, lease=LEASE_S)(grow)
             hub.graph.publish(NUMBERS, 1)
             await until(lambda count=more: len(totals) > count + 1)
         assert [one.value for one in totals] == [600_000, 3_000_000, 3_000_001, 3_000_002]
@@ -337,7 +339,7 @@ async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMe
     async with AsyncExitStack() as stack:
         await asyncio.gather(*(stack.enter_async_context(one) for one in voters.values()))
         a, b = [await stack.enter_async_context(worker(three, name)) for name in ("worker-a", "worker-b")]
-        works = [
+        consumers = [
             node.pipeline("totals", by=value, partitions=3)(
                 lambda graph: graph.pipe(source).window(9, aggregate=sum, partition_by=value).into(TOTALS)
             )
@@ -346,10 +348,10 @@ async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMe
         b.share(source)
         totals = collect(b, TOTALS)
         b.graph.publish_many(source, list(range(20)))
-        await until(lambda: len(totals) == 20 and all(work.running for work in works))
+        await until(lambda: len(totals) == 20 and all(consumer.running for consumer in consumers))
         leader = await parts_of(b).voter_client.ask(GROUP_LEADER, GroupName("control"), WAIT_S)
         await voters[str(leader.leader)].__aexit__(None, None, None)
-        await works[0].close()
+        await consumers[0].close()
         b.graph.publish_many(source, list(range(20)))
         await until(lambda: len(totals) >= 40)
         assert sorted(one.value for one in totals[20:]) == list(range(0, 40, 2))
@@ -358,17 +360,17 @@ async def test_partitions_move_while_the_voters_lose_their_leader(three: LocalMe
 async def test_one_node_cannot_take_all_places_in_the_roster(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def report(node: Node, work: str, ttl_ms: int = 60_000) -> None:
-        await node.query(WORK_ROSTER, CandidateReport(work, ttl_ms, b""), timeout=WAIT_S)
+    async def report(node: Node, consumer: str, ttl_ms: int = 60_000) -> None:
+        await node.query(CONSUMER_ROSTER, CandidateReport(consumer, ttl_ms, b""), timeout=WAIT_S)
 
-    monkeypatch.setattr("meshfold_mesh.voter.roster_handlers.WORKS_PER_NODE_MAX", 2)
+    monkeypatch.setattr("meshfold_mesh.voter.roster_handlers.CONSUMERS_PER_NODE_MAX", 2)
     async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
-        for work in ("one", "two", "one"):
-            await report(a, work)
+        for consumer in ("one", "two", "one"):
+            await report(a, consumer)
         await report(b, "three")
-        for work in ("three", "four"):
+        for consumer in ("three", "four"):
             with pytest.raises(QueueFull, match="at most 2 works"):
-                await report(a, work)
+                await report(a, consumer)
         await report(a, "one", 0)
         await report(a, "four")
 
@@ -411,7 +413,7 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, worker(mesh, "a") as a:
         edge.share(numbers)
         await a.read(numbers.with_options(retention=None)).ready(WAIT_S)
-        work = a.pipeline("first", failover=True, lease=WAIT_S)(
+        consumer = a.pipeline("first", failover=True, lease=WAIT_S)(
             lambda graph: graph.pipe(numbers).filter(bool).into(TOTALS)
         )
         totals = collect(hub, TOTALS)
@@ -419,7 +421,7 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
         # The cause of the output is then retained nowhere.
         edge.graph.publish_many(numbers, [1] + [0] * 20)
         await until(lambda: totals and a.read(numbers.with_options(retention=None)).counters["delivered"])
-        await eventually(lambda: work.tasks()[0].counters.get("read") == 21)
+        await eventually(lambda: consumer.tasks()[0].counters.get("read") == 21)
         with monkeypatch.context() as cut:
             cut.setattr(parts_of(edge).connection.transport, "send", lambda *_, **__: None)
             await until(lambda: all(parts_of(member).trust.directory.silent(tag) for member in (hub, a)))
@@ -450,10 +452,10 @@ async def test_work_that_runs_nowhere_is_a_problem(mesh: LocalMesh) -> None:
 async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, worker(mesh, "a") as a:
         hub.share(NUMBERS)
-        work = a.pipeline("copy", failover=True, lease=WAIT_S)(
+        consumer = a.pipeline("copy", failover=True, lease=WAIT_S)(
             lambda graph: graph.pipe(NUMBERS).filter(bool).into(TOTALS)
         )
-        await work.ready(WAIT_S)
+        await consumer.ready(WAIT_S)
         await until(lambda: parts_of(a).failover.runners())
         assert (await a.query(REPORT, AskReport(), node="a")).leads == ["work/copy/main"]
 
@@ -482,7 +484,7 @@ async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -
         assert (await a.why(totals[1].id)).causes[0].node == "hub"
         async with mesh.node("operator") as operator:
             assert "in consumer totals/main on a" in next(cause_lines(await operator.why(totals[1].id)))
-        assert [row.work for row in (await a.query(REPORT, AskReport(), node="a")).work] == ["totals"]
+        assert [row.consumer for row in (await a.query(REPORT, AskReport(), node="a")).tasks] == ["totals"]
         with pytest.raises(WiringError, match="does not run"):
             await hub.query(GRAPH, AskGraph("describe", {"route": TOTALS.text}, task="other/main"), node="a")
         for node, r in ((hub, NUMBERS), (a, TOTALS)):

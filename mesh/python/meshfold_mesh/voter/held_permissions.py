@@ -1,4 +1,6 @@
-"""`HeldRights`: since when each node has had its rights to keys. Grants are replaced, so they cannot say it.
+"""`HeldPermissions`: since when each node has had its rights to keys.
+
+Grants are replaced, so they cannot say it.
 
 A right has no break while some grant in the log covers it that is not revoked,
 and that is valid or will be renewed.
@@ -16,16 +18,16 @@ from meshfold_consensus import RaftLog
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.voter.credential_renewal import GRANTS, is_revoked, logged_grant, logged_grants
 from meshfold_security import Capability, Grant
-from meshfold_security.earlier_keys import HeldRight, held_rights
+from meshfold_security.earlier_keys import HeldPermission, held_permissions
 from meshfold_security.identity import SKEW_MS
 
-__all__ = ("HeldRights",)
+__all__ = ("HeldPermissions",)
 
 #: Prefix of the log keys, before the public key of a node in hex.
 HELD_SINCE: Final = "held-since/"
 
 
-class HeldRights:
+class HeldPermissions:
     """The entries of the control log. Only the voter that leads changes them.
 
     :param revoked: returns the revocations in force
@@ -50,10 +52,10 @@ class HeldRights:
         #: Comparing them again would take milliseconds
         self._settled: dict[bytes, object] = {}
 
-    def of(self, node_pub: bytes) -> list[HeldRight]:
+    def of(self, node_pub: bytes) -> list[HeldPermission]:
         """Return the rights of a node. Some may have ended, so check its grants as well."""
         saved = self._log.state.values.get(HELD_SINCE + node_pub.hex())
-        return [] if saved is None else msgspec.msgpack.decode(saved.value, type=list[HeldRight])
+        return [] if saved is None else msgspec.msgpack.decode(saved.value, type=list[HeldPermission])
 
     async def note(self, grant: Grant) -> None:
         """Note the rights of a grant.
@@ -110,7 +112,7 @@ class HeldRights:
 
     def _changed(
         self, node_pub: bytes, standing: Iterable[Grant], added: Iterable[Capability]
-    ) -> list[HeldRight]:
+    ) -> list[HeldPermission]:
         revoked = self._revoked()
         capabilities = [
             capability
@@ -119,10 +121,14 @@ class HeldRights:
             for capability in grant.capabilities
         ]
         # Rotations are dated by stamps, which may be ahead of the wall clock.
-        return held_rights(self.of(node_pub), capabilities, added, self._clock.stamp() >> 16)
+        return held_permissions(self.of(node_pub), capabilities, added, self._clock.stamp() >> 16)
 
     async def _write(self, node_pub: bytes, standing: Iterable[Grant], added: Iterable[Capability]) -> None:
         key = HELD_SINCE + node_pub.hex()
-        rights = self._changed(node_pub, standing, added)
-        if rights != self.of(node_pub):
-            await (self._log.put(key, msgspec.msgpack.encode(rights)) if rights else self._log.delete(key))
+        permissions = self._changed(node_pub, standing, added)
+        if permissions != self.of(node_pub):
+            await (
+                self._log.put(key, msgspec.msgpack.encode(permissions))
+                if permissions
+                else self._log.delete(key)
+            )

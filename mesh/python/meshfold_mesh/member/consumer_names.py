@@ -1,6 +1,6 @@
 """The elections and routes of consumers with failover.
 
-One grant, with OWN on `work_pattern(name)`, covers all of them.
+One grant, with OWN on `consumer_pattern(name)`, covers all of them.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ __all__ = (
     "JOURNALS",
     "TaskName",
     "allow_running",
+    "consumer_pattern",
     "default_name",
     "is_valid_name",
     "may_list_consumer",
     "may_run",
     "require_consumer_control",
-    "require_work",
-    "work_pattern",
+    "require_consumer_grant",
 )
 
 #: The addresses of all journals begin with this.
@@ -41,28 +41,28 @@ _PREFIX: Final = "work/"
 class TaskName(NamedTuple):
     """The name of a consumer, and that of one of its tasks."""
 
-    work: str
+    consumer: str
     task: str
 
     @classmethod
     def of_election(cls, election: str) -> TaskName | None:
         """Return the task that an election is for. None for other elections."""
-        work, _, task = election.removeprefix(_PREFIX).rpartition("/")
-        return cls(work, task) if election.startswith(_PREFIX) and work else None
+        consumer, _, task = election.removeprefix(_PREFIX).rpartition("/")
+        return cls(consumer, task) if election.startswith(_PREFIX) and consumer else None
 
     @classmethod
     def of_journal(cls, address: str) -> TaskName | None:
         """Return the task whose journal has an address. None for other routes."""
         match address.split("."):
-            case ["state", "internal", "work", work, task, "state"]:
-                return cls(unescape_token(work), unescape_token(task))
+            case ["state", "internal", "work", consumer, task, "state"]:
+                return cls(unescape_token(consumer), unescape_token(task))
             case _:
                 return None
 
     @property
     def text(self) -> str:
-        """`WORK/TASK`, as queries name it."""
-        return f"{self.work}/{self.task}"
+        """`CONSUMER/TASK`, as queries name it."""
+        return f"{self.consumer}/{self.task}"
 
     @property
     def election(self) -> str:
@@ -78,19 +78,19 @@ class TaskName(NamedTuple):
     @property
     def journal(self) -> Route[bytes]:
         """The route with the state of the task."""
-        return Route.parse(_address(self.work, self.task, "state").text, schema=Schema.bytes("journal"))
+        return Route.parse(_address(self.consumer, self.task, "state").text, schema=Schema.bytes("journal"))
 
 
-def _address(work: str, task: str, variant: str) -> Address:
-    return Address.of("work", check_name(work), task, plane="state", layer="internal", variant=variant)
+def _address(consumer: str, task: str, variant: str) -> Address:
+    return Address.of("work", check_name(consumer), task, plane="state", layer="internal", variant=variant)
 
 
-def work_pattern(work: str) -> str:
+def consumer_pattern(consumer: str) -> str:
     """Return the pattern of all routes of a consumer.
 
     :raises WiringError: if the name is not valid
     """
-    return ".".join((*_address(work, "main", "state").text.split(".")[:4], ">"))
+    return ".".join((*_address(consumer, "main", "state").text.split(".")[:4], ">"))
 
 
 def default_name(text: str) -> str:
@@ -107,20 +107,20 @@ def default_name(text: str) -> str:
 def is_valid_name(name: str) -> bool:
     """Return whether a consumer may have a name."""
     try:
-        work_pattern(name)
+        consumer_pattern(name)
     except WiringError:
         return False
     return True
 
 
-def require_work(book: GrantBook, member: Identity, work: str, *actions: Action) -> None:
+def require_consumer_grant(book: GrantBook, member: Identity, consumer: str, *actions: Action) -> None:
     """Return if a member holds a grant with one of the actions on the routes of a consumer.
 
     :raises GrantDenied: if it does not; the message names the first action
     """
-    address = _address(work, "main", "state")
+    address = _address(consumer, "main", "state")
     if not book.allows_any(member.tag, actions, address):
-        raise missing_grant(member, actions[0], work_pattern(work), f"take part in {work}")
+        raise missing_grant(member, actions[0], consumer_pattern(consumer), f"take part in {consumer}")
 
 
 def may_run(book: GrantBook, member: Identity, name: str) -> bool:
@@ -132,7 +132,8 @@ def allow_running(capabilities: Iterable[Capability], name: str) -> bool:
     """Return whether a grant with these capabilities would make `may_run` true."""
     journal = _address(name, "main", "state").text
     return any(
-        right.actions & Action.OWN and pattern_covers(right.pattern, journal) for right in capabilities
+        permission.actions & Action.OWN and pattern_covers(permission.pattern, journal)
+        for permission in capabilities
     )
 
 
@@ -143,7 +144,9 @@ def may_list_consumer(book: GrantBook, member: Identity, name: str, inputs: Coll
     held = [capability for grant in book.grants_of(member.tag) for capability in grant.capabilities]
 
     def holds(actions: Action, route: str) -> bool:
-        return any(right.actions & actions and pattern_covers(right.pattern, route) for right in held)
+        return any(
+            permission.actions & actions and pattern_covers(permission.pattern, route) for permission in held
+        )
 
     controlling = Action.OWN | Action.KEY_ADMIN
     may_read = all(holds(Action.META_READ | controlling, route) for route in inputs or EVERYTHING)
@@ -161,6 +164,6 @@ def require_consumer_control(
     :raises GrantDenied: if it may not
     """
     if failover:
-        require_work(book, member, name, Action.OWN, Action.KEY_ADMIN)
+        require_consumer_grant(book, member, name, Action.OWN, Action.KEY_ADMIN)
     else:
         require_admin(book, member, f"{action} a consumer", inputs or EVERYTHING)

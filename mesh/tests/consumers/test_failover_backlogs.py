@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant, doubling, singleton
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, doubling, singleton
 from meshfold.core import Graph, Schema, field, route, sum_
 from meshfold.testing import SimulatedMesh
 
@@ -116,7 +116,7 @@ async def test_cuts_during_a_slow_event_do_not_make_it_a_dead_letter(plant: Plan
     await plant.mesh.advance(22)
     for _ in range(4):
         await plant.mesh.advance(3)
-        with plant.mesh.cut("w1"):
+        with plant.mesh.disconnect("w1"):
             await plant.mesh.advance(3)
     await plant.has([2], within=90)
 

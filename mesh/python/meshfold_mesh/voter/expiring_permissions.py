@@ -8,18 +8,18 @@ from typing import Final
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.credential_renewal import GRANTS, is_revoked, logged_grant
-from meshfold_mesh.voter.policy_rules import loses_rights
+from meshfold_mesh.voter.policy_rules import loses_permissions
 from meshfold_security import Grant, Identity
 from meshfold_security.grant import NO_END
 from meshfold_security.identity import utc
 
-__all__ = ("ending_rights",)
+__all__ = ("expiring_permissions",)
 
 #: So long before a right ends, `meshfold status` warns of it.
 WARN_MS: Final = 14 * 86_400_000
 
 
-def ending_rights(control: Control, now_ms: int) -> Iterator[Problem]:
+def expiring_permissions(control: Control, now_ms: int) -> Iterator[Problem]:
     """Yield a warning for each right that a member loses soon, as far as this voter has applied the log.
 
     A grant does not count if others of its holder allow the same for longer.
@@ -37,18 +37,18 @@ def ending_rights(control: Control, now_ms: int) -> Iterator[Problem]:
 
 
 def _of_member(control: Control, holder: Identity, grants: list[Grant], now_ms: int) -> Iterator[Problem]:
-    ends_ms = {grant.hash: _end_of_right_ms(control, holder, grant) for grant in grants}
+    ends_ms = {grant.hash: _end_of_permission_ms(control, holder, grant) for grant in grants}
     # Of the generations of one right, only the newest is named.
     ordered = sorted(grants, key=lambda grant: (ends_ms[grant.hash], grant.not_after_ms))
     for place, grant in enumerate(ordered):
         end_ms = ends_ms[grant.hash]
-        if end_ms - now_ms < WARN_MS and loses_rights(grant, ordered[place + 1 :]):
+        if end_ms - now_ms < WARN_MS and loses_permissions(grant, ordered[place + 1 :]):
             short_id = grant.hash.hex()[:12]
             text = f"the grant {short_id} of {holder.name} ends at {utc(end_ms)}, and nobody renews it"
             fix = "if it is still needed, add the right to the rules, or issue it again"
-            yield Problem(ProblemKind.ENDING, holder.name, short_id, text, fix, "warning")
+            yield Problem(ProblemKind.EXPIRING, holder.name, short_id, text, fix, "warning")
 
 
-def _end_of_right_ms(control: Control, holder: Identity, grant: Grant) -> int:
+def _end_of_permission_ms(control: Control, holder: Identity, grant: Grant) -> int:
     terms = control.renewal.terms_of(grant, holder)
     return grant.not_after_ms if terms is None else terms.cut(NO_END)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from mesh.tests.support.simulated_work import NUMBERS, RESULTS, Plant, singleton
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, singleton
 from meshfold.core import Graph
 from meshfold.core.actors import Actor, In, Network, Out, Tick, template
 from meshfold.testing import SimulatedMesh
