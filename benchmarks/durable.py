@@ -25,7 +25,7 @@ from nats.aio.client import Client
 from benchmarks.reference import SYNC_INTERVAL, Case, Measurement
 from benchmarks.takeover import TAKEOVER_MEASUREMENTS
 from meshfold.core import Schema, route
-from meshfold_mesh.live import Bridge
+from meshfold_mesh.live import Publisher
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.local import LocalMesh
@@ -70,7 +70,7 @@ async def _voter(mesh: LocalMesh) -> AsyncGenerator[None]:
 
 
 @contextlib.asynccontextmanager
-async def _producer(sync_interval: str = SYNC_INTERVAL) -> AsyncGenerator[tuple[LocalMesh, Node, Bridge]]:
+async def _producer(sync_interval: str = SYNC_INTERVAL) -> AsyncGenerator[tuple[LocalMesh, Node, Publisher]]:
     with (
         tempfile.TemporaryDirectory() as folder,
         LocalMesh(Path(folder), sync_interval=sync_interval) as mesh,
@@ -109,7 +109,7 @@ async def _seconds(work: Awaitable[object]) -> float:
     return perf_counter() - begin
 
 
-async def _fill(edge: Node, bridge: Bridge, items: int) -> float:
+async def _fill(edge: Node, bridge: Publisher, items: int) -> float:
     """Store records, and return how many a second were on the disk and at the broker."""
     records = [os.urandom(RECORD_BYTES) for _ in range(SLICE)]
     waiting = list[Awaitable[None]]()

@@ -75,16 +75,16 @@ async def _send(folder: Path, name: str) -> LinkPlan:
     with LocalMesh(folder / name, name=name, sync_interval=SYNC_INTERVAL) as mesh:
         async with mesh.node("hub"):
             async with mesh.node("operator") as operator:
-                await operator.query(RULES_APPLY, RulesText(EDGE_RULES))
-                await operator.query(LINK_JOIN, JoinSite((folder / "token").read_text(), name))
+                await operator.admin.query(RULES_APPLY, RulesText(EDGE_RULES))
+                await operator.admin.query(LINK_JOIN, JoinSite((folder / "token").read_text(), name))
             async with mesh.node("link-1") as link, mesh.node("sensor") as sensor:
-                running = asyncio.create_task(link.run_links())
+                running = asyncio.create_task(link.admin.run_links())
                 await asyncio.gather(
                     *(sensor.publish(r, 1.0, until="replicated", timeout=WAIT_S) for r in ROUTES)
                 )
                 running.cancel()
                 await asyncio.wait([running])
-                return await link.query(LINK_PLAN, AskLinkPlan())
+                return await link.admin.query(LINK_PLAN, AskLinkPlan())
 
 
 def _stay_connected(scope: Scope, plan: LinkPlan, journal: LinkJournal) -> RunningEnd:
@@ -137,8 +137,8 @@ async def _measure(folder: Path, count: int, seconds: float) -> list[Result]:
         address = f"127.0.0.1:{_free_port()}"
         rules = f'[links.edges]\nsites = ["edge-*"]\nlisten = "{address}"\nrelay = "nats://{address}"\n'
         async with mesh.node("operator") as operator:
-            await operator.query(RULES_APPLY, RulesText(rules))
-            invited = await operator.query(LINK_INVITE, InviteSites("edges", "centre", count))
+            await operator.admin.query(RULES_APPLY, RulesText(rules))
+            invited = await operator.admin.query(LINK_INVITE, InviteSites("edges", "centre", count))
         (folder / "token").write_text(invited.token)
         link = await asyncio.create_subprocess_exec(
             sys.executable,

@@ -86,14 +86,14 @@ async def _site(folder: Path, name: str, rules: str) -> AsyncGenerator[Node]:
     with LocalMesh(folder / name, name=name, sync_interval=SYNC_INTERVAL) as mesh:
         async with mesh.node("hub"), mesh.node("link-1") as link, asyncio.TaskGroup() as tasks:
             async with mesh.node("operator") as operator:
-                await operator.query(RULES_APPLY, RulesText(rules))
+                await operator.admin.query(RULES_APPLY, RulesText(rules))
                 token = folder / "token"
                 if token.exists():
-                    await operator.query(LINK_JOIN, JoinSite(token.read_text(), name))
+                    await operator.admin.query(LINK_JOIN, JoinSite(token.read_text(), name))
                 else:
-                    made = await operator.query(LINK_INVITE, InviteSites("edges", name, 4))
+                    made = await operator.admin.query(LINK_INVITE, InviteSites("edges", name, 4))
                     token.write_text(made.token)
-            running = tasks.create_task(link.run_links())
+            running = tasks.create_task(link.admin.run_links())
             async with mesh.node("sensor") as sensor:
                 yield sensor
             running.cancel()

@@ -73,8 +73,8 @@ def _freeze(node: Node, stack: ExitStack) -> float:
 
 
 async def _leader(hub: Node) -> str:
-    stream = (await hub.query(DURABLE_STORE, NOTHING, node=hub.name)).stream
-    info = await hub.transport.request(f"$JS.API.STREAM.INFO.{stream}", b"", timeout_s=WAIT_S)
+    stream = (await hub.admin.query(DURABLE_STORE, NOTHING, node=hub.name)).stream
+    info = await hub.diagnostics.transport.request(f"$JS.API.STREAM.INFO.{stream}", b"", timeout_s=WAIT_S)
     return str(json.loads(info.data)["cluster"]["leader"])
 
 

@@ -69,10 +69,10 @@ async def run_edge(seconds: int, folder: Path, name: str) -> None:
     with LocalMesh(folder / name, name=name) as mesh:
         async with mesh.node("hub"), mesh.node("sensor") as sensor, asyncio.TaskGroup() as tasks:
             async with mesh.node("operator") as operator:
-                await operator.query(RULES_APPLY, RulesText('[links.centre]\nsends = ["sensor/>"]\n'))
-                await operator.query(LINK_JOIN, JoinSite((folder / "token").read_text(), name))
+                await operator.admin.query(RULES_APPLY, RulesText('[links.centre]\nsends = ["sensor/>"]\n'))
+                await operator.admin.query(LINK_JOIN, JoinSite((folder / "token").read_text(), name))
             async with mesh.node("link-1") as link:
-                running = tasks.create_task(link.run_links())
+                running = tasks.create_task(link.admin.run_links())
                 values: list[bytes] = []
                 for number in range(1, seconds + 1):
                     values.append(os.urandom(50 if number % LARGE_EVERY else LARGE_BYTES))
@@ -154,8 +154,8 @@ async def run_centre(processes: Processes, seconds: int, folder: Path) -> dict[s
         async with mesh.node("hub"), mesh.node("office") as office:
             async with mesh.node("operator") as operator:
                 rules = f'[links.edges]\nsites = ["edge-*"]\nrelay = "nats://{RELAY_HOST}:4222"\n'
-                await operator.query(RULES_APPLY, RulesText(rules))
-                made = await operator.query(LINK_INVITE, InviteSites("edges", "centre", len(SHAPES)))
+                await operator.admin.query(RULES_APPLY, RulesText(rules))
+                made = await operator.admin.query(LINK_INVITE, InviteSites("edges", "centre", len(SHAPES)))
             (folder / "token").write_text(made.token)
             await until(lambda: have_all(folder, "started"))
             for number, (name, edge) in enumerate(edges.items()):

@@ -68,15 +68,15 @@ async def create_links(args: argparse.Namespace, mesh: LocalMesh, others: list[s
     """Invite the sites with a later name, and join the others."""
     tables = (f'[links.{other}]\nrelay = "{RELAY}"\nsends = ["{COUNTS.text}"]\n' for other in others)
     async with mesh.node("operator") as operator:
-        await operator.query(RULES_APPLY, RulesText("".join(tables)))
+        await operator.admin.query(RULES_APPLY, RulesText("".join(tables)))
         for other in others:
             token = args.folder / "-".join(sorted((mesh.name, other)))
             if mesh.name < other:
-                made = await operator.query(LINK_INVITE, InviteSites(other, mesh.name))
+                made = await operator.admin.query(LINK_INVITE, InviteSites(other, mesh.name))
                 write_private(token, made.token.encode())
             else:
                 await until(token.exists)
-                await operator.query(LINK_JOIN, JoinSite(token.read_text(), mesh.name))
+                await operator.admin.query(LINK_JOIN, JoinSite(token.read_text(), mesh.name))
 
 
 async def publish(args: argparse.Namespace, node: Node) -> None:
@@ -109,7 +109,7 @@ async def run_site(args: argparse.Namespace) -> None:
 
         reader.graph.observe(COUNTS.at_site("*"), note)
         reader.read(COUNTS.at_site("*"))
-        stack.callback(tasks.create_task(end.run_links()).cancel)
+        stack.callback(tasks.create_task(end.admin.run_links()).cancel)
         await edge.share(COUNTS).ready(WAIT_S)
         await meet(args, "ready")
         await publish(args, edge)
@@ -119,7 +119,7 @@ async def run_site(args: argparse.Namespace) -> None:
         await meet(args, "arrived")
         await until(lambda: all(sites.verify(folder).equal for folder in folders))
         links = [sites.status(folder) for folder in folders]
-        flow = await reader.query(ROWS, AskRows(ACCOUNTING), node="reader", timeout=WAIT_S)
+        flow = await reader.admin.query(ROWS, AskRows(ACCOUNTING), node="reader", timeout=WAIT_S)
         await meet(args, "verified")
     sent, frames, repairs = (
         sum(getattr(link, f"{key}_bytes") for link in links) for key in ("sent", "frame", "repair")

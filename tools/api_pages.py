@@ -21,7 +21,23 @@ ROOT = Path(__file__).resolve().parent.parent
 FOLDER = ROOT / "docs/reference/api"
 EXAMPLES_MAX = 2
 #: Members that only Meshfold itself uses.
-HIDDEN = {"Node.after_fork_in_child", "Node.transport", "Stream.poll", "Stream.wait"}
+HIDDEN = {
+    "NodeAdmin.change_policy",
+    "NodeAdmin.list_voters",
+    "NodeAdmin.member",
+    "NodeAdmin.note_unsigned_pack",
+    "NodeAdmin.now_ms",
+    "NodeAdmin.policy",
+    "NodeAdmin.queue",
+    "NodeAdmin.require_any_grant",
+    "NodeAdmin.store",
+    "NodeAdmin.task",
+    "NodeAdmin.voters",
+    "NodeDiagnostics.inspector",
+    "NodeDiagnostics.diagnostics.transport",
+    "Stream.poll",
+    "Stream.wait",
+}
 RETURNED_ABOUT = """# Types that calls return
 
 A program gets these from a call or an attribute, such as `graph.flow`, and does not make them.

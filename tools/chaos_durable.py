@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from meshfold.core import Schema, route
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh import Bridge, Node
+from meshfold.mesh import Node, Publisher
 from meshfold.security import Capability
 from meshfold_core.model.registry import Action
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
@@ -53,7 +53,7 @@ def _is_storing() -> bool:
     return Path("store").exists()
 
 
-async def _share(node: Node) -> Bridge:
+async def _share(node: Node) -> Publisher:
     while True:
         with contextlib.suppress(MeshfoldError):
             return node.share(NUMBERS)
@@ -171,7 +171,7 @@ class Durable(Workload):
             if count
         ]
         if wrong:
-            answers = (await self.driver.query_all(REPORT, AskReport())).answers
+            answers = (await self.driver.admin.query_all(REPORT, AskReport())).answers
             wrong += [problem.line for status in answers.values() for problem in status.problems]
         return {"acknowledged": len(acknowledged), **metrics}, wrong
 
@@ -183,7 +183,7 @@ class Durable(Workload):
             if time.monotonic() > end:
                 break
             await asyncio.sleep(1.0)
-        rows = (await node.query(ROWS, AskRows(ACCOUNTING), node=node.name, timeout=WAIT_S)).flow
+        rows = (await node.admin.query(ROWS, AskRows(ACCOUNTING), node=node.name, timeout=WAIT_S)).flow
         return count_faults(acknowledged, *received) | {
             "unexplained": sum(abs(row.unexplained) for row in rows),
             "dropped": sum(sum(row.dropped.values()) for row in rows),

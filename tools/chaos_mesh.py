@@ -79,7 +79,7 @@ async def _retry(attempt: Callable[[], Awaitable[object]]) -> None:
 
 async def ask_voters(driver: Node, call: Call[RequestT, AnswerT], request: RequestT) -> None:
     """Send a command to the voters until they have done it."""
-    await _retry(lambda: driver.query(call, request))
+    await _retry(lambda: driver.admin.query(call, request))
 
 
 def _end_with_parent() -> None:

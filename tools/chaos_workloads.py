@@ -211,7 +211,7 @@ class Events(Workload):
         return dict(json.loads((self.mesh.folder / f"{name}.json").read_text()))
 
     async def _account(self, name: str) -> dict[str, Any]:
-        rows = (await self.driver.query(ROWS, AskRows(("flow",)), node=name, timeout=WAIT_S)).flow
+        rows = (await self.driver.admin.query(ROWS, AskRows(("flow",)), node=name, timeout=WAIT_S)).flow
         sums = {
             key: sum(abs(getattr(row, key)) for row in rows)
             for key in ("offered", "delivered", "replayed", "pending", "unexplained")

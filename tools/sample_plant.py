@@ -129,16 +129,16 @@ async def link_office(stack: contextlib.AsyncExitStack, plant: LocalMesh, folder
     relay = stack.enter_context(plain_server())
     async with plant.node("operator") as inviting, office.node("operator") as joining:
         table = f'[links.{office.name}]\nrelay = "{relay}"\nsends = ["{rain.text}"]\n'
-        await inviting.query(RULES_APPLY, RulesText(RULES))
+        await inviting.admin.query(RULES_APPLY, RulesText(RULES))
         wider = RULES.replace('*"]', '*", "press-1/>"]')
-        await inviting.query(RULES_APPLY, RulesText(f"{wider}\n{table}"))
-        await joining.query(RULES_APPLY, RulesText(f"[links.{plant.name}]"))
-        made = await inviting.query(LINK_INVITE, InviteSites(office.name, plant.name))
-        await joining.query(LINK_JOIN, JoinSite(made.token, office.name))
+        await inviting.admin.query(RULES_APPLY, RulesText(f"{wider}\n{table}"))
+        await joining.admin.query(RULES_APPLY, RulesText(f"[links.{plant.name}]"))
+        made = await inviting.admin.query(LINK_INVITE, InviteSites(office.name, plant.name))
+        await joining.admin.query(LINK_JOIN, JoinSite(made.token, office.name))
     for mesh in (plant, office):
         with mock.patch("socket.gethostname", return_value="gateway-2"):
             end = await stack.enter_async_context(mesh.node("link-1"))
-        stack.push_async_callback(end_jobs, [asyncio.create_task(end.run_links())])
+        stack.push_async_callback(end_jobs, [asyncio.create_task(end.admin.run_links())])
 
 
 @contextlib.contextmanager

@@ -38,7 +38,7 @@ with Node.open(name, context=context) as node:
         if name == "n1":
             node.graph.publish(bridge.route, 1)
     for _ in sys.stdin:
-        print(sum(member.alive for member in node.members()), flush=True)
+        print(sum(member.alive for member in node.diagnostics.members()), flush=True)
 """
 #: Seconds between the start of the last node and the measurement.
 SETTLE_S = 3.0
@@ -117,23 +117,23 @@ async def simulated(mesh: SimulatedMesh, count: int, seconds: float) -> dict[str
     await mesh.advance(5)
 
     async def rejected() -> int:
-        reports = [await node.report() for node in nodes]
+        reports = [await node.diagnostics.report() for node in nodes]
         return sum(sum(report.rejected.values()) for report in reports)
 
     # A voter turns away some of many nodes that join at once. They try again.
     rejected_at_start = await rejected()
-    before = [node.transport.counters()["bytes_received"] for node in nodes]
+    before = [node.diagnostics.transport.counters()["bytes_received"] for node in nodes]
     await mesh.advance(seconds)
     received = [
-        node.transport.counters()["bytes_received"] - earlier
+        node.diagnostics.transport.counters()["bytes_received"] - earlier
         for node, earlier in zip(nodes, before, strict=True)
     ]
     return {
         "bytes_per_node_s": sum(received) / seconds / count,
         "voter_bytes_s": received[0] / seconds,
-        "alive": sum(member.alive for member in hub.members() if member.name != hub.name) + 1,
+        "alive": sum(member.alive for member in hub.diagnostics.members() if member.name != hub.name) + 1,
         "hear_the_voter": sum(
-            any(member.name == hub.name for member in node.members()) for node in nodes[1:]
+            any(member.name == hub.name for member in node.diagnostics.members()) for node in nodes[1:]
         ),
         "rejected": await rejected() - rejected_at_start,
     }

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.consumer import Consumer
     from meshfold_mesh.consumers.queues.job import Job
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
-    from meshfold_mesh.live import Bridge
+    from meshfold_mesh.live import Bridge, Publisher
     from meshfold_mesh.node import Node
     from meshfold_mesh.node.local import LocalMesh
     from meshfold_mesh.rpc.call_route import call
@@ -60,6 +60,7 @@ __all__ = (
     "Out",
     "Overflow",
     "Pipeline",
+    "Publisher",
     "Rejected",
     "Retry",
     "Route",
@@ -83,7 +84,7 @@ __all__ = (
 )
 
 _OF_ACTORS = ("Actor", "In", "Network", "Out", "Tick", "actor", "template")
-_OF_MESH = ("Bridge", "Job", "LocalMesh", "Node", "Consumer", "WorkQueue", "call")
+_OF_MESH = ("Bridge", "Job", "LocalMesh", "Node", "Publisher", "Consumer", "WorkQueue", "call")
 
 
 def _load(name: str) -> object:

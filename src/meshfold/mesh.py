@@ -24,15 +24,16 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.queues.job import Job
     from meshfold_mesh.consumers.queues.settlements import Settlement as Settlement
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
-    from meshfold_mesh.live import Bridge
+    from meshfold_mesh.live import Bridge, Publisher
     from meshfold_mesh.member.context import Context
     from meshfold_mesh.node import Member as Member
     from meshfold_mesh.node import Node
     from meshfold_mesh.node import WriteResponse as WriteResponse
-    from meshfold_mesh.node.handling import Handler as Handler
+    from meshfold_mesh.node.admin import NodeAdmin as NodeAdmin
+    from meshfold_mesh.node.diagnostics import NodeDiagnostics as NodeDiagnostics
+    from meshfold_mesh.node.handler import Handler as Handler
     from meshfold_mesh.node.local import LocalMesh
     from meshfold_mesh.node.placement import NodePlacement
-    from meshfold_mesh.node.reading_history import Exported as Exported
     from meshfold_mesh.protocol.event_search import Effect as Effect
     from meshfold_mesh.protocol.event_search import FoundLineage as FoundLineage
     from meshfold_mesh.protocol.flow_totals import FlowAudit as FlowAudit
@@ -53,6 +54,7 @@ __all__ = (
     "LocalMesh",
     "Node",
     "NodePlacement",
+    "Publisher",
     "WorkQueue",
     "call",
     "not_before",
@@ -66,10 +68,10 @@ _HOMES = {
     "Context": "meshfold_mesh.member.context",
     "Effect": "meshfold_mesh.protocol.event_search",
     "Election": "meshfold_mesh.rpc.election",
-    "Exported": "meshfold_mesh.node.reading_history",
+    "Exported": "meshfold_mesh.node.history",
     "FlowAudit": "meshfold_mesh.protocol.flow_totals",
     "FoundLineage": "meshfold_mesh.protocol.event_search",
-    "Handler": "meshfold_mesh.node.handling",
+    "Handler": "meshfold_mesh.node.handler",
     "Job": "meshfold_mesh.consumers.queues.job",
     "LocalMesh": "meshfold_mesh.node.local",
     "Member": "meshfold_mesh.node",
@@ -79,6 +81,9 @@ _HOMES = {
     "QueueSnapshot": "meshfold_mesh.protocol.queues",
     "NodeLog": "meshfold_mesh.rpc.control_log",
     "NodePlacement": "meshfold_mesh.node.placement",
+    "Publisher": "meshfold_mesh.live",
+    "NodeAdmin": "meshfold_mesh.node.admin",
+    "NodeDiagnostics": "meshfold_mesh.node.diagnostics",
     "Problem": "meshfold_mesh.protocol.problem",
     "Report": "meshfold_mesh.protocol.report",
     "Reply": "meshfold_mesh.base.reply",

@@ -208,7 +208,7 @@ async def test_a_skip_renews_logins_and_rotates_keys(mesh: SimulatedMesh, sensor
     begun = time.time()
     await mesh.skip("8d")
     assert time.time() - begun == pytest.approx(8 * DAY_S, abs=0.01)
-    assert sensor.transport.counters().get("disconnected", 0) == 0
+    assert sensor.diagnostics.transport.counters().get("disconnected", 0) == 0
     assert sensor.admin.policy.epochs.raises
     assert not (await mesh.status()).problems
 

@@ -25,4 +25,4 @@ def report(office: mf.Node, results: list[mf.Event], clips: Iterator[mf.Event]) 
         print(f"it saved {clip.value.frames} frames as clips/{Path(clip.value.path).name}")
     if results:
         print("the last result has the labels", *results[-1].labels, "and comes from", sep="\n  ")
-        print(*sorted(origins(office.why(results[-1].id).result())), sep="\n")
+        print(*sorted(origins(office.diagnostics.why(results[-1].id).result())), sep="\n")

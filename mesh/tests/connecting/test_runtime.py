@@ -115,7 +115,7 @@ def collect(node: Node, of: Route[Any]) -> list[Event[Any]]:
 
 
 async def problems(node: Node) -> str:
-    return "\n".join(problem.text for problem in (await node.report()).problems)
+    return "\n".join(problem.text for problem in (await node.diagnostics.report()).problems)
 
 
 async def test_position_ids_and_windows_continue_after_a_restart(mesh: LocalMesh) -> None:
@@ -130,7 +130,7 @@ async def test_position_ids_and_windows_continue_after_a_restart(mesh: LocalMesh
             async with node:
                 await until(lambda: log.acknowledged == len(log.readings))
                 assert run.counters["repeated"] == 1
-                metrics = render([await node.report()]).decode()
+                metrics = render([await node.diagnostics.report()]).decode()
         await until(lambda: counts)
     assert (log.opened_at, [event.value for event in counts]) == ([0, 4], [4])
     assert (
@@ -151,7 +151,7 @@ async def test_nothing_is_acknowledged_while_the_disk_fails(
             patch.setattr(LocalStore, "write", fail)
             log.readings.append(Reading(1.0))
             await until(lambda: node.graph.latest(NUMBERS))
-            await hub.report()
+            await hub.diagnostics.report()
             for _ in range(3):
                 with pytest.raises(TimeoutError):
                     async with asyncio.timeout(1):
@@ -377,7 +377,7 @@ async def test_the_position_of_the_peer_makes_a_sink_exactly_once(mesh: LocalMes
         await until(lambda: 4.0 in table.rows)
         assert table.rows == [1, 2, 3, 4]
         assert await problems(node) == ""
-        assert (await node.report()).tasks[0].gauges["dead_letters"] == 1
+        assert (await node.diagnostics.report()).tasks[0].gauges["dead_letters"] == 1
 
 
 async def test_a_peer_that_is_down_uses_up_no_attempt_and_a_write_that_fails_does(
@@ -487,7 +487,7 @@ async def test_with_failover_one_node_runs_and_the_other_continues(mesh: LocalMe
                 await hub.publish(results, float(len(table.rows)))
                 before = len(table.rows)
                 await until(lambda: logs["first"].opened_at and len(table.rows) > before)  # noqa: B023 - it is used at once
-            assert {row.state for row in (await second.report()).connectors} == {"standby"}
+            assert {row.state for row in (await second.diagnostics.report()).connectors} == {"standby"}
             assert not logs["second"].opened_at
         await hub.publish(results, 2.0)
         await until(lambda: 2.0 in table.rows and logs["second"].opened_at)

@@ -174,11 +174,11 @@ async def test_a_reader_of_the_route_sees_the_numbers_but_no_dead_letter_and_cha
     await job.start()
     reader = await mesh.start("reader")
     task = ("job", "main")
-    assert (await reader.query(CONSUMER_SHOW, ShowTasks([task]), node="worker")).tasks
+    assert (await reader.admin.query(CONSUMER_SHOW, ShowTasks([task]), node="worker")).tasks
     for refused in (
-        reader.query(CONSUMER_SHOW, ShowTasks([task], letters=1), node="worker"),
-        reader.query(CONSUMER_LETTERS, ChangeLetters(*task, "1", "discard"), node="worker"),
-        reader.query(
+        reader.admin.query(CONSUMER_SHOW, ShowTasks([task], letters=1), node="worker"),
+        reader.admin.query(CONSUMER_LETTERS, ChangeLetters(*task, "1", "discard"), node="worker"),
+        reader.admin.query(
             CONSUMER_COMMAND,
             SubmitCommand(ConsumerName("job", "" if job.failover else "worker"), "1", "reset"),
         ),
@@ -197,7 +197,7 @@ async def test_why_names_the_node_and_the_consumer_of_an_output(
     reader = await mesh.start("reader")
     await job.store(1)
     (result,) = await reader.history(RESULTS)
-    cause = await reader.why(result.id)
+    cause = await reader.diagnostics.why(result.id)
     assert (cause.node, cause.task, cause.causes[0].route) == ("worker", "job/main", NUMBERS.text)
     for node in ("worker", "source"):
         await mesh.stop(node)

@@ -25,7 +25,7 @@ async def test_a_refusal_does_not_reveal_that_a_consumer_exists(
     answers: list[str] = []
     for name in ("sums", "none"):
         with pytest.raises(MeshfoldError) as refused:
-            await stranger.query(CONSUMER_UNREGISTER, ConsumerName(name, node))
+            await stranger.admin.query(CONSUMER_UNREGISTER, ConsumerName(name, node))
         answers.append(str(refused.value).replace(name, "NAME"))
     assert answers[0] == answers[1] and NUMBERS.text not in answers[0]
 
@@ -43,7 +43,7 @@ async def test_the_commands_of_announced_tasks_count_towards_the_quota(
 
     async def announce(first: int) -> None:
         tasks = ["main", *map(str, range(first, first + 8))]
-        await plant.source.query(CONSUMER_TASKS, SetTasks("sums", tasks, 2**40))
+        await plant.source.admin.query(CONSUMER_TASKS, SetTasks("sums", tasks, 2**40))
 
     await announce(0)
     with pytest.raises(TooLarge, match="durable consumers"):

@@ -97,7 +97,7 @@ async def test_rules_1_3_4_a_failure_is_retried_listed_and_redriven_once_and_cha
     lines = await problems(job)
     assert all("the consumer job" in line and "`meshfold consumer show job" in line for line in lines)
     assert sum(int(line.split("has dead letters: ")[1][0]) for line in lines) == 2
-    metrics = render([await worker.report()]).decode().splitlines()
+    metrics = render([await worker.diagnostics.report()]).decode().splitlines()
     assert sum(float(line.split()[-1]) for line in metrics if 'type="dead_letters"}' in line) == 2
     letters = await job.dead_letters()
     assert sorted(letter["attempts"] for letter in letters) == [1, 3]

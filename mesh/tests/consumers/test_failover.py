@@ -361,7 +361,7 @@ async def test_one_node_cannot_take_all_places_in_the_roster(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def report(node: Node, consumer: str, ttl_ms: int = 60_000) -> None:
-        await node.query(CONSUMER_ROSTER, CandidateReport(consumer, ttl_ms, b""), timeout=WAIT_S)
+        await node.admin.query(CONSUMER_ROSTER, CandidateReport(consumer, ttl_ms, b""), timeout=WAIT_S)
 
     monkeypatch.setattr("meshfold_mesh.voter.roster_handlers.CONSUMERS_PER_NODE_MAX", 2)
     async with mesh.node("hub"), worker(mesh, "a") as a, worker(mesh, "b") as b:
@@ -395,7 +395,7 @@ async def test_unread_outputs_survive_a_wiped_broker_on_the_disks_of_their_nodes
             late = collect(a, TOTALS)
             await eventually(lambda: sorted(values(late)) == [1, 3, 6])
         # A reader that had them does not need their keys.
-        await operator.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
+        await operator.admin.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
         parts = parts_of(b)
         await eventually(lambda: parts.sealing.keyring.epochs.vector((), parts.me.clock.now_ms())[0])
         hub.graph.publish(NUMBERS, 4)
@@ -425,9 +425,11 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
         with monkeypatch.context() as cut:
             cut.setattr(parts_of(edge).connection.transport, "send", lambda *_, **__: None)
             await until(lambda: all(parts_of(member).trust.directory.silent(tag) for member in (hub, a)))
-            (row,) = (row for row in (await a.query(ROWS, AskRows(ACCOUNTING), node="a")).flow if row.task)
+            (row,) = (
+                row for row in (await a.admin.query(ROWS, AskRows(ACCOUNTING), node="a")).flow if row.task
+            )
             assert row.ended and row.unknown_tail > 0
-            assert silent_in(await a.why(totals[0].id)) == {"edge: it fell silent"}
+            assert silent_in(await a.diagnostics.why(totals[0].id)) == {"edge: it fell silent"}
 
 
 @pytest.mark.slow
@@ -457,7 +459,7 @@ async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMes
         )
         await consumer.ready(WAIT_S)
         await until(lambda: parts_of(a).failover.runners())
-        assert (await a.query(REPORT, AskReport(), node="a")).leads == ["work/copy/main"]
+        assert (await a.admin.query(REPORT, AskReport(), node="a")).leads == ["work/copy/main"]
 
 
 async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -> None:
@@ -468,27 +470,36 @@ async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -
         hub.graph.publish_many(NUMBERS, [1, 2])
         await until(lambda: len(totals) == 2)
         async with mesh.node("operator") as operator:
-            flow = await operator.audit_flow()
+            flow = await operator.diagnostics.audit_flow()
         assert not flow.unexplained and {
             (row.producer_name, row.reader, row.task, row.delivered) for row in flow.routes
         } == {("hub", "a", "totals/main", 2), ("a", "hub", None, 2)}
         catalog = {
-            row.route: row.direction for row in (await hub.query(ROWS, AskRows(("routes",)), node="a")).routes
+            row.route: row.direction
+            for row in (await hub.admin.query(ROWS, AskRows(("routes",)), node="a")).routes
         }
         assert (catalog[NUMBERS.text], catalog[TOTALS.text]) == ("read", "share")
-        latest = (await hub.query(LATEST, AskLatest(TOTALS.text), node="a")).event
+        latest = (await hub.admin.query(LATEST, AskLatest(TOTALS.text), node="a")).event
         assert latest is not None and latest.id == totals[1].id
         assert (
-            await hub.query(GRAPH, AskGraph("describe", {"route": TOTALS.text}, task="totals/main"), node="a")
+            await hub.admin.query(
+                GRAPH, AskGraph("describe", {"route": TOTALS.text}, task="totals/main"), node="a"
+            )
         ).rows
-        assert (await a.why(totals[1].id)).causes[0].node == "hub"
+        assert (await a.diagnostics.why(totals[1].id)).causes[0].node == "hub"
         async with mesh.node("operator") as operator:
-            assert "in consumer totals/main on a" in next(cause_lines(await operator.why(totals[1].id)))
-        assert [row.consumer for row in (await a.query(REPORT, AskReport(), node="a")).tasks] == ["totals"]
+            assert "in consumer totals/main on a" in next(
+                cause_lines(await operator.diagnostics.why(totals[1].id))
+            )
+        assert [row.consumer for row in (await a.admin.query(REPORT, AskReport(), node="a")).tasks] == [
+            "totals"
+        ]
         with pytest.raises(WiringError, match="does not run"):
-            await hub.query(GRAPH, AskGraph("describe", {"route": TOTALS.text}, task="other/main"), node="a")
+            await hub.admin.query(
+                GRAPH, AskGraph("describe", {"route": TOTALS.text}, task="other/main"), node="a"
+            )
         for node, r in ((hub, NUMBERS), (a, TOTALS)):
-            (outbox,) = (await node.report("outboxes")).rows.outboxes
+            (outbox,) = (await node.diagnostics.report("outboxes")).rows.outboxes
             assert outbox.route == r.text and 0 < outbox.outbox_bytes < outbox.outbox_limit_bytes
 
 
@@ -512,7 +523,9 @@ async def test_work_continues_with_a_full_disk_and_moves_when_its_grant_is_revok
             totals = collect(hub, TOTALS)
             hub.graph.publish(NUMBERS, 1)
             await eventually(lambda: totals and "disk is full" in str(parts_of(a).records.problems.lines()))
-            await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
+            await operator.admin.query(
+                GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S
+            )
             hub.graph.publish(NUMBERS, 2)
             await eventually(lambda: second.running and not first.running)
             hub.graph.publish(NUMBERS, 3)

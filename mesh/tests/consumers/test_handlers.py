@@ -16,7 +16,7 @@ from mesh.tests.support.owning import let_all_own
 from mesh.tests.support.storing import COUNTS, LIVE_COUNTS
 from meshfold.core import Event, Rejected, Retry, Route, Schema, route
 from meshfold.core.errors import TransportTimeout, WiringError
-from meshfold.mesh import Bridge, Handler, Node
+from meshfold.mesh import Handler, Node, Publisher
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
 from meshfold_mesh.consumers.checkpoints.records import JournalState
@@ -31,7 +31,7 @@ def mesh(simulated_mesh: SimulatedMesh) -> SimulatedMesh:
     return simulated_mesh
 
 
-async def stored(edge: Node, numbers: range, keys: int = 0) -> Bridge:
+async def stored(edge: Node, numbers: range, keys: int = 0) -> Publisher:
     shared = edge.share(COUNTS)
     edge.graph.publish_many(COUNTS, list(numbers), keys=[str(n % keys) for n in numbers] if keys else None)
     await shared.reached("broker")

@@ -48,7 +48,7 @@ async def listed(plant: Plant) -> list[tuple[str, bool, int]]:
 
 
 async def journal_bytes(plant: Plant) -> int:
-    answer = await plant.source.query(DURABLE_STATE, AskState(TaskName("sums", "main").journal.address))
+    answer = await plant.source.admin.query(DURABLE_STATE, AskState(TaskName("sums", "main").journal.address))
     assert answer.state is not None
     return answer.state.size_bytes
 

@@ -207,7 +207,7 @@ async def test_a_node_that_may_not_run_a_consumer_cannot_make_it_wait(simulated_
     await simulated_mesh.until(lambda: consumer.counters["read"], 10)
     progress = msgspec.msgpack.encode(TaskProgress([]))
     with pytest.raises(WiringError):
-        await feed.query(CONSUMER_REGISTER, RegisterTask("x" * 100, "main", "handler", 0, progress))
+        await feed.admin.query(CONSUMER_REGISTER, RegisterTask("x" * 100, "main", "handler", 0, progress))
 
 
 async def test_latest_values_do_not_pile_up_while_a_pipeline_retries(

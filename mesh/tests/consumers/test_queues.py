@@ -78,7 +78,7 @@ async def test_urgent_jobs_come_first_and_failed_ones_wait_for_the_backoff(mesh:
             assert (urgent.value, again.id, again.attempt) == (1, other.id, 2)
             assert time.monotonic() - began >= 0.2
         assert b'meshfold_outbox_unsent_batches{node="hub",route="hub/in/jobs"} 0' in render(
-            [await hub.report("outboxes")]
+            [await hub.diagnostics.report("outboxes")]
         )
 
 
@@ -97,7 +97,7 @@ async def test_a_dead_letter_returns_only_to_its_group(mesh: LocalMesh) -> None:
         dead_letters = collect(hub, DEAD_LETTERS)
         await until(lambda: dead_letters)
         assert dead_letters[0].operator == "orders dead letter: print, attempt 2: OSError: no paper"
-        assert b'task="queue",type="dead_letters"} 1.0' in render([await a.report()])
+        assert b'task="queue",type="dead_letters"} 1.0' in render([await a.diagnostics.report()])
         await (await queue.consumer("bill").areceive()).ack()
         assert [await queue.redrive(jobs, timeout=WAIT_S) for jobs in (["other"], None, None)] == [0, 1, 0]
         again = await printer.areceive()

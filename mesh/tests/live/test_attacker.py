@@ -297,7 +297,7 @@ async def test_ten_thousand_attempts_read_nothing_and_change_nothing(mesh: Local
             assert counted >= attacker.expected > 0.8 * ATTEMPTS, (
                 f"{counted} counted, seed {seed}, {attacker.did}"
             )
-            flow = await operator.audit_flow()
+            flow = await operator.diagnostics.audit_flow()
             assert flow.unexplained == 0, f"seed {seed}"
             assert all(not row.dropped for row in flow.routes), f"seed {seed}"
         finally:
@@ -330,7 +330,7 @@ def state_of(node: Node) -> tuple[object, ...]:
         session.trust.policy.record.rank,
         session.trust.book.fingerprint(),
         session.sealing.opener.starts.fenced,
-        sorted(member.name for member in node.members() if member.name != "outsider"),
+        sorted(member.name for member in node.diagnostics.members() if member.name != "outsider"),
     )
 
 

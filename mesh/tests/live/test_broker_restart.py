@@ -61,7 +61,9 @@ async def test_neither_the_backlog_nor_the_frames_under_way_are_lost(
         os.kill(mesh.server.pid, signal.SIGKILL)
         await publish(outage_s)
         mesh.restart_server()
-        await until(lambda: all(node.transport.counters().get("reconnects") for node in (edge, hub)))
+        await until(
+            lambda: all(node.diagnostics.transport.counters().get("reconnects") for node in (edge, hub))
+        )
         await publish(0.1)
         late.set()
         wanted = list(range(edge.graph.flow.published(LEVEL)))
@@ -81,9 +83,11 @@ async def test_a_reader_that_does_not_come_back_holds_up_the_others_only_for_a_t
         await edge.share(LEVEL).ready(WAIT_S)
         for node in (hub, panel):
             await node.read(LEVEL).ready(WAIT_S)
-        await panel.transport.close()
+        await panel.diagnostics.transport.close()
         mesh.restart_server()
-        await until(lambda: all(node.transport.counters().get("reconnects") for node in (edge, hub)))
+        await until(
+            lambda: all(node.diagnostics.transport.counters().get("reconnects") for node in (edge, hub))
+        )
         edge.graph.publish(LEVEL, 1)
         await until(lambda: hub.graph.latest(LEVEL))
 
@@ -100,9 +104,9 @@ async def test_a_reader_that_was_cut_off_alone_fetches_what_it_missed(
         bridge = await panel.read(LEVEL).ready(WAIT_S)
         for number in range(300):
             if number == 10:
-                panel.transport._connection.client._transport.close()
+                panel.diagnostics.transport._connection.client._transport.close()
             elif number == 100:
-                await until(lambda: panel.transport.connected)
+                await until(lambda: panel.diagnostics.transport.connected)
             edge.graph.publish(LEVEL, number)
             await asyncio.sleep(0)
         await until(lambda: seen[-1:] == [299])
@@ -126,7 +130,7 @@ async def test_a_node_that_stops_while_it_connects_again_sends_its_last_events_a
             await until(lambda: bridge.counters["delivered"] == 1)
             await until(lambda: parts_of(edge).trust.directory.users("d", LEVEL.address))
             # As after a network has healed: the connection has ended, and the node does not know yet.
-            edge.transport._connection.client._transport.close()
+            edge.diagnostics.transport._connection.client._transport.close()
             edge.graph.publish(LEVEL, 2)
         await until(lambda: any(member.left for member in parts_of(hub).trust.directory.members()))
         await until(lambda: bridge.counters["delivered"] == 2)

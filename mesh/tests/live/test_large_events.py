@@ -40,7 +40,7 @@ async def test_an_event_of_several_mib_arrives_whole_between_small_ones(mesh: Lo
         for message in heard:
             await parts_of(hub).connection.transport.publish(message.subject, message.data)
             break
-        flow = await operator.audit_flow()
+        flow = await operator.diagnostics.audit_flow()
         assert flow.unexplained == 0
         assert parts_of(hub).records.refusals.rejected["replay"] >= before
 

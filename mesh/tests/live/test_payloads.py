@@ -201,7 +201,7 @@ async def test_the_owner_checks_the_grant(
         assert (await hub.graph.payloads.aopen(event)).data == DATA
         query = ChunkQuery(SCANS.address, event.payload_reference or "", 0, 0)
         with pytest.raises(error):
-            await outsider.query(PAYLOAD, query, node="edge", timeout=WAIT_S)
+            await outsider.admin.query(PAYLOAD, query, node="edge", timeout=WAIT_S)
 
 
 @pytest.mark.slow
@@ -253,7 +253,7 @@ async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
             event = edge.graph.payloads.publish_file(SCANS, file)
             await shared.reached("broker", WAIT_S)
             last = chunk_id(event.producer, ChunkQuery(SCANS.address, event.payload_reference or "", 2, 0))
-            await edge.transport.publish(
+            await edge.diagnostics.transport.publish(
                 parts_of(edge).connection.subjects.chunk(last, SCANS.addr), b"foreign"
             )
             await edge.store_payload(event, WAIT_S)
@@ -320,8 +320,8 @@ async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
         async with mesh.node("outsider") as outsider:
             with pytest.raises(GrantDenied):
                 await parts_of(outsider).store.routes.payloads.fetch(event, query, WAIT_S)
-        await operator.query(KEY_SHRED, ShredKey(r.address, epoch=1), node="hub", timeout=WAIT_S)
+        await operator.admin.query(KEY_SHRED, ShredKey(r.address, epoch=1), node="hub", timeout=WAIT_S)
         with pytest.raises(PayloadGone, match="shredded"):
             await parts_of(hub).store.routes.payloads.fetch(event, query, WAIT_S)
-        await operator.query(DURABLE_PURGE, Purge(r.address), node="hub", timeout=WAIT_S)
-        assert (await hub.query(DURABLE_STORE, NOTHING, node="hub")).size_bytes < CHUNK_BYTES
+        await operator.admin.query(DURABLE_PURGE, Purge(r.address), node="hub", timeout=WAIT_S)
+        assert (await hub.admin.query(DURABLE_STORE, NOTHING, node="hub")).size_bytes < CHUNK_BYTES

@@ -65,7 +65,7 @@ async def test_a_late_reader_gets_the_newest_value_of_every_key_before_anything_
         await until(lambda: seen[-1].seq == edge.graph.flow.published(STATE))
         last = {event.key: event.value for event in seen}
         assert last == {key: event.value for key, event in edge.graph.latest_by_key(STATE).items()}
-        flow = await panel.audit_flow()
+        flow = await panel.diagnostics.audit_flow()
         assert flow.unexplained == 0
 
 
@@ -210,7 +210,7 @@ async def grant(mesh: LocalMesh, hub: Node, name: str, action: Action, *caveats:
         policy_epoch=0,
     )
     async with mesh.node("operator") as operator:
-        await operator.query(GRANT_ISSUE, IssueGrant(made.raw), node="hub")
+        await operator.admin.query(GRANT_ISSUE, IssueGrant(made.raw), node="hub")
 
 
 @pytest.mark.simulated

@@ -74,7 +74,7 @@ async def test_an_older_producer_on_another_node_is_upcast_on_the_reader(mesh: L
         assert [event.seq for event in events] == list(range(made.first, made.last + 1))
         assert events[0].route.schema.id == V2.id
         assert parts_of(hub).records.refusals.rejected["schema"] == 0
-        flow = await hub.audit_flow()
+        flow = await hub.diagnostics.audit_flow()
     assert bridge.counters["delivered"] == 50
     assert flow.unexplained == 0
 

@@ -33,7 +33,7 @@ async def let_share(mesh: LocalMesh, operator: Node, name: str) -> None:
         policy_epoch=0,
         depth_left=0,
     )
-    await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+    await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
 
 
 async def test_each_event_arrives_once_and_under_its_own_number(mesh: LocalMesh) -> None:
@@ -60,7 +60,7 @@ async def test_each_event_arrives_once_and_under_its_own_number(mesh: LocalMesh)
             # The next heartbeats say what each sent.
             async with asyncio.timeout(WAIT_S):
                 while True:
-                    rows = (await panel.query(ROWS, AskRows(ACCOUNTING), node="panel")).flow
+                    rows = (await panel.admin.query(ROWS, AskRows(ACCOUNTING), node="panel")).flow
                     if [row.published for row in rows] == [10, 10]:
                         break
                     await asyncio.sleep(POLL_S)

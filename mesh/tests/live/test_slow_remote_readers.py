@@ -73,7 +73,7 @@ async def accounts(hub: Node, r: Any = NUMBERS) -> FlowRow:
         return last is not None and (last.closing or last.counter > counter + 1)
 
     await until(lambda: all(fresh(tag, counter) for tag, counter in before.items()))
-    flow = await hub.query(ROWS, AskRows(ACCOUNTING), node="hub")
+    flow = await hub.admin.query(ROWS, AskRows(ACCOUNTING), node="hub")
     (row,) = [row for row in flow.flow if row.route == r.text]
     return row
 

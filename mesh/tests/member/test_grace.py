@@ -49,7 +49,7 @@ async def test_a_route_works_after_both_nodes_restarted_without_a_voter(
             lambda: "grace period ends" in "".join(parts_of(machines.nodes["edge"]).records.problems.lines())
         )
         async with Node("panel", machines.context("panel"), quiet=True) as command:
-            answers = (await command.query_all(REPORT, AskReport())).answers
+            answers = (await command.admin.query_all(REPORT, AskReport())).answers
         assert "a revoked reader may still read" in "".join(
             problem.text for problem in answers["edge"].problems
         )
@@ -90,7 +90,7 @@ async def test_a_route_with_a_shorter_period_waits_for_the_voter_while_others_go
         for bridge in (edge.share(SECRET, grace=300), edge.share(COUNT), secret, count):
             await bridge.ready(WAIT_S)
         await hub.__aexit__(None, None, None)
-        await edge.transport.barrier()
+        await edge.diagnostics.transport.barrier()
         parts_of(edge).trust.policy._heard_ms = parts_of(edge).me.clock.mono_ms() - 301_000
         edge.graph.publish(SECRET, 1)
         edge.graph.publish(COUNT, 1)

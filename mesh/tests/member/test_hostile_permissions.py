@@ -39,7 +39,7 @@ async def holding(mesh: LocalMesh, action: Action) -> AsyncIterator[tuple[Node, 
         async with mesh.node("outsider"):
             pass
         grant = signed(mesh, "outsider", SECRET.address, action)
-        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+        await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider") as holder:
             yield hub, edge, holder
 
@@ -147,7 +147,7 @@ async def test_a_revoked_login_shrinks_at_once(mesh: LocalMesh) -> None:
         await holder.read(SECRET).ready(WAIT_S)
         (grant,) = parts_of(holder).me.grants.values()
         async with mesh.node("operator") as operator:
-            await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
+            await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
         await until(lambda: not parts_of(holder).me.grants)
         subject = parts_of(holder).connection.subjects.route_any_site("d", SECRET.addr)
         with pytest.raises(GrantDenied):
@@ -171,13 +171,15 @@ async def test_a_member_that_was_asked_once_cannot_answer_the_requests_to_others
         seen: list[str] = []
         for node in (liar, hub):
             subject = parts_of(node).connection.subjects.node("q", bytes.fromhex(node.id))
-            await node.transport.subscribe(subject, note)
+            await node.diagnostics.transport.subscribe(subject, note)
             requests.append(
-                asyncio.create_task(edge.transport.request(subject, b"question", timeout_s=WAIT_S))
+                asyncio.create_task(
+                    edge.diagnostics.transport.request(subject, b"question", timeout_s=WAIT_S)
+                )
             )
             seen.append(await asyncio.wait_for(replies.get(), WAIT_S))
         for guess in (seen[0], *(f"{seen[0].rpartition('.')[0]}.{number}" for number in range(200))):
-            await liar.transport.publish(guess, b"liar")
-        await liar.transport.barrier()
-        await hub.transport.publish(seen[1], b"hub")
+            await liar.diagnostics.transport.publish(guess, b"liar")
+        await liar.diagnostics.transport.barrier()
+        await hub.diagnostics.transport.publish(seen[1], b"hub")
         assert [(await one).data for one in requests] == [b"liar", b"hub"]

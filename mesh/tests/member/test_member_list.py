@@ -47,7 +47,7 @@ async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: Loc
 
         async def ask(position: ListPosition, timeout_s: float) -> MemberChanges:
             queries.append(position)
-            answer = await panel.query(ALIVE, position, timeout=WAIT_S)
+            answer = await panel.admin.query(ALIVE, position, timeout=WAIT_S)
             records.append(answer.changes)
             return answer
 

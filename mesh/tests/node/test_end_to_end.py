@@ -74,7 +74,7 @@ async def test_the_accounting_equation_holds_after_a_clean_stop(mesh: LocalMesh)
             edge.graph.publish_many(TEMPERATURE, [float(i) for i in range(2000)])
             await reading
         async with mesh.node("operator") as operator:
-            flow = await operator.audit_flow()
+            flow = await operator.diagnostics.audit_flow()
     (row,) = [row for row in flow.routes if row.route == TEMPERATURE.text]
     assert flow.unexplained == 0
     assert row.offered == row.delivered == 2000
@@ -88,7 +88,7 @@ async def test_an_outsider_is_refused_with_the_grant_it_lacks(mesh: LocalMesh) -
             outsider.read(TEMPERATURE)
         assert TEMPERATURE.text in str(caught.value)
         with pytest.raises(GrantDenied):
-            await outsider.transport.subscribe(
+            await outsider.diagnostics.transport.subscribe(
                 parts_of(outsider).connection.subjects.route_any_site("d", TEMPERATURE.addr),
                 lambda message: None,
             )
@@ -106,7 +106,7 @@ async def test_why_names_the_source_events_on_the_other_node(mesh: LocalMesh) ->
         await asyncio.sleep(0)
         source = edge.graph.publish(TEMPERATURE, 21.0)
         (event,) = await reading
-        tree = await hub.why(event.id)
+        tree = await hub.diagnostics.why(event.id)
     assert event.value == 42.0
     assert tree.node == "hub"
     assert [cause.event for cause in tree.causes] == [source.id]
@@ -138,7 +138,7 @@ async def test_a_restarted_producer_is_a_new_incarnation_from_one(mesh: LocalMes
                 await asyncio.sleep(0)
                 edge.graph.publish(TEMPERATURE, 1.0)
                 await reading
-        flow = await hub.query(ROWS, AskRows(ACCOUNTING), node="hub")
+        flow = await hub.admin.query(ROWS, AskRows(ACCOUNTING), node="hub")
     rows = [row for row in flow.flow if row.route == TEMPERATURE.text]
     assert len({row.incarnation for row in rows}) == 2
     assert all(row.unexplained == 0 for row in rows)
@@ -176,7 +176,7 @@ def test_the_synchronous_form_needs_no_event_loop(mesh: LocalMesh) -> None:
 async def test_an_unknown_node_is_named(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         with pytest.raises(ConfigError, match="nobody-here"):
-            await hub.query(REPORT, AskReport(), node="nobody-here")
+            await hub.admin.query(REPORT, AskReport(), node="nobody-here")
 
 
 def test_a_node_that_is_not_entered_says_so(mesh: LocalMesh) -> None:
@@ -212,7 +212,7 @@ async def test_a_granted_outsider_reads_after_its_next_start_and_a_revoked_one_d
             with pytest.raises(GrantDenied):
                 outsider.read(TEMPERATURE)
         grant = signed(mesh, "outsider", TEMPERATURE.address, reading)
-        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+        await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider") as outsider:
             await outsider.read(TEMPERATURE).ready(WAIT_S)
             taken = asyncio.ensure_future(take(outsider, TEMPERATURE, 1))
@@ -224,12 +224,12 @@ async def test_a_granted_outsider_reads_after_its_next_start_and_a_revoked_one_d
             # A second grant reaches it while it runs, and with it a wider login at the broker.
             await until(lambda: parts_of(hub).trust.directory.alive(parts_of(outsider).me.identity.tag))
             second = signed(mesh, "outsider", SAMPLES.address, reading)
-            await operator.query(GRANT_ISSUE, IssueGrant(second.raw), node="hub")
+            await operator.admin.query(GRANT_ISSUE, IssueGrant(second.raw), node="hub")
             await until(lambda: parts_of(outsider).connection.transport.counters()["renewals"] == 2)
             await edge.share(SAMPLES).ready(WAIT_S)
             await outsider.read(SAMPLES).ready(WAIT_S)
             # Revoked while it runs: refused by itself and by everyone else, and the broker's login shrinks.
-            await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
+            await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
             await until(lambda: parts_of(outsider).connection.transport.counters()["renewals"] == 3)
             assert not parts_of(hub).trust.book.decide(grant.tag, Action.META_READ, TEMPERATURE.addr).allowed
             with pytest.raises(GrantDenied):
@@ -237,7 +237,7 @@ async def test_a_granted_outsider_reads_after_its_next_start_and_a_revoked_one_d
                     parts_of(outsider).connection.subjects.route_any_site("d", TEMPERATURE.addr),
                     lambda message: None,
                 )
-        await operator.query(GRANT_REVOKE, RevokeGrant(second.hash.hex()), node="hub")
+        await operator.admin.query(GRANT_REVOKE, RevokeGrant(second.hash.hex()), node="hub")
         with pytest.raises(GrantDenied, match="no valid grant"):
             async with mesh.node("outsider"):
                 pass

@@ -94,7 +94,7 @@ def test_ctrl_c_hurries_a_close_that_waits_for_the_broker(
     level = route("hub", "tank", "level", schema=Schema.int(), retention="7d")
     try:
         with monkeypatch.context() as patched, pytest.raises(KeyboardInterrupt), mesh.node("hub") as hub:
-            transport = hub.transport
+            transport = hub.diagnostics.transport
             scope = parts_of(hub).scope
             if durable:
                 hub.share(level.with_options(retention_bytes=2**20)).ready(WAIT_S).result()

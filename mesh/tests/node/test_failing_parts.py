@@ -111,7 +111,7 @@ async def throw_into(task: asyncio.Task[Any], bug: Bug) -> bool:
 
 
 async def status_of(node: Node) -> str:
-    return repr(await node.query(REPORT, AskReport(), node=node.name))
+    return repr(await node.admin.query(REPORT, AskReport(), node=node.name))
 
 
 async def until_status_has(node: Node, text: str) -> None:
@@ -280,7 +280,7 @@ async def test_a_failed_node_closes_by_itself_if_its_program_does_not_leave_the_
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.Event().wait()
             await until(lambda: parts_of(hub).scope.closed)
-            assert not hub.transport.connected
+            assert not hub.diagnostics.transport.connected
 
 
 async def test_a_bridge_fails_alone_and_is_a_problem_until_it_is_closed(
@@ -311,7 +311,7 @@ async def test_a_cleanup_that_fails_leaves_no_task_no_connection_and_no_lock(mes
 
     with pytest.raises(Bug), owned_by("hub"):
         async with mesh.node("hub") as hub:
-            transport = hub.transport
+            transport = hub.diagnostics.transport
             await hub.share(route("hub", "tank", "level", schema=Schema.float())).ready(WAIT_S)
             for stage in parts_of(hub)._stages:
                 stage.defer(fail)

@@ -29,23 +29,23 @@ async def test_another_nodes_graph_answers_typed_and_paged(mesh: LocalMesh) -> N
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as hub:
         edge.graph.pipe(TEMPERATURE).map(lambda value: value * 2).into(DOUBLED)
         edge.graph.publish_many(TEMPERATURE, [1.0, 2.0, 3.0])
-        first: Answer = await hub.query(
+        first: Answer = await hub.admin.query(
             "replay", node="edge", route=TEMPERATURE.text, limit=2, timeout=WAIT_S
         )
         assert [row.event["value"] for row in first.rows if isinstance(row, EventRow)] == [1.0, 2.0]
         rest = AskGraph("replay", {"route": TEMPERATURE.text}, limit=2, after=first.next or "")
-        second = await hub.query(GRAPH, rest, node="edge", timeout=WAIT_S)
+        second = await hub.admin.query(GRAPH, rest, node="edge", timeout=WAIT_S)
         assert [row.event["value"] for row in second.rows if isinstance(row, EventRow)] == [3.0]
-        topology = await hub.query(GRAPH, AskGraph("topology"), node="edge", timeout=WAIT_S)
+        topology = await hub.admin.query(GRAPH, AskGraph("topology"), node="edge", timeout=WAIT_S)
         assert {type(row).__name__ for row in topology.rows} >= {"RouteRow", "OperatorRow", "LinkRow"}
         with pytest.raises(WiringError, match="no route"):
-            await hub.query(
+            await hub.admin.query(
                 GRAPH, AskGraph("describe", {"route": "no/such/route"}), node="edge", timeout=WAIT_S
             )
         with pytest.raises(WiringError, match="unknown field"):
-            await hub.query(GRAPH, AskGraph("topology", {"surprise": 1}), node="edge", timeout=WAIT_S)
+            await hub.admin.query(GRAPH, AskGraph("topology", {"surprise": 1}), node="edge", timeout=WAIT_S)
         with pytest.raises(ConfigError):
-            await hub.query(raw_call("no_such_query"), {}, node="edge", timeout=WAIT_S)
+            await hub.admin.query(raw_call("no_such_query"), {}, node="edge", timeout=WAIT_S)
 
 
 @pytest.mark.covers("M111")
@@ -96,14 +96,14 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
         parts_of(hub).responder.serve(raw_call("stand"), stand)
         before = parts_of(hub).records.refusals.rejected["limit"]
         asking = [
-            asyncio.ensure_future(edge.query(raw_call("stand"), {}, node="hub", timeout=WAIT_S))
+            asyncio.ensure_future(edge.admin.query(raw_call("stand"), {}, node="hub", timeout=WAIT_S))
             for _ in range(20)
         ]
         async with asyncio.timeout(WAIT_S):
             while parts_of(hub).records.refusals.rejected["limit"] < before + 16 or begun < 4:  # noqa: ASYNC110 - another party's
                 await asyncio.sleep(0)
         assert begun == 4
-        assert (await operator.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)).name == "hub"
+        assert (await operator.admin.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)).name == "hub"
         go_on.set()
         done, waiting = await asyncio.wait(asking, return_when=asyncio.FIRST_COMPLETED)
         assert done and all(finished.exception() is None for finished in done)
@@ -111,7 +111,7 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
             watch.cancel()
         await asyncio.gather(*waiting, return_exceptions=True)
         # Whoever was refused may ask again.
-        assert await edge.query(raw_call("stand"), {}, node="hub", timeout=WAIT_S) == {}
+        assert await edge.admin.query(raw_call("stand"), {}, node="hub", timeout=WAIT_S) == {}
 
 
 async def test_status_asks_the_others_again_if_a_node_does_not_answer(mesh: LocalMesh) -> None:
@@ -132,5 +132,5 @@ async def test_status_asks_the_others_again_if_a_node_does_not_answer(mesh: Loca
         await until(lambda: parts_of(hub).trust.directory.alive(parts_of(edge).me.identity.tag))
         parts_of(hub).responder.serve(REPORT, answer)
         parts_of(edge).responder.serve(REPORT, fail)
-        everyone = await operator.inspector.reports()
+        everyone = await operator.diagnostics.inspector.reports()
         assert everyone.answers["hub"].host == "later" and everyone.silent[0].startswith("edge")

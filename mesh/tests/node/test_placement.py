@@ -236,11 +236,11 @@ def test_each_node_runs_its_part_and_lineage_crosses(nodes: Nodes, flow: FlowPol
         eventually(lambda: found == [(7, 0)])
         last = nodes[1].graph.latest(placed.nets[1].route(f"{name}.b.out"))
         assert last is not None
-        cause = nodes[1].why(last.id).result()
+        cause = nodes[1].diagnostics.why(last.id).result()
         while cause.causes:
             (cause,) = cause.causes
         assert (cause.node, cause.route) == ("edge", placed.nets[0].route(f"{name}.a.in").text)
-        assert nodes[1].audit_flow().result().unexplained == 0
+        assert nodes[1].diagnostics.audit_flow().result().unexplained == 0
         with pytest.raises(WiringError, match="not here"):
             placed.nets[1].publish(f"{name}.a.in", 1)
     assert [one.bridges for one in placed.placements] == [[], []]
@@ -261,7 +261,7 @@ def test_lineage_crosses_between_consumers(nodes: Nodes, flow: FlowPolicy | None
         net = saved.nets[1]
         last = net.graph.latest(net.route(f"{saved.name}.b.out"))
         assert last is not None
-        cause = nodes[1].why(last.id).result()
+        cause = nodes[1].diagnostics.why(last.id).result()
         while cause.causes:
             (cause,) = cause.causes
         assert (cause.node, cause.route) == ("edge", numbers.text)
@@ -363,7 +363,9 @@ def test_a_slow_or_absent_reader_holds_up_a_sender_on_another_node(nodes: Nodes)
 
     with closing(Saved(nodes, "slow", counting(100, second=Slow), capacity=8)) as saved:
         saved.start(0)
-        eventually(lambda: "waits until desk reads it" in str(nodes[0].report().result().problems))
+        eventually(
+            lambda: "waits until desk reads it" in str(nodes[0].diagnostics.report().result().problems)
+        )
         assert is_held_at(8, 8)
         saved.start(1)
         # The input of the reader has four events, and one more may be in its tick.
@@ -471,7 +473,11 @@ def test_a_node_with_another_schema_keeps_the_events_as_dead_letters(nodes: Node
     ):
         old.start(0)
         new.start(1)
-        eventually(lambda: [task.gauges["dead_letters"] for task in nodes[1].report().result().tasks] == [1])
+        eventually(
+            lambda: (
+                [task.gauges["dead_letters"] for task in nodes[1].diagnostics.report().result().tasks] == [1]
+            )
+        )
         assert new.results["b.out"] == []
 
 
@@ -588,7 +594,7 @@ def check_series(nodes: Nodes, series: int) -> None:
         try:
             for seed in seeds:
                 check_seed(placed, homes, seed)
-            assert nodes[0].audit_flow().result().unexplained == 0, f"series {series}"
+            assert nodes[0].diagnostics.audit_flow().result().unexplained == 0, f"series {series}"
         finally:
             for one in placed.placements:
                 cast("Keeping", one).stops = True

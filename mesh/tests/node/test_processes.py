@@ -65,7 +65,7 @@ def test_a_node_in_a_forked_child_raises_an_error_and_the_parent_goes_on(mesh: L
             lambda: worker.graph.observe(NUMBER, print),
             lambda: worker.share(NUMBER),
             lambda: worker.read(NUMBER),
-            lambda: worker.query_all(REPORT, AskReport()),
+            lambda: worker.admin.query_all(REPORT, AskReport()),
             lambda: bridge.ready(),
             lambda: bridge.close(),
         ]
@@ -91,7 +91,7 @@ def test_a_child_that_lives_on_does_not_keep_its_parents_node_from_starting_agai
                 os._exit(0)
         os.close(read)
         with mesh.node("worker") as again:
-            assert again.query(REPORT, AskReport(), node="hub").result(WAIT_S).name == "hub"
+            assert again.admin.query(REPORT, AskReport(), node="hub").result(WAIT_S).name == "hub"
         os.close(write)
         os.waitpid(child, 0)
 

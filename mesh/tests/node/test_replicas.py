@@ -193,8 +193,8 @@ async def test_nobody_else_gets_the_name_of_a_replica_or_makes_one_of_other_keys
     victim = parts_of(office).me.keys
     for stolen in (keys._replace(node_pub=victim.node_pub), keys._replace(login_pub=victim.login_pub)):
         with pytest.raises(FrameRejected, match="sig"):
-            await shop.query(REPLICA_ADMIT, AdmitReplica(*stolen))
+            await shop.admin.query(REPLICA_ADMIT, AdmitReplica(*stolen))
     with pytest.raises(FrameRejected, match="sig"):
-        await office.query(REPLICA_ADMIT, AdmitReplica(*keys))
+        await office.admin.query(REPLICA_ADMIT, AdmitReplica(*keys))
     with pytest.raises(ConfigError, match="another member"):
-        await shop.query(REPLICA_ADMIT, AdmitReplica(*ReplicaKeys.of(victim, shop_pub)))
+        await shop.admin.query(REPLICA_ADMIT, AdmitReplica(*ReplicaKeys.of(victim, shop_pub)))

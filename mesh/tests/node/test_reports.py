@@ -28,16 +28,16 @@ async def test_a_report_has_exact_totals_and_the_rows_come_in_pages(
         for r in ROUTES:
             hub.graph.publish_many(r, range(20))
             hub.share(r)
-        report = await operator.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)
+        report = await operator.admin.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)
         assert (report.shared, report.totals.pending) == (len(streams), 20 * len(streams))
         assert sum(
             problem.count for problem in report.problems if problem.kind == ProblemKind.BACKLOG
         ) == len(ROUTES)
         assert len(msgspec.json.encode(report)) < 8 * 1024
 
-        first = await operator.query(ROWS, AskRows(SECTIONS), node="hub", timeout=WAIT_S)
+        first = await operator.admin.query(ROWS, AskRows(SECTIONS), node="hub", timeout=WAIT_S)
         assert first.next is not None and len(msgspec.json.encode(first)) < 20 * 1024
-        peer = (await operator.inspector.peers()).by_name["hub"]
+        peer = (await operator.diagnostics.inspector.peers()).by_name["hub"]
         rows = await peer.rows(AskRows(SECTIONS), WAIT_S)
         for section in (rows.routes, rows.queues, rows.bridges):
             assert [row.route for row in section] == [r.text for r in ROUTES]
@@ -45,7 +45,7 @@ async def test_a_report_has_exact_totals_and_the_rows_come_in_pages(
         only = await peer.rows(AskRows(("routes", "later"), [ROUTES[7].text, "no/such/route"]), WAIT_S)
         assert [row.route for row in only.routes] == [ROUTES[7].text] and not only.bridges
         with pytest.raises(WiringError, match="unknown section"):
-            hub.report("later")
+            hub.diagnostics.report("later")
 
 
 async def test_a_large_value_is_shown_by_its_size(mesh: LocalMesh) -> None:
@@ -54,16 +54,16 @@ async def test_a_large_value_is_shown_by_its_size(mesh: LocalMesh) -> None:
         await panel.read(FRAMES).ready(WAIT_S)
         event = hub.graph.publish(FRAMES, bytes(600_000), key="left")
         await until(lambda: panel.graph.latest(FRAMES))
-        latest = (await panel.query(LATEST, AskLatest(FRAMES.text), node="hub", timeout=WAIT_S)).event
+        latest = (await panel.admin.query(LATEST, AskLatest(FRAMES.text), node="hub", timeout=WAIT_S)).event
         assert latest is not None and (latest.id, latest.value, latest.omitted_bytes) == (
             event.id,
             None,
             600_000,
         )
-        (row,) = (await panel.query(ROWS, AskRows(("flow",), values=True))).flow
+        (row,) = (await panel.admin.query(ROWS, AskRows(("flow",), values=True))).flow
         assert row.latest == "(600000 bytes)"
         with pytest.raises(TooLarge, match="read the route"):
-            await panel.query(
+            await panel.admin.query(
                 GRAPH, AskGraph("open_payload", {"event": event.id}), node="hub", timeout=WAIT_S
             )
 
@@ -74,9 +74,9 @@ async def test_the_sums_of_many_routes_are_used_again_but_reported_problems_are_
     monkeypatch.setattr("meshfold_mesh.node.reporter.MANY_ROWS", 1)
     async with mesh.node("hub") as hub:
         streams = [hub.graph.stream(r) for r in ROUTES]
-        assert (await hub.report()).totals.pending == 0
+        assert (await hub.diagnostics.report()).totals.pending == 0
         hub.graph.publish(ROUTES[0], 1)
         hub.graph.problems.report("database", "it is down")
-        report = await hub.report()
+        report = await hub.diagnostics.report()
         assert (report.totals.pending, streams[0].counters.pending) == (0, 1)
         assert "hub: it is down" in [problem.text for problem in report.problems]

@@ -47,8 +47,8 @@ async def test_a_reader_hears_the_owner_of_its_route_and_of_that_route_alone(mes
             )
         )
         await until(lambda: parts_of(other).trust.directory.alive(tags["hub"]))
-        assert {member.name for member in other.members()} == {"hub"}
-        assert "other" not in {member.name for node in (edge, panel) for member in node.members()}
+        assert {member.name for member in other.diagnostics.members()} == {"hub"}
+        assert "other" not in {member.name for node in (edge, panel) for member in node.diagnostics.members()}
 
 
 async def test_the_server_lets_nobody_but_voters_hear_the_heartbeats_of_others(mesh: LocalMesh) -> None:
@@ -106,17 +106,17 @@ async def test_a_command_follows_a_route_without_being_a_member(mesh: LocalMesh)
         done = await command(mesh, "route", "watch", PRESSURE.text, "--count", "1", "--json")
         job.cancel()
         assert done.code == 0 and "7" in done.out, done.error
-        assert {member.name for member in hub.members()} == {"edge"}
+        assert {member.name for member in hub.diagnostics.members()} == {"edge"}
 
 
 async def test_a_member_is_found_by_its_name_though_nobody_here_hears_it(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
         directory = parts_of(hub).trust.directory
         await until(lambda: all(directory.alive(bytes.fromhex(node.id)) for node in (edge, panel)))
-        assert (await edge.query(REPORT, AskReport(), node="panel")).name == "panel"
-        assert set((await edge.query_all(REPORT, AskReport())).answers) == {"hub", "panel"}
+        assert (await edge.admin.query(REPORT, AskReport(), node="panel")).name == "panel"
+        assert set((await edge.admin.query_all(REPORT, AskReport())).answers) == {"hub", "panel"}
         with pytest.raises(ConfigError, match="edge, hub, panel"):
-            await edge.query(REPORT, AskReport(), node="nobody")
+            await edge.admin.query(REPORT, AskReport(), node="nobody")
 
 
 async def test_one_seal_serves_all_readers_of_the_same_routes(mesh: LocalMesh) -> None:
@@ -139,8 +139,8 @@ async def test_who_reads_no_more_is_not_taken_for_silent(mesh: LocalMesh) -> Non
         await until(lambda: parts_of(edge).trust.directory.alive(theirs))
         await bridge.close()
         await until(lambda: parts_of(edge).trust.directory.last(theirs) is None)
-        assert {member.name for member in edge.members()} == {"hub"}
-        assert (await edge.query(REPORT, AskReport(), node="edge")).problems == []
+        assert {member.name for member in edge.diagnostics.members()} == {"hub"}
+        assert (await edge.admin.query(REPORT, AskReport(), node="edge")).problems == []
 
 
 async def test_an_owner_that_is_a_voter_is_heard_by_its_readers_beside_what_it_tells_everyone(

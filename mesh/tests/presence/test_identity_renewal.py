@@ -59,15 +59,15 @@ async def test_a_grant_for_a_stated_time_ends_at_that_time_at_a_voter_too(mesh: 
         held = parts_of(hub).trust.book.grants_of(parts_of(hub).me.identity.tag)
         # It ends in an hour, which is within the time in which standing grants are renewed.
         lent = signed(mesh, "hub", SECRET.address)
-        await operator.query(GRANT_ISSUE, IssueGrant(lent.raw), node="hub")
+        await operator.admin.query(GRANT_ISSUE, IssueGrant(lent.raw), node="hub")
         answer = await parts_of(hub).presence.credentials._ask_keys(WAIT_S)
         assert set(answer.grants) == {kept_grant.raw for kept_grant in (*held, lent)}
         # And it is revoked alone.
         again = signed(mesh, "hub", SECRET.address)
-        await operator.query(GRANT_ISSUE, IssueGrant(again.raw), node="hub")
+        await operator.admin.query(GRANT_ISSUE, IssueGrant(again.raw), node="hub")
         with contextlib.suppress(TransportTimeout):
             # The voter logs in anew for it, and its answer may be lost.
-            await operator.query(GRANT_REVOKE, RevokeGrant(lent.hash.hex()), node="hub")
+            await operator.admin.query(GRANT_REVOKE, RevokeGrant(lent.hash.hex()), node="hub")
         await until(lambda: lent.hash in parts_of(hub).trust.book.policy.revoked)
         assert again in parts_of(hub).trust.book.grants_of(parts_of(hub).me.identity.tag)
 
@@ -77,7 +77,7 @@ async def test_a_voters_own_grant_is_given_again_before_it_ends(
 ) -> None:
     monkeypatch.setattr("meshfold_mesh.member.enrolment.local_enrolment.GRANT_MS", HOUR_MS)
     async with mesh.node("hub") as hub:
-        (known,) = hub._enrolment.grants
+        (known,) = hub._lifecycle._enrolment.grants
         answer = await parts_of(hub).presence.credentials._ask_keys(WAIT_S)
         ends = [Grant.parse(raw).not_after_ms for raw in answer.grants]
         assert max(ends) > known.not_after_ms + 24 * HOUR_MS
@@ -152,7 +152,7 @@ async def test_what_was_revoked_is_not_given_again_when_its_revocation_is_forgot
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         folder = await joined(mesh, tmp_path / "guest", (int(READING), SECRET.address))
         ended = await let_grants_end(mesh, hub, folder)
-        await operator.query(GRANT_REVOKE, RevokeGrant(ended), node="hub")
+        await operator.admin.query(GRANT_REVOKE, RevokeGrant(ended), node="hub")
         assert await control_of(hub).policy_store.prune(time.time_ns() // 1_000_000)
         assert not control_of(hub).policy_store.record.revoked
     async with mesh.node("hub"):

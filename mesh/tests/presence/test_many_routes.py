@@ -79,7 +79,7 @@ async def test_no_message_grows_with_the_number_of_routes(
             readers = await asyncio.gather(*[panel.read(r).ready(WAIT_S) for r in ROUTES])
             await publish_on_all(edge, panel, 1.0)
             for value, node in ((2.0, edge), (3.0, panel)):
-                node.transport._connection.client._transport.close()
+                node.diagnostics.transport._connection.client._transport.close()
                 await publish_on_all(edge, panel, value)
         directory = parts_of(panel).trust.directory
         await until(lambda: (last := directory.last(edge.graph.producer)) is None or last.closing)

@@ -128,11 +128,11 @@ async def test_a_node_of_a_later_version_is_understood_unless_it_changes_the_mes
 
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         # The answer has more fields than `Nothing`, too.
-        assert await operator.query(newer(GRANT_LIST.name), NewerRequest()) == NOTHING
+        assert await operator.admin.query(newer(GRANT_LIST.name), NewerRequest()) == NOTHING
         with pytest.raises(FrameRejected, match="unknown field `only_if`"):
-            await operator.query(newer(GRANT_REVOKE.name), NewerRequest())
+            await operator.admin.query(newer(GRANT_REVOKE.name), NewerRequest())
         assert parts_of(hub).records.refusals.rejected["format"] == 1
         with pytest.raises(ConfigError, match="unknown query 'later'") as unknown:
-            await operator.query(newer("later"), NewerRequest())
+            await operator.admin.query(newer("later"), NewerRequest())
         assert unknown.value.item == "query"
         assert GRANT_LIST.name in unknown.value.fix

@@ -46,7 +46,7 @@ async def test_a_request_runs_once_whatever_becomes_of_its_channel(
             assert (await panel.request(LAMP.request, 0.5, timeout=WAIT_S)).value == 0.5
             return list(ways)
 
-        monkeypatch.setattr(panel.transport, "request", broker)
+        monkeypatch.setattr(panel.diagnostics.transport, "request", broker)
         # The question for the owner's clock has set up the channel.
         assert [await write(), await write()] == [["channel"], ["channel"]]
         with monkeypatch.context() as old:
@@ -112,7 +112,7 @@ async def test_a_broker_cannot_deliver_a_write_request_to_another_route(
             return await request(subject, data, timeout_s=timeout_s)
 
         rejected = parts_of(edge).records.refusals.rejected
-        monkeypatch.setattr(edge.transport, "subscribe", noting)
+        monkeypatch.setattr(edge.diagnostics.transport, "subscribe", noting)
         await edge.share(heater).ready(WAIT_S)
-        monkeypatch.setattr(panel.transport, "request", broker)
+        monkeypatch.setattr(panel.diagnostics.transport, "request", broker)
         assert (await panel.request(LAMP.request, 1.0, timeout=WAIT_S)).value == 1.0

@@ -269,8 +269,8 @@ async def test_a_voter_whose_clock_nobody_shares_forgets_no_revocation(
         async with mesh.node("outsider"):
             pass
         grant = signed(mesh, "outsider", FLOW.address, READING)
-        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
-        await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
+        await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+        await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
         watch = parts_of(hub).presence.clock_check
         await watch.compare()
         assert watch.confirmed

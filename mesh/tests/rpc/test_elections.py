@@ -237,7 +237,7 @@ async def test_a_block_is_cancelled_when_its_lease_is_taken(mesh: LocalMesh) -> 
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("operator") as operator:
         with pytest.raises(NotLeader, match="line-7"):
             async with asyncio.timeout(WAIT_S), edge.election("line-7").lead():
-                await operator.query(GROUP_STEP_DOWN, StepDown("line-7"), node="hub")
+                await operator.admin.query(GROUP_STEP_DOWN, StepDown("line-7"), node="hub")
                 await asyncio.Event().wait()
         # Taken back in full: this task is not being cancelled any more.
         await asyncio.sleep(0)
@@ -271,13 +271,13 @@ async def test_without_a_grant_nobody_campaigns_or_steps_others_down(mesh: Local
             async with outsider.election("line-7").lead():
                 pytest.fail("ran")
         with pytest.raises(GrantDenied, match="KEY_ADMIN"):
-            await edge.query(GROUP_STEP_DOWN, StepDown("line-7"), node="hub")
+            await edge.admin.query(GROUP_STEP_DOWN, StepDown("line-7"), node="hub")
         # Another node's token renews nothing.
         token = await led_once(edge)
         numbers: tuple[Any, ...] = (token.number, 0, -1, "x")
         for number in numbers:
             with pytest.raises(MeshfoldError):
-                await edge.query(ELECTION_KEEP, HeldLease("line-7", token=number), node="hub")
+                await edge.admin.query(ELECTION_KEEP, HeldLease("line-7", token=number), node="hub")
 
 
 async def test_who_owns_routes_leads_nothing_but_what_it_was_granted(mesh: LocalMesh) -> None:
@@ -299,7 +299,7 @@ async def test_who_owns_routes_leads_nothing_but_what_it_was_granted(mesh: Local
                 not_after_ms=now_ms + 3_600_000,
                 policy_epoch=0,
             )
-            await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+            await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider") as outsider:
             for name in ("line-7", "raft", long):
                 election = outsider.election(name)

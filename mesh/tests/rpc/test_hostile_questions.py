@@ -42,7 +42,7 @@ async def test_a_question_nested_without_end_is_refused_and_leaves_no_traceback(
             await put(intruder, hub, DEEP, "")
             await until(lambda: parts_of(hub).records.refusals.rejected["decode"] == 1)
         assert not caplog.records
-        assert (await intruder.query(REPORT, AskReport(), node="hub")).name == "hub"
+        assert (await intruder.admin.query(REPORT, AskReport(), node="hub")).name == "hub"
 
 
 async def test_nobody_has_a_node_speak_where_it_may_not_speak_itself(mesh: LocalMesh) -> None:
@@ -95,7 +95,7 @@ async def test_no_election_has_the_name_of_the_voters_group(mesh: LocalMesh) -> 
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         with pytest.raises(WiringError, match="not an election"):
             await intruder.election(GROUP).campaign()
-        status = await hub.query(REPORT, AskReport(), node="hub")
+        status = await hub.admin.query(REPORT, AskReport(), node="hub")
         assert status.voter is not None
         assert [row.leader for row in status.voter.groups if row.group == GROUP] == ["hub"]
 

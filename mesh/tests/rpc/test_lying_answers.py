@@ -97,9 +97,9 @@ async def test_an_answer_that_is_none_is_refused_and_its_sender_named(mesh: Loca
         ):
             liar.answers(call.name, document)
             with pytest.raises(FrameRejected) as refused:
-                await operator.query(call, request, node="intruder", timeout=WAIT_S)
+                await operator.admin.query(call, request, node="intruder", timeout=WAIT_S)
             assert refused.value.reason == "format", call.name
-        everyone = await operator.query_all(REPORT, AskReport(), timeout=WAIT_S)
+        everyone = await operator.admin.query_all(REPORT, AskReport(), timeout=WAIT_S)
         assert [line.partition(":")[0] for line in everyone.silent] == ["intruder"]
         done = await command(mesh, "status")
         assert "Traceback" not in done.error and "no answer from intruder" in done.out
@@ -110,9 +110,9 @@ async def test_nobody_answers_as_another_node(mesh: LocalMesh) -> None:
         liar = Liar(intruder)
         for call, request in ASKED:
             if call in (REPORT, AUDIT):
-                liar.answers(call.name, await hub.query(call, request))
+                liar.answers(call.name, await hub.admin.query(call, request))
                 with pytest.raises(FrameRejected, match="as another node"):
-                    await operator.query(call, request, node="intruder", timeout=WAIT_S)
+                    await operator.admin.query(call, request, node="intruder", timeout=WAIT_S)
 
 
 async def test_causes_without_end_are_refused(mesh: LocalMesh) -> None:
@@ -122,7 +122,7 @@ async def test_causes_without_end_are_refused(mesh: LocalMesh) -> None:
             tree = replace(tree, causes=[tree])
         Liar(intruder).answers("why", tree)
         with pytest.raises(FrameRejected, match="too deeply"):
-            await operator.query(WHY, AskWhy("e"), node="intruder", timeout=WAIT_S)
+            await operator.admin.query(WHY, AskWhy("e"), node="intruder", timeout=WAIT_S)
 
 
 async def test_pages_without_end_are_refused(mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,9 +132,9 @@ async def test_pages_without_end_are_refused(mesh: LocalMesh, monkeypatch: pytes
     monkeypatch.setattr("meshfold_mesh.node.inspector.PAGES_MAX", 3)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         parts_of(hub).responder.serve(ROWS, endless)
-        assert "more than 3 pages" in (await operator.audit_flow()).silent[0]
+        assert "more than 3 pages" in (await operator.diagnostics.audit_flow()).silent[0]
         Liar(hub).answers("rows", Rows(next="a"))
-        assert "out of order" in (await operator.audit_flow()).silent[0]
+        assert "out of order" in (await operator.diagnostics.audit_flow()).silent[0]
 
 
 async def test_slow_pages_without_rows_run_out_of_time(
@@ -149,7 +149,7 @@ async def test_slow_pages_without_rows_run_out_of_time(
     monkeypatch.setattr("meshfold_mesh.node.inspector.ListingDeadline", a_second_a_page)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         parts_of(hub).responder.serve(ROWS, endless)
-        assert "0 rows in 10 s" in (await operator.audit_flow()).silent[0]
+        assert "0 rows in 10 s" in (await operator.diagnostics.audit_flow()).silent[0]
 
 
 def test_rows_earn_time_for_a_listing_up_to_a_limit() -> None:
@@ -171,9 +171,9 @@ async def test_who_may_not_read_all_routes_learns_of_problems_but_not_their_text
         await until(lambda: hub.graph.failures()[0])
         calls: list[tuple[Call[Any, Any], object]] = [(REPORT, AskReport()), (GRAPH, AskGraph("validate"))]
         for call, request in calls:
-            assert "door code" in str(await operator.query(call, request, node="hub", timeout=WAIT_S))
-            assert "door" not in str(await outsider.query(call, request, node="hub", timeout=WAIT_S))
-        report = await outsider.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)
+            assert "door code" in str(await operator.admin.query(call, request, node="hub", timeout=WAIT_S))
+            assert "door" not in str(await outsider.admin.query(call, request, node="hub", timeout=WAIT_S))
+        report = await outsider.admin.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)
         assert {("app", "error"), ("node", "warning")} <= {
             (row.kind, row.severity) for row in report.problems
         }
@@ -234,5 +234,5 @@ async def test_an_asker_does_not_get_the_text_of_an_unexpected_exception(mesh: L
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         parts_of(hub).responder.serve(ROWS, broken)
         with pytest.raises(FrameRejected, match="ValueError") as refused:
-            await operator.query(ROWS, AskRows(SECTIONS), node="hub", timeout=WAIT_S)
+            await operator.admin.query(ROWS, AskRows(SECTIONS), node="hub", timeout=WAIT_S)
         assert "door code" not in f"{refused.value} {refused.value.fields}"

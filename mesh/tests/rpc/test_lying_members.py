@@ -146,7 +146,7 @@ async def test_counters_and_schemas_of_a_route_count_from_its_owner_alone(mesh: 
         await panel.read(PRESSURE).ready(WAIT_S)
         edge.graph.publish(PRESSURE, 1.0)
         await until(lambda: panel.graph.latest(PRESSURE))
-        flow = await hub.audit_flow()
+        flow = await hub.diagnostics.audit_flow()
         assert [row.producer for row in flow.routes] == [edge.id]
         assert flow.unexplained == 0 and not flow.routes[0].dropped
         heard = parts_of(hub).trust.directory.last(parts_of(intruder).me.identity.tag)
@@ -169,14 +169,18 @@ async def test_a_heartbeat_with_impossible_claims_is_refused_and_counted(
 
 async def test_grants_are_listed_to_their_holder_and_to_administrators(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
-        mine = (await edge.query(GRANT_LIST, NOTHING, node="hub")).grants
+        mine = (await edge.admin.query(GRANT_LIST, NOTHING, node="hub")).grants
         assert {row.subject for row in mine} == {"edge"}
-        everyone = {row.subject for row in (await operator.query(GRANT_LIST, NOTHING, node="hub")).grants}
+        everyone = {
+            row.subject for row in (await operator.admin.query(GRANT_LIST, NOTHING, node="hub")).grants
+        }
         assert everyone >= {"edge", "hub", "operator"}
         with pytest.raises(GrantDenied, match="see what hub may do"):
-            await edge.query(EXPLAIN, AskExplain(who="hub", route=SECRET.text, action="OWN"), node="hub")
+            await edge.admin.query(
+                EXPLAIN, AskExplain(who="hub", route=SECRET.text, action="OWN"), node="hub"
+            )
         assert (
-            await edge.query(EXPLAIN, AskExplain(route=PRESSURE.text, action="OWN"), node="hub")
+            await edge.admin.query(EXPLAIN, AskExplain(route=PRESSURE.text, action="OWN"), node="hub")
         ).node == "edge"
         assert parts_of(hub).trust.book.grants_of(parts_of(edge).me.identity.tag)
 

@@ -85,7 +85,7 @@ async def test_granted_servers_share_concurrent_calls_and_take_over(mesh: Simula
     asking = asyncio.gather(*(shop.call(QUOTE, Order(count)) for count in range(200)))
     await mesh.advance(0.5)
     # Open calls take no place from the commands of the mesh.
-    assert (await shop.query("status", node="pricing")).name == "pricing"
+    assert (await shop.admin.query("status", node="pricing")).name == "pricing"
     quotes = await asking
     assert mesh.elapsed_s - began_s < 1.5
     assert [quote.cents for quote in quotes] == [10 * count for count in range(200)]
@@ -100,7 +100,7 @@ async def test_granted_servers_share_concurrent_calls_and_take_over(mesh: Simula
         serve_quotes(guest, runs)
     unchecked = InvocationRequest(QUOTE.request.address, typed_value(QUOTE.request, Order(0), ""), 5, 2**60)
     with pytest.raises(GrantDenied):
-        await guest.query(INVOKE, unchecked, node="pricing")
+        await guest.admin.query(INVOKE, unchecked, node="pricing")
     assert sorted(runs) == list(range(-1, 202))
 
 

@@ -67,7 +67,7 @@ async def test_what_a_device_says_comes_back_and_the_owner_alone_publishes(mesh:
         assert request.producer == bytes.fromhex(edge.id)
         effective = edge.graph.latest(LAMP.effective)
         assert effective is not None and effective.value == 0.8
-        tree = await panel.why(effective.id)
+        tree = await panel.diagnostics.why(effective.id)
         while tree.causes:
             (tree,) = tree.causes
         assert (tree.event, tree.node) == (cause.id, "panel")
@@ -313,7 +313,7 @@ async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -
         mesh.node("operator") as operator,
         contextlib.AsyncExitStack() as stack,
     ):
-        await hub.query_all(REPORT, AskReport())
+        await hub.admin.query_all(REPORT, AskReport())
         owners = []
         for name in ("left", "right"):
             async with mesh.node(name):
@@ -327,7 +327,7 @@ async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -
                 policy_epoch=0,
                 depth_left=0,
             )
-            await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+            await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
             owners.append(await stack.enter_async_context(mesh.node(name)))
         for owner in owners:
             await owner.share(shared).ready(WAIT_S)

@@ -140,7 +140,7 @@ async def test_a_node_without_a_role_has_its_own_routes_and_a_small_share(
     with pytest.raises(GrantDenied, match=r'leads = \["desk"\]'):
         await stranger.election("desk").campaign()
     with pytest.raises(GrantDenied, match="admin = true"):
-        await stranger.query(RULES_APPLY, RulesText(""))
+        await stranger.admin.query(RULES_APPLY, RulesText(""))
 
 
 @pytest.mark.mesh(rules=RULES.replace('store = "2MB"', 'store = "2MB"\nuntil = 2030-01-02'))
@@ -297,7 +297,7 @@ async def test_the_last_revisions_are_kept_also_across_a_restart(
         refused = await mesh.command(f"export --revision {number}", check=False)
         assert refused.code == 2 and f"revision {newest} is in force" in refused.err
     with pytest.raises(GrantDenied):
-        await (await mesh.start("panel")).query(RULES_EXPORT, AskRules(3))
+        await (await mesh.start("panel")).admin.query(RULES_EXPORT, AskRules(3))
 
 
 async def test_the_next_start_of_the_voter_finishes_an_apply(simulated_mesh: SimulatedMesh) -> None:

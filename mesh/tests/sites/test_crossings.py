@@ -181,7 +181,7 @@ async def test_the_revocations_of_a_site_hide_nothing_that_the_link_does(
     assert their_voter is not None and voter is not None and link is not None
     invented = [FormerProducer(STROKES.address, number.to_bytes(8), (1,)) for number in range(200)]
     statement = Revocations.write(control_of(their_voter).authority.issuer, invented)
-    await link.query(LINK_REVOKED, TellRevocations("edge", statement))
+    await link.admin.query(LINK_REVOKED, TellRevocations("edge", statement))
     parts_of(voter).records.audit.note("link-1", "link", "thief", True, "fingerprint")
     await centre.advance(11)
     assert any('"thief"' in line for line in parts_of(voter).records.audit.tail(1000)[0])

@@ -143,7 +143,7 @@ async def test_handlers_pipelines_work_history_and_commands_read_one_site_or_all
     history = await panel.history(FUEL.at_site("*"))
     assert sorted(event.value for event in history) == [1, 2, 10, 20] and not history.gaps
     assert (await centre.command("route latest engine/fuel/used@south --json")).json["value"] == 20
-    cause = await office.why(of_north[0].id)
+    cause = await office.diagnostics.why(of_north[0].id)
     assert (cause.known, cause.node, cause.route) == (True, "engine@north", "engine/fuel/used@north")
     assert not (await centre.status()).problems
 
@@ -389,7 +389,7 @@ async def test_a_standby_takes_over_and_status_says_when_no_link_works(simulated
     assert [event.value for event in events] == [1, 2]
     assert (
         'meshfold_link_state{node="link-2",site="north",state="current"} 1.0'
-        in render([await standby.report()]).decode()
+        in render([await standby.diagnostics.report()]).decode()
     )
     await centre.start("link-1")
 

@@ -119,7 +119,7 @@ async def test_no_secret_of_a_removed_voter_leads_to_a_later_key_or_token(
     forged = invites.make(mesh="m", name="spy", roles=(), capabilities=(), url="", expires_ms=2**42)
     async with mf.Node.open("operator", state_dir=mesh.folder("hub")) as operator:
         with pytest.raises(GrantDenied):
-            await operator.query(INVITE_PUT, invites.offer(forged.id))
+            await operator.admin.query(INVITE_PUT, invites.offer(forged.id))
 
 
 @pytest.mark.slow
@@ -189,7 +189,7 @@ async def test_links_from_before_and_after_a_removal_work_at_another_leader_and_
     await old.command("link rm local --yes")
     await join(old)
     await exchange(3)
-    plan = await link.query(LINK_PLAN, AskLinkPlan())
+    plan = await link.admin.query(LINK_PLAN, AskLinkPlan())
     cards = {planned.key_id: planned.card for planned in plan.links}
     assert [thief.is_end("ship-1", cards[site.key_id]) for site in plan.sites] == [False, False]
     assert len(got) == len(set(got)) + 3

@@ -53,9 +53,9 @@ async def learned(spy: Node, event: str) -> set[str]:
     ]
     for command, call, request, sign in queries:
         with contextlib.suppress(GrantDenied, WiringError):
-            if sign in str(await spy.query(call, request, node="edge", timeout=WAIT_S)):
+            if sign in str(await spy.admin.query(call, request, node="edge", timeout=WAIT_S)):
                 revealing.add(command)
-    retained = await spy.query(
+    retained = await spy.admin.query(
         RETAINED, RetainedQuery([WantedRoute(COUNTS.address, "d")]), node="edge", timeout=WAIT_S
     )
     if retained.routes[0].parts:
@@ -87,20 +87,24 @@ async def test_only_a_grant_on_the_mirror_shows_another_sites_events_and_revokin
         async with bergen.node("outsider") as spy:
             assert await learned(spy, events[0].id) == set()
             with pytest.raises(GrantDenied):
-                await spy.query(DURABLE_CHECK, CheckStream([]), node="hub", timeout=WAIT_S)
+                await spy.admin.query(DURABLE_CHECK, CheckStream([]), node="hub", timeout=WAIT_S)
 
         granted = await grant(bergen, operator, "outsider", READING, MIRROR)
         async with bergen.node("outsider") as spy:
             got = collect(spy, FROM_OSLO)
             bridge = spy.read(FROM_OSLO)
             await eventually(lambda: got)
-            await operator.query(GRANT_REVOKE, RevokeGrant(granted.hash.hex()), node="hub", timeout=WAIT_S)
+            await operator.admin.query(
+                GRANT_REVOKE, RevokeGrant(granted.hash.hex()), node="hub", timeout=WAIT_S
+            )
             await eventually(lambda: bridge.state != "ready")
             await store(edge, shared, [2])
             await eventually(lambda: len(events) == 2)
             assert values(got) == [SECRET]
 
-        await operator.query(RULES_APPLY, RulesText("[links.oslo]\n" + table_of(replace(RULES, accept=()))))
+        await operator.admin.query(
+            RULES_APPLY, RulesText("[links.oslo]\n" + table_of(replace(RULES, accept=())))
+        )
         await eventually(lambda: not folder_of(bergen, oslo).read().rules.accept)
         await store(edge, shared, [3])
         await eventually(lambda: sites.status(folder_of(bergen, oslo)).routes[0].backlog)
@@ -150,11 +154,11 @@ async def test_no_query_or_answer_of_the_other_site_ends_a_link_or_speaks_for_a_
         ):
             lies.append(wrong)
             with contextlib.suppress(MeshfoldError):
-                assert not (await edge.query(SITE_WHY, AskWhy(event=event.id), node="link-1")).route
+                assert not (await edge.admin.query(SITE_WHY, AskWhy(event=event.id), node="link-1")).route
         lies.append(json.dumps(tree).encode())
         cause = unknown_event(event.id)
         while not cause.route:
-            cause = await edge.query(SITE_WHY, AskWhy(event=event.id), node="link-1", timeout=WAIT_S)
+            cause = await edge.admin.query(SITE_WHY, AskWhy(event=event.id), node="link-1", timeout=WAIT_S)
         assert cause.node == "edge@bodo@bergen"
         await store(edge, shared, [2])
         await shared.reached("replicated", WAIT_S)

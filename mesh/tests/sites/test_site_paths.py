@@ -181,11 +181,13 @@ async def test_an_end_runs_on_a_joined_node_and_every_voter_opens_its_vouchers(
         edge = plant.nodes["edge"]
         await declare(bergen, "oslo", table_of(RULES))
         async with Node("operator", plant.context("hub")) as inviting, bergen.node("operator") as joining:
-            await inviting.query(RULES_APPLY, RulesText("[links.bergen]\n" + table_of(RULES, relay=relay)))
-            made = await inviting.query(LINK_INVITE, InviteSites("bergen", "oslo"))
-            await joining.query(LINK_JOIN, JoinSite(made.token, "bergen"))
+            await inviting.admin.query(
+                RULES_APPLY, RulesText("[links.bergen]\n" + table_of(RULES, relay=relay))
+            )
+            made = await inviting.admin.query(LINK_INVITE, InviteSites("bergen", "oslo"))
+            await joining.admin.query(LINK_JOIN, JoinSite(made.token, "bergen"))
         async with bergen.node("link-1") as theirs, bergen.node("edge") as producer:
-            ends = [tasks.create_task(end.run_links()) for end in (plant.nodes["link-1"], theirs)]
+            ends = [tasks.create_task(end.admin.run_links()) for end in (plant.nodes["link-1"], theirs)]
             await store(edge, edge.share(COUNTS), [1])
             assert values(await arrivals(bergen, 1)) == [1]
             await plant.stop("hub")

@@ -137,7 +137,7 @@ async def test_large_events_latest_values_and_earlier_key_epochs_cross(tmp_path:
         await store(edge, edge.share(BLOBS), blobs)
         await store(edge, latest, [1, 2], key="a")
         await store(edge, latest, [3], key="b")
-        await operator.query(KEY_ROTATE, RotateKey(BLOBS.address), node="hub", timeout=WAIT_S)
+        await operator.admin.query(KEY_ROTATE, RotateKey(BLOBS.address), node="hub", timeout=WAIT_S)
         parts = parts_of(edge)
         await eventually(
             lambda: any(parts.sealing.keyring.epochs.vector(BLOBS.addr.tokens, parts.me.clock.now_ms()))
@@ -387,7 +387,7 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
             parts_of(edge).sealing.keyring.key_for(key_class, COUNTS.addr)[0] in on_disk for key_class in "md"
         )
         with pytest.raises(WiringError, match="no route"):
-            await sending.query(
+            await sending.admin.query(
                 GRAPH, AskGraph("replay", {"route": COUNTS.text}), node="edge", timeout=WAIT_S
             )
 
@@ -422,7 +422,7 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
             outsider.read(FROM_OSLO)
             await eventually(lambda: len(events) >= 2)
             assert [(one.key, one.payload) for one in events] == [("a", None)] * 2
-            link = await outsider.query(LINK_SHOW, AskSite("oslo"), node="link-1", timeout=WAIT_S)
+            link = await outsider.admin.query(LINK_SHOW, AskSite("oslo"), node="link-1", timeout=WAIT_S)
             assert sorted(row.metadata for row in link.routes) == [False, True]
             for node in (outsider, receiving):
                 with pytest.raises(GrantDenied):
@@ -464,7 +464,7 @@ async def test_forwarding_in_a_ring_delivers_once_and_why_follows_it(tmp_path: P
         with pytest.raises(GrantDenied, match="end of a link"):
             await last.read(FROM_OSLO).ready(WAIT_S)
         async with ring[1].node("office") as office, asyncio.timeout(WAIT_S):
-            while (await office.why(events[-1].id)).node != "edge@oslo":
+            while (await office.diagnostics.why(events[-1].id)).node != "edge@oslo":
                 pass
         assert arrived() == [3] * 7
         for other in (ring[0], ring[2]):
@@ -493,7 +493,7 @@ async def test_why_and_traces_cross_a_link_as_far_as_its_routes_go(tmp_path: Pat
         office.read(FROM_OSLO)
         await eventually(lambda: events)
         effect = office.graph.publish(alarm, 3, parents=events)
-        while not (sent := (await office.why(effect.id)).causes[0]).causes[0].known:
+        while not (sent := (await office.diagnostics.why(effect.id)).causes[0]).causes[0].known:
             pass
         (cause,) = sent.causes
         assert (cause.event, cause.node, sent.node) == (unsent.id, "edge@oslo", "edge@oslo")
@@ -554,7 +554,7 @@ async def test_sites_that_wrote_the_same_keys_while_apart_merge_to_the_same_valu
                 tag = routes["last"].at_site("oslo").tag
                 at_bergen = event_id(written[0].producer, written[0].incarnation, tag, written[0].seq)
                 assert f"{at_bergen} lost to {written[1].id}" in str(
-                    await second.query(AUDIT, AskAudit(), node="edge")
+                    await second.admin.query(AUDIT, AskAudit(), node="edge")
                 )
                 first.graph.publish(shared.route, 5, key="k", taints=[Taint.TRUST_UNVERIFIED])
                 await eventually(lambda: got[first, "last"][-1].value == got[second, "last"][-1].value == 5)

@@ -64,7 +64,7 @@ async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: Loc
             if number < 5000 and not number % 50:
                 edge.graph.publish(COUNTS, 5000 + number // 50)
         await eventually(lambda: values(live[-1:]) == [5099])
-        flow = await reader.query(ROWS, AskRows(ACCOUNTING), node="reader")
+        flow = await reader.admin.query(ROWS, AskRows(ACCOUNTING), node="reader")
         assert [(row.offered, row.delivered, row.unexplained) for row in flow.flow] == [(5100, 5100, 0)]
 
 

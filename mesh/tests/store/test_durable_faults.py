@@ -137,7 +137,7 @@ async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def lose(node: Node, *numbers: int) -> None:
-        subscribe = node.transport.subscribe
+        subscribe = node.diagnostics.transport.subscribe
         count = itertools.count(1)
 
         async def lossy(subject: str, handler: MessageHandler) -> object:
@@ -147,7 +147,7 @@ async def test_deliveries_and_acknowledgements_that_get_lost_are_repeated(
 
             return await subscribe(subject, receive)
 
-        monkeypatch.setattr(node.transport, "subscribe", lossy)
+        monkeypatch.setattr(node.diagnostics.transport, "subscribe", lossy)
 
     async with mesh.node("hub"), mesh.node("edge") as edge, mesh.node("reader") as reader:
         lose(edge, 2)
@@ -208,7 +208,7 @@ async def test_a_pipeline_gives_the_same_results_after_kills_and_a_full_disk(mes
             resource.prlimit(pid, resource.RLIMIT_FSIZE, (4096, before[1]))
             async with asyncio.timeout(WAIT_S):
                 while "durable routes wait" not in str(
-                    await hub.query(REPORT, AskReport(), node="adder", timeout=WAIT_S)
+                    await hub.admin.query(REPORT, AskReport(), node="adder", timeout=WAIT_S)
                 ):
                     await store(edge, shared, [1])
             return before
@@ -261,7 +261,7 @@ async def test_a_revocation_that_ends_before_the_producer_notices_keeps_the_orde
             for number in (1, 2, 3):
                 await store(spare, shared, [number])
             await confirmed(shared)
-        await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
+        await operator.admin.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
         assert values(await read_all(mesh)) == [1, 2, 3]
 
 
@@ -305,7 +305,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
             parts = parts_of(spare)
             assert batch is not None
             entry = pack(log.seal(COUNTS, batch, parts.me.clock.stamp(), EntryHeader()))
-        await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
+        await operator.admin.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
         # With the broker's help it stores a frame from before the revocation, with a valid label.
         broker = wide_open(mesh)
         subject = parts.connection.subjects.route("s", COUNTS.addr)
@@ -334,7 +334,7 @@ async def test_shredded_events_are_skipped_and_counted(mesh: LocalMesh) -> None:
         await store(edge, shared, [1])
         epoch = parts.sealing.keyring.epochs.vector(r.addr.tokens, parts.me.clock.now_ms())[-1]
         assert epoch == 1
-        await operator.query(KEY_SHRED, ShredKey(r.address, epoch=epoch), node="hub", timeout=WAIT_S)
+        await operator.admin.query(KEY_SHRED, ShredKey(r.address, epoch=epoch), node="hub", timeout=WAIT_S)
         await store(edge, shared, [2])
         async with mesh.node("reader") as reader:
             seen = collect(reader, r)
@@ -358,11 +358,11 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
         while (original := await entries.poll()) is None:
             pass
         # A request to itself would open the reply subject for a login with `allow_responses`.
-        await liar.transport.publish(
+        await liar.diagnostics.transport.publish(
             parts.connection.subjects.node("q", parts.me.identity.tag), b"", reply=delete
         )
-        await liar.transport.barrier()
-        await liar.transport.publish(
+        await liar.diagnostics.transport.barrier()
+        await liar.diagnostics.transport.publish(
             delete, b"", reply=f"{parts.connection.subjects.inbox(parts.me.identity.tag)}.x"
         )
         for headers in (
@@ -372,9 +372,9 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
             {"Status": "100"},
             {"Pad": "x" * 9000},
         ):
-            await liar.transport.publish(own, b"junk", reply=victim, headers=headers)
+            await liar.diagnostics.transport.publish(own, b"junk", reply=victim, headers=headers)
         # The acknowledgement reaches the API. Only the server's strict mode refuses it there.
-        await liar.transport.publish(own, b"junk", reply=delete.replace("DELETE", "PURGE"))
+        await liar.diagnostics.transport.publish(own, b"junk", reply=delete.replace("DELETE", "PURGE"))
         broker = wide_open(mesh)
         await broker.connect()
         for data in (original.data, original.data[:-1], original.data[:-70] + bytes(70)):
@@ -385,11 +385,13 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
         await stream_shrinks(hub, "messages", info["state"]["messages"])
         await store(edge, shared, [2])
         assert values(await read_all(mesh)) == [1, 2]
-        assert (await hub.query(DURABLE_STORE, NOTHING, node="hub")).losses == 0
+        assert (await hub.admin.query(DURABLE_STORE, NOTHING, node="hub")).losses == 0
         with pytest.raises(GrantDenied):
-            await liar.query(DURABLE_TRIM, Trim(COUNTS.address, before_seq=9, generation=""), node="hub")
+            await liar.admin.query(
+                DURABLE_TRIM, Trim(COUNTS.address, before_seq=9, generation=""), node="hub"
+            )
         with pytest.raises(GrantDenied):
-            await liar.query(DURABLE_PURGE, Purge(COUNTS.address), node="hub")
+            await liar.admin.query(DURABLE_PURGE, Purge(COUNTS.address), node="hub")
         async with mesh.node("outsider") as outsider:
             with pytest.raises(GrantDenied):
                 await parts_of(outsider).store.routes.log.entries([COUNTS]).poll()
@@ -423,7 +425,7 @@ async def test_a_route_is_purged_to_its_limit_and_others_keep_their_events(
         assert reader.counters["dropped"] == {"expired": 31 - len(seen)}
         assert len(seen) >= (1 if "retention" in limit else 8)
         assert values(await read_all(mesh)) == [1]
-        assert (await hub.query(DURABLE_STORE, NOTHING, node="hub")).losses == 0
+        assert (await hub.admin.query(DURABLE_STORE, NOTHING, node="hub")).losses == 0
 
 
 @pytest.mark.slow
@@ -458,7 +460,7 @@ async def test_snapshots_keep_latest_small_and_readable_after_a_rotation_and_a_w
             for turn in range(14, 20):
                 edge.graph.publish_many(COUNTS, [turn] * len(keys), keys=keys)
             await shared.reached("broker", WAIT_S)
-            await operator.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
+            await operator.admin.query(KEY_ROTATE, RotateKey(">"), node="hub", timeout=WAIT_S)
             async with mesh.node("reader") as reader:
                 parts = parts_of(reader)
                 await eventually(lambda: parts.sealing.keyring.epochs.vector((), parts.me.clock.now_ms())[0])
@@ -589,7 +591,7 @@ async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> 
         log = parts_of(edge).store.routes.log
         declared = await log.declare(BLOBS, "at_least_once", Retention(size_bytes=MIB))
         subject = parts.connection.subjects.route("s", BLOBS.addr)
-        transport: Any = edge.transport
+        transport: Any = edge.diagnostics.transport
         # The server replaces the last two bytes with the true size,
         # which so becomes part of an unfinished line.
         ends = ("Pad: ", "Pad", f"Nats-Expected-Stream: {declared.stream}\r\n Nats-Expected-Stream: ")
@@ -655,7 +657,7 @@ async def test_a_damaged_store_is_noticed_and_refilled(
         hub.read(BLOBS, since="first")
         await eventually(lambda: len(seen) >= 3 and shared.counters["refilled"])
         assert sorted(values(seen)) == sorted(blobs)
-        assert (await hub.query(DURABLE_STORE, NOTHING, node="hub")).losses == 1
+        assert (await hub.admin.query(DURABLE_STORE, NOTHING, node="hub")).losses == 1
 
 
 async def test_a_reader_whose_queue_overflows_loses_nothing(
@@ -689,7 +691,7 @@ async def test_a_killed_server_loses_nothing_and_ends_the_requests_under_way(mes
                 parts_of(hub).store.routes.log.jetstream.receive(kill, "", object, 3600), WAIT_S
             )
         mesh.restart_server()
-        await eventually(lambda: hub.transport.connected)
+        await eventually(lambda: hub.diagnostics.transport.connected)
         seen = collect(hub)
         hub.read(COUNTS, since="first")
         await eventually(lambda: values(seen) == [1])
@@ -700,16 +702,16 @@ async def test_an_entry_that_a_busy_server_refuses_is_sent_again(
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(COUNTS).ready(WAIT_S)
-        publish = edge.transport.publish
+        publish = edge.diagnostics.transport.publish
         refusals = [b'{"error":{"code":429,"err_code":10167,"description":"too many requests"}}']
 
         async def busy(subject: str, data: bytes, **options: Any) -> None:
             if refusals and LABEL_HEADER in (options.get("headers") or ()):
-                await hub.transport.publish(options["reply"], refusals.pop())
+                await hub.diagnostics.transport.publish(options["reply"], refusals.pop())
             else:
                 await publish(subject, data, **options)
 
-        monkeypatch.setattr(edge.transport, "publish", busy)
+        monkeypatch.setattr(edge.diagnostics.transport, "publish", busy)
         await store(edge, shared, [1])
         assert not refusals and values(await read_all(mesh)) == [1]
 
@@ -725,7 +727,7 @@ async def test_doctor_finds_a_server_that_is_not_strict(
     mesh.restart_server()
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await edge.share(COUNTS).ready(WAIT_S)
-        assert "strict: false" in judge_store(hub.transport.server, await inspect_store(hub))[1]
+        assert "strict: false" in judge_store(hub.diagnostics.transport.server, await inspect_store(hub))[1]
 
 
 async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -> None:
@@ -737,7 +739,7 @@ async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -
         await eventually(lambda: seen and parts_of(hub).trust.directory.silent(seen[0].producer))
         for clean in (True, False):
             parts_of(hub).bridges.producer_ended(seen[0].producer, seen[0].incarnation, clean=clean)
-            (row,) = (await hub.query(ROWS, AskRows(ACCOUNTING), node="hub")).flow
+            (row,) = (await hub.admin.query(ROWS, AskRows(ACCOUNTING), node="hub")).flow
             assert bool(row.unknown_tail) != clean
 
 

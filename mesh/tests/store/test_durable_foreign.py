@@ -78,7 +78,7 @@ async def send_burst(mesh: LocalMesh, subject: Callable[[int], str], count: int)
 
 
 async def losses(hub: Node) -> int:
-    return (await hub.query(DURABLE_STORE, NOTHING, node=hub.name)).losses
+    return (await hub.admin.query(DURABLE_STORE, NOTHING, node=hub.name)).losses
 
 
 @pytest.mark.soak
@@ -253,7 +253,9 @@ async def test_a_revoked_owner_keeps_what_no_voter_had_counted_and_erases_nothin
                 async with three.node("spare") as spare:
                     contractor = await Contractor.declare(three, spare)
                     await store(spare, spare.share(COUNTS.with_options(retention_bytes=MIB)), [1])
-                await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
+                await operator.admin.query(
+                    GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S
+                )
             await contractor.send_junk()
             await voters.stop(*NAMES)
         await voters.start(*NAMES[1:])
@@ -271,7 +273,7 @@ async def test_the_events_of_a_revoked_owner_stay_when_the_stream_is_counted_aga
             shared = spare.share(COUNTS.with_options(retention_bytes=MIB))
             await store(spare, shared, [1, 2])
             await confirmed(shared)
-        await operator.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
+        await operator.admin.query(GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S)
         await contractor.send_junk()
         await only_events_are_left(mesh, hub, [1, 2])
     async with mesh.node("hub") as hub:

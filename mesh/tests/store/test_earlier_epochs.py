@@ -116,7 +116,7 @@ async def test_a_right_that_had_a_break_begins_again_and_its_reader_stops_at_the
     await mesh.until(lambda: values(counts) == [2, 3])
 
     async def ask(node: Node, address: str, epochs: tuple[int, ...]) -> str:
-        return (await node.query(EARLIER_KEY, FetchEarlierKey(address, epochs, payloads=True))).result
+        return (await node.admin.query(EARLIER_KEY, FetchEarlierKey(address, epochs, payloads=True))).result
 
     current = parts_of(edge).sealing.keyring.epochs.timeline(COUNTS.addr.tokens)[-1][1]
     assert await ask(office, COUNTS.address, current) == "not_ended"

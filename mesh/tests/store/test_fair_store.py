@@ -95,7 +95,7 @@ async def test_a_later_share_lengthens_a_retention_and_only_a_command_shortens_i
     with pytest.raises(WiringError, match="only its retention"):
         await inside(script, parts_of(script).store.routes.log.trim(COUNTS, 2))
     with pytest.raises(GrantDenied):
-        await script.query(DURABLE_RETENTION, SetRetention(COUNTS.address, WantedRetention(1)))
+        await script.admin.query(DURABLE_RETENTION, SetRetention(COUNTS.address, WantedRetention(1)))
     await mesh.advance(15)
     assert await retention() == Retention()
     assert await stored(mesh, await mesh.start("before"), COUNTS) == [*range(6)]
@@ -151,7 +151,7 @@ async def test_at_its_quota_the_events_of_a_node_wait_and_others_go_on(simulated
     await store(office, other, [os.urandom(2 * MIB)])
     await confirmed(other)
     with pytest.raises(GrantDenied):
-        await edge.query(DURABLE_SET_QUOTA, SetQuota("edge", 15 * MIB))
+        await edge.admin.query(DURABLE_SET_QUOTA, SetQuota("edge", 15 * MIB))
     assert "are left" in (await mesh.command("store quota edge 1GiB", check=False)).err
     await mesh.command("store quota edge 15MiB")
     await mesh.until(lambda: not shared.counters["unconfirmed"])
@@ -249,8 +249,8 @@ async def open_consumer(node: Node) -> Any:
     parts = parts_of(node)
     token = os.urandom(16).hex()
     inbox = f"{parts.connection.subjects.inbox(parts.me.identity.tag)}.{token}"
-    subscription = await inside(node, node.transport.subscribe(inbox, lambda message: None))
-    await node.query(DURABLE_FOLLOW, FollowRoutes([COUNTS.address], token, Anchor(), 0))
+    subscription = await inside(node, node.diagnostics.transport.subscribe(inbox, lambda message: None))
+    await node.admin.query(DURABLE_FOLLOW, FollowRoutes([COUNTS.address], token, Anchor(), 0))
     return subscription
 
 

@@ -153,7 +153,7 @@ async def test_what_no_store_sent_into_an_inbox_ends_no_reader(mesh: LocalMesh, 
             tail = store.rng.choice(("", ".x", f".{os.urandom(4).hex()}", f".{number}.0"))
             await store.thief.publish(inbox + tail or inbox, os.urandom(number), reply=reply)
         await store.thief.flush()
-        answer = await store.edge.query(REPORT, AskReport(), node="hub")
+        answer = await store.edge.admin.query(REPORT, AskReport(), node="hub")
         assert answer.name == "hub"
         await store.unharmed(delivered)
 
@@ -251,7 +251,7 @@ async def test_headers_that_command_the_store_touch_no_route(mesh: LocalMesh, tm
         await until(lambda: store.rejected().get("short", 0) >= before.get("short", 0) + VARIANTS)
         assert await store.stored() < 2 * VARIANTS, "the store was not commanded at all: this proves nothing"
         await store.unharmed(delivered)
-        flow = await store.hub.audit_flow()
+        flow = await store.hub.diagnostics.audit_flow()
         assert flow.unexplained == 0
 
 

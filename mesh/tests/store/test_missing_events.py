@@ -12,12 +12,12 @@ import pytest
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.storing import COUNTS, consume, store, values
 from meshfold.core import Event
-from meshfold.mesh import Bridge
+from meshfold.mesh import Publisher
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.store.position import RUNS_MAX
 
 
-async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], retention: str = "7d") -> Bridge:
+async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], retention: str = "7d") -> Publisher:
     edge = await mesh.restart("edge")
     bridge = edge.share(COUNTS.with_options(retention=retention))
     for number in numbers:

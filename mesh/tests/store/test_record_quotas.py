@@ -45,7 +45,7 @@ def address(path: str) -> str:
 
 async def declare(node: mf.Node, path: str, description: dict[str, Any] | bytes) -> None:
     raw = description if isinstance(description, bytes) else canonical(description)
-    await node.query(
+    await node.admin.query(
         DURABLE_DECLARE, Declare(address(path), "at_least_once", WantedRetention(), raw, "sealed")
     )
 
@@ -62,7 +62,7 @@ async def fill(node: mf.Node, family: str, descriptor: dict[str, Any]) -> int:
 
 async def register(node: mf.Node, name: str, route: str, passed: int = 0) -> None:
     progress = msgspec.msgpack.encode(TaskProgress([InputCount(address(route), "", passed)]))
-    await node.query(CONSUMER_REGISTER, RegisterTask(name, "main", "handler", 0, progress))
+    await node.admin.query(CONSUMER_REGISTER, RegisterTask(name, "main", "handler", 0, progress))
 
 
 async def replicas_of_guest(mesh: SimulatedMesh) -> tuple[mf.Node, mf.Node]:
@@ -89,7 +89,7 @@ async def test_a_member_at_its_quota_is_refused_alone_and_keeps_what_it_has(
     with pytest.raises(TooLarge, match="guest would have") as refused:
         await declare(second, "guest/large/more", large)
     assert "give guest a role" in refused.value.fix
-    assert (await office.query(DURABLE_STATE, AskState(address("guest/large/more")))).state is None
+    assert (await office.admin.query(DURABLE_STATE, AskState(address("guest/large/more")))).state is None
     with pytest.raises(TooLarge):
         await declare(first, "guest/large/r0", choice(1000, version=2))
     with pytest.raises(TooLarge):
@@ -144,7 +144,7 @@ async def test_the_voters_neither_parse_nor_compare_a_large_schema(mesh: Simulat
     async def share(path: str, descriptor: dict[str, Any]) -> object:
         route = mf.route(path, mf.Schema.from_descriptor(descriptor), retention="1d")
         await guest.share(route).ready()
-        state = (await guest.query(DURABLE_STATE, AskState(route.address))).state
+        state = (await guest.admin.query(DURABLE_STATE, AskState(route.address))).state
         return state and state.schema
 
     for path in ("guest/menu/same", "guest/menu/next"):

@@ -13,7 +13,7 @@ from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.storing import BLOBS, COUNTS, collect, store, values
 from meshfold.core import Schema, route
 from meshfold.core.errors import GrantDenied, TransportTimeout
-from meshfold.mesh import Bridge, Node
+from meshfold.mesh import Node, Publisher
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.store.entry import unpack
@@ -26,7 +26,7 @@ ORDERS = route("office", "line", "orders", schema=Schema.int())
 MARKER = b"a secret of the line"
 
 
-async def record(node: Node, numbers: list[int]) -> Bridge:
+async def record(node: Node, numbers: list[int]) -> Publisher:
     bridge = await node.share(COUNTS).ready(1)
     for number in numbers:
         node.graph.publish(COUNTS, number)

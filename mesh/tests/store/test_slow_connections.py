@@ -19,7 +19,7 @@ from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.owning import let_all_own
 from meshfold.core import Event, Graph
 from meshfold.core.ports import Message
-from meshfold.mesh import Bridge, Node
+from meshfold.mesh import Node, Publisher
 from meshfold.testing import SimulatedMesh
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_mesh.protocol.call import NOTHING
@@ -127,7 +127,7 @@ class Office:
         self.plant = plant
         self.sent: set[bytes] = set()
         self.got: set[bytes] = set()
-        self._bridges: dict[str, Bridge] = {}
+        self._bridges: dict[str, Publisher] = {}
         self._began_at = 0.0
         self._received_before = 0
 
@@ -199,7 +199,7 @@ class Office:
         slowest_s = 0.0
         while not is_done():
             began_s = self.mesh.elapsed_s
-            await self.node.query(DURABLE_STORE, NOTHING, timeout=60)
+            await self.node.admin.query(DURABLE_STORE, NOTHING, timeout=60)
             slowest_s = max(slowest_s, self.mesh.elapsed_s - began_s)
             await self.mesh.advance(1)
         return slowest_s
@@ -470,11 +470,11 @@ async def test_a_member_cannot_pull_from_the_consumer_of_another(
         thief.connection.transport.subscribe(f"{inbox}.{queries[0].inbox}.*", stolen.append)
     )
     query = structs.replace(queries[0], size_bytes=1024 * KIB)
-    await office.plant.query(DURABLE_PULL, query)
+    await office.plant.admin.query(DURABLE_PULL, query)
     await office.mesh.advance(0.5)
     assert [message.data for message in stolen] == [b""]
     assert not office.got
-    await office.node.query(DURABLE_PULL, query)
+    await office.node.admin.query(DURABLE_PULL, query)
     await office.has_all(1)
 
 

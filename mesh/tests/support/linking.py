@@ -227,10 +227,10 @@ def table_of(rules: Rules, **more: object) -> str:
 async def declare(mesh: LocalMesh, link: str, lines: str) -> None:
     """Add a table of `[links]` to the rules of a mesh, or replace it."""
     async with mesh.node("operator") as operator:
-        tables = (await operator.query(RULES_EXPORT, AskRules())).text.split("[links.")[1:]
+        tables = (await operator.admin.query(RULES_EXPORT, AskRules())).text.split("[links.")[1:]
         kept = [table for table in tables if not table.startswith(f"{link}]")]
         text = "".join(f"[links.{table}" for table in (*kept, f"{link}]\n{lines}"))
-        await operator.query(RULES_APPLY, RulesText(text))
+        await operator.admin.query(RULES_APPLY, RulesText(text))
 
 
 async def connect(one: LocalMesh, other: LocalMesh, relay: str, rules: Rules = RULES, **more: object) -> None:
@@ -238,8 +238,8 @@ async def connect(one: LocalMesh, other: LocalMesh, relay: str, rules: Rules = R
     await declare(one, other.name, table_of(rules, relay=relay, **more))
     await declare(other, one.name, table_of(rules, **more))
     async with one.node("operator") as inviting, other.node("operator") as joining:
-        made = await inviting.query(LINK_INVITE, InviteSites(other.name, one.name))
-        await joining.query(LINK_JOIN, JoinSite(made.token, other.name))
+        made = await inviting.admin.query(LINK_INVITE, InviteSites(other.name, one.name))
+        await joining.admin.query(LINK_JOIN, JoinSite(made.token, other.name))
     link, site = await _prepare(other, one.name)
     tunnel = Tunnel(LinkKey(link.seed), link.card, site.card, joins=True, application=site.application)
     await _prepare(one, other.name, tunnel.call())
@@ -248,8 +248,8 @@ async def connect(one: LocalMesh, other: LocalMesh, relay: str, rules: Rules = R
 async def _prepare(mesh: LocalMesh, name: str, hello: bytes = b"") -> tuple[PlannedLink, LinkedSite]:
     async with mesh.node(LINK_NODE) as node:
         if hello:
-            await node.query(LINK_ADMIT, AdmitSite(name, hello))
-        plan = await node.query(LINK_PLAN, AskLinkPlan())
+            await node.admin.query(LINK_ADMIT, AdmitSite(name, hello))
+        plan = await node.admin.query(LINK_PLAN, AskLinkPlan())
     (link,) = (link for link in plan.links if link.table.name == name)
     (site,) = (site for site in plan.sites if site.name == name)
     folder = LinkFolder(mesh.state_dir, name)
@@ -289,7 +289,8 @@ async def arrivals(
         bridge = await reader.read(r, **options).ready(WAIT_S)
         await eventually(lambda: len(events) >= count and bridge.counters["caught_up"])
         assert not any(
-            row.unexplained for row in (await reader.query(ROWS, AskRows(ACCOUNTING), node="reader")).flow
+            row.unexplained
+            for row in (await reader.admin.query(ROWS, AskRows(ACCOUNTING), node="reader")).flow
         )
     return events
 

@@ -30,15 +30,15 @@ async def confirmed(bridge: Bridge) -> None:
 
 async def state_of(hub: Node, r: Route[Any]) -> RouteState:
     """What a voter knows of a durable route."""
-    state = (await hub.query(DURABLE_STATE, AskState(r.address), node=hub.name)).state
+    state = (await hub.admin.query(DURABLE_STATE, AskState(r.address), node=hub.name)).state
     assert state is not None
     return state
 
 
 async def api(hub: Node, what: str, **body: Any) -> dict[str, Any]:
     """Call JetStream for the mesh's stream, with the login of a voter."""
-    name = (await hub.query(DURABLE_STORE, NOTHING, node=hub.name)).stream
-    answer = await hub.transport.request(
+    name = (await hub.admin.query(DURABLE_STORE, NOTHING, node=hub.name)).stream
+    answer = await hub.diagnostics.transport.request(
         f"$JS.API.STREAM.{what}.{name}", json.dumps(body).encode(), timeout_s=WAIT_S
     )
     return dict(json.loads(answer.data))

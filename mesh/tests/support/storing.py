@@ -12,7 +12,7 @@ from typing import Any
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import WAIT_S
 from meshfold.core import Event, Route, Schema, route
-from meshfold.mesh import Bridge, Handler, Node
+from meshfold.mesh import Handler, Node, Publisher
 from meshfold.security import Capability, Grant
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
@@ -49,7 +49,7 @@ def values(events: Iterable[Event[Any]]) -> list[Any]:
     return [event.value for event in events]
 
 
-async def store(node: Node, bridge: Bridge, items: Iterable[Any], key: str | None = None) -> None:
+async def store(node: Node, bridge: Publisher, items: Iterable[Any], key: str | None = None) -> None:
     """Publish, and wait for the broker."""
     for item in items:
         node.graph.publish(bridge.route, item, key=key)
@@ -102,7 +102,7 @@ async def grant(mesh: LocalMesh, operator: Node, name: str, actions: Action, r: 
         not_after_ms=now_ms + 3_600_000,
         policy_epoch=parts_of(operator).trust.policy_epoch,
     )
-    await operator.query(GRANT_ISSUE, IssueGrant(issued.raw), node="hub", timeout=WAIT_S)
+    await operator.admin.query(GRANT_ISSUE, IssueGrant(issued.raw), node="hub", timeout=WAIT_S)
     return issued
 
 

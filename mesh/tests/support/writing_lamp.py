@@ -32,7 +32,7 @@ async def allow(mesh: LocalMesh, operator: Node, name: str, pattern: str, *cavea
         policy_epoch=0,
         depth_left=0,
     )
-    await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+    await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
 
 
 @asynccontextmanager

@@ -345,7 +345,7 @@ async def test_readiness_follows_the_broker_down_and_up(mesh: LocalMesh) -> None
     async with mesh.node("hub") as hub:
 
         async def reports(sections: tuple[str, ...]) -> dict[str, Report | None]:
-            return {"hub": await hub.report(*sections)}
+            return {"hub": await hub.diagnostics.report(*sections)}
 
         health = serve_health("127.0.0.1:0", reports, lambda: True)
         try:

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 async def scrape(mesh: SimulatedMesh) -> Scrape:
     node = mesh.node("link-1")
     assert node is not None
-    lines = render([await node.report()]).decode().splitlines()
+    lines = render([await node.diagnostics.report()]).decode().splitlines()
     return {line.split()[0]: line.split()[1] for line in lines if line.startswith("meshfold_link_")}
 
 

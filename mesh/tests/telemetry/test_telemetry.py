@@ -178,11 +178,11 @@ async def test_the_trace_of_an_event_can_be_asked_for_without_a_receiver(
         async with asyncio.timeout(WAIT_S):
             trace = NO_TRACE
             while not trace.spans:
-                trace = await edge.query(TRACE, AskTrace(event=event.id), node="hub")
-        by_trace = await edge.query(TRACE, AskTrace(trace=event.trace.hex()), node="edge")
+                trace = await edge.admin.query(TRACE, AskTrace(event=event.id), node="hub")
+        by_trace = await edge.admin.query(TRACE, AskTrace(trace=event.trace.hex()), node="edge")
         with pytest.raises(GrantDenied):
             async with mesh.node("outsider") as outsider:
-                await outsider.query(TRACE, AskTrace(event=event.id), node="hub")
+                await outsider.admin.query(TRACE, AskTrace(event=event.id), node="hub")
     assert trace.trace_id == by_trace.trace_id == event.trace.hex()
     assert [(span.service, span.kind) for span in trace.spans] == [("hub", "CONSUMER")]
     assert trace.spans[0].parent == by_trace.spans[0].span_id

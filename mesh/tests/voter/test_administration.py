@@ -89,10 +89,10 @@ async def test_a_narrow_grant_to_administrate_reaches_nothing_else(mesh: LocalMe
             for query, args in asked:
                 with pytest.raises(GrantDenied, match="KEY_ADMIN"):
                     await parts_of(gate).requester.ask(parts_of(hub).me.identity, query, args, WAIT_S)
-            seen = await gate.query(GRANT_LIST, NOTHING, node="hub")
+            seen = await gate.admin.query(GRANT_LIST, NOTHING, node="hub")
             assert {row.id for row in seen.grants} == {own, admin}
-            await gate.query(KEY_ROTATE, RotateKey(LINE.address), node="hub")
-            await gate.query(GRANT_REVOKE, RevokeGrant(own), node="hub")
+            await gate.admin.query(KEY_ROTATE, RotateKey(LINE.address), node="hub")
+            await gate.admin.query(GRANT_REVOKE, RevokeGrant(own), node="hub")
             await until(lambda: bytes.fromhex(own) in parts_of(hub).trust.book.policy.revoked)
             assert bytes.fromhex(others) not in parts_of(hub).trust.book.policy.revoked
 
@@ -104,11 +104,11 @@ async def test_nobody_learns_by_guessing_which_grants_there_are(mesh: LocalMesh,
         async with Node.open(state_dir=member.path) as gate:
             for wanted in ("", others[:4], others, "none"):
                 with pytest.raises(WiringError, match="names 0 grants"):
-                    await gate.query(GRANT_SHOW, ShowGrant(wanted), node="hub")
+                    await gate.admin.query(GRANT_SHOW, ShowGrant(wanted), node="hub")
             said = []
             for wanted in (others, "00" * 32):
                 with pytest.raises(MeshfoldError) as refused:
-                    await gate.query(GRANT_REVOKE, RevokeGrant(wanted), node="hub")
+                    await gate.admin.query(GRANT_REVOKE, RevokeGrant(wanted), node="hub")
                 said.append(type(refused.value))
             assert said == [GrantDenied, GrantDenied]
 
@@ -122,8 +122,10 @@ async def test_who_may_not_read_a_route_does_not_learn_whether_it_is_there(
         async with Node.open(state_dir=member.path) as gate:
             for r in (SECRET, LINE):
                 with pytest.raises(GrantDenied):
-                    await gate.query(LATEST, AskLatest(route=r.address), node="hub")
-                answer = await gate.query(RETAINED, RetainedQuery([WantedRoute(r.address, "d")]), node="hub")
+                    await gate.admin.query(LATEST, AskLatest(route=r.address), node="hub")
+                answer = await gate.admin.query(
+                    RETAINED, RetainedQuery([WantedRoute(r.address, "d")]), node="hub"
+                )
                 assert "may not" in answer.routes[0].denied
 
 
@@ -229,11 +231,15 @@ async def test_a_grant_reaches_no_further_back_by_other_questions(mesh: LocalMes
         done = await command(mesh, "grant", "issue", "gate", SECRET.text, *words, *caveat)
         assert done.code == 0, done.error
         async with Node.open(state_dir=member.path) as gate:
-            rows = (await gate.query(GRAPH, AskGraph("replay", {"route": SECRET.address}), node="hub")).rows
+            rows = (
+                await gate.admin.query(GRAPH, AskGraph("replay", {"route": SECRET.address}), node="hub")
+            ).rows
             assert [row.event["value"] for row in rows if isinstance(row, EventRow)] == [2] and len(rows) == 1
-            assert (await gate.query(GRAPH, AskGraph("open_payload", {"event": new.id}), node="hub")).rows
+            assert (
+                await gate.admin.query(GRAPH, AskGraph("open_payload", {"event": new.id}), node="hub")
+            ).rows
             with pytest.raises(MeshfoldError, match="older than"):
-                await gate.query(GRAPH, AskGraph("open_payload", {"event": old.id}), node="hub")
+                await gate.admin.query(GRAPH, AskGraph("open_payload", {"event": old.id}), node="hub")
 
 
 async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) -> None:
@@ -249,7 +255,7 @@ async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) 
         await until(lambda: parts_of(hub).responder._listener._open[parts_of(edge).me.identity.tag] >= 50)
         async with asyncio.timeout(WAIT_S):
             assert await asyncio.to_thread(lambda: True)
-            assert (await edge.query(ROWS, AskRows(("routes",)), node="hub")).routes
+            assert (await edge.admin.query(ROWS, AskRows(("routes",)), node="hub")).routes
         hub.graph.publish(SECRET, 7)
         async with asyncio.timeout(WAIT_S):
             answers = await asyncio.gather(*watches)

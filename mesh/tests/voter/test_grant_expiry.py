@@ -374,7 +374,7 @@ async def test_consumers_end_with_their_grant_and_those_of_others_stay(
             try:
                 assert grant.tag in await readers_at(hub)
                 if end == "is revoked":
-                    await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
+                    await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
                 elif end == "expires":
                     for node in (other, edge, operator, hub):
                         set_clock(node, LATER_S)

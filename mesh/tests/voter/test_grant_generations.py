@@ -30,7 +30,7 @@ def test_a_renewal_replaces_the_grant_at_the_node_and_later_in_the_log() -> None
         await pass_days(mesh, 21, "edge")
         edge = mesh.node("edge")
         assert edge is not None
-        report = await edge.report()
+        report = await edge.diagnostics.report()
         assert report.grants == 1
         assert report.grants_expire_ms is not None and report.grants_expire_ms > first["not_after_ms"]
         assert len(list(mesh.folder("edge").glob("*.grant"))) == 1
@@ -42,7 +42,7 @@ def test_a_renewal_replaces_the_grant_at_the_node_and_later_in_the_log() -> None
         assert second["id"] != first["id"]
         assert len(await grants_of(mesh, "away")) == 1, "the newest one stays for a node that may come back"
         away = await mesh.restart("away")
-        assert (await away.report()).grants == 1
+        assert (await away.diagnostics.report()).grants == 1
 
     simulate(scenario, grace="7d")
 

@@ -92,5 +92,5 @@ async def test_a_node_with_too_many_renewals_gets_a_later_one_and_loses_all_by_o
             assert shown_first.not_after_ms > soon_ms
             logged = grants_at(hub, guest)
             assert len(logged) == GRANTS_EACH_MAX + 1
-        await operator.query(GRANT_REVOKE, RevokeGrant(shown_first.hash.hex()), node="hub")
+        await operator.admin.query(GRANT_REVOKE, RevokeGrant(shown_first.hash.hex()), node="hub")
         assert control_of(hub).policy_store.record.revoked == {grant.hash for grant in logged}

@@ -52,7 +52,7 @@ async def until_refused(make: Callable[[], NatsTransport]) -> None:
 
 async def grants_of(operator: Node, name: str) -> list[str]:
     """Ids of a member's grants that hold."""
-    rows = (await operator.query(GRANT_LIST, NOTHING, node="hub")).grants
+    rows = (await operator.admin.query(GRANT_LIST, NOTHING, node="hub")).grants
     return [row.id for row in rows if row.subject == name and not row.revoked]
 
 
@@ -72,7 +72,7 @@ async def test_who_loses_its_last_grant_is_cut_off_at_the_server(mesh: LocalMesh
             ended: list[str] = []
             thief.on_event(lambda event: ended.append(event.kind))
             for grant in await grants_of(operator, "guest"):
-                await operator.query(GRANT_REVOKE, RevokeGrant(grant), node="hub")
+                await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant), node="hub")
             await until(lambda: "disconnected" in ended)
             await thief.close()
             assert await refused(client_of(mesh, folder, stolen)), "the old login still opens the door"
@@ -88,7 +88,7 @@ async def test_who_loses_its_last_grant_is_cut_off_at_the_server(mesh: LocalMesh
             assert hub.read(SECRET).counters["dropped"] == {}
             # A new grant brings a new login.
             fresh = again(mesh, folder)
-            await operator.query(GRANT_ISSUE, IssueGrant(fresh.raw), node="hub")
+            await operator.admin.query(GRANT_ISSUE, IssueGrant(fresh.raw), node="hub")
             await until(
                 lambda: not parts_of(guest).connection.transport.narrow and bool(parts_of(guest).me.grants)
             )
@@ -120,7 +120,7 @@ async def test_who_lost_its_last_grant_goes_on_to_ask_over_the_connection_it_has
 
             monkeypatch.setattr(parts_of(guest).presence.credentials, "_ask_keys", asking)
             for grant in await grants_of(operator, "guest"):
-                await operator.query(GRANT_REVOKE, RevokeGrant(grant), node="hub")
+                await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant), node="hub")
             await until(
                 lambda: (
                     parts_of(guest).connection.transport.narrow
@@ -159,11 +159,11 @@ async def test_who_has_grants_left_goes_on_under_a_login_of_what_is_left(
         async with Node.open("guest", context=folder.path / "context.json") as guest:
             (first,) = await grants_of(operator, "guest")
             extra = again(mesh, folder)
-            await operator.query(GRANT_ISSUE, IssueGrant(extra.raw), node="hub")
+            await operator.admin.query(GRANT_ISSUE, IssueGrant(extra.raw), node="hub")
             await until(lambda: extra.hash in parts_of(guest).me.grants)
             wide = (folder.path / "login.jwt").read_text()
             await guest.read(SECRET).ready(WAIT_S)
-            await operator.query(GRANT_REVOKE, RevokeGrant(first), node="hub")
+            await operator.admin.query(GRANT_REVOKE, RevokeGrant(first), node="hub")
             await until_refused(lambda: client_of(mesh, folder, wide))
             await until(
                 lambda: (
@@ -282,7 +282,7 @@ async def test_a_spared_login_is_refused_after_its_moment_even_where_no_server_t
         while not (held := await grants_of(operator, "guest")):
             pass
         (first,) = held
-        await operator.query(GRANT_ISSUE, IssueGrant(again(mesh, folder).raw), node="hub")
+        await operator.admin.query(GRANT_ISSUE, IssueGrant(again(mesh, folder).raw), node="hub")
         revoker: Any = services_of(hub).login_revoker
 
         async def nobody() -> None:
@@ -290,7 +290,7 @@ async def test_a_spared_login_is_refused_after_its_moment_even_where_no_server_t
 
         with monkeypatch.context() as broken:
             broken.setattr(revoker, "_push", nobody)
-            await operator.query(GRANT_REVOKE, RevokeGrant(first), node="hub")
+            await operator.admin.query(GRANT_REVOKE, RevokeGrant(first), node="hub")
             await until(
                 lambda: any("logins not revoked" in line for line in parts_of(hub).records.problems.lines())
             )

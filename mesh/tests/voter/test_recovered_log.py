@@ -15,7 +15,7 @@ async def test_the_policy_does_not_go_back_with_the_log(mesh: LocalMesh) -> None
             pass
         (log,) = mesh.state_dir.glob("voter/*/raft/log.*")
         length = log.stat().st_size
-        await operator.query(MEMBER_RETIRE, WhichMember("outsider"), timeout=WAIT_S)
+        await operator.admin.query(MEMBER_RETIRE, WhichMember("outsider"), timeout=WAIT_S)
         store = control_of(hub).policy_store
         await until(lambda: parts_of(hub).trust.policy.record.revoked)
         before = store.record

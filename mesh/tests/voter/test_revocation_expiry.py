@@ -28,8 +28,8 @@ async def test_a_revocation_goes_when_its_grant_has_ended_and_not_before(mesh: L
             signed(mesh, "outsider", ">", Action.VALIDATE),
         ]
         for grant in grants:
-            await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
-            await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
+            await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+            await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
         store = control_of(hub).policy_store
         assert store.record.revoked == {grant.hash for grant in grants}
         now_ms = parts_of(hub).me.clock.now_ms()
@@ -61,8 +61,8 @@ async def test_a_voter_signs_no_record_that_unsays_what_still_holds(mesh: LocalM
         async with mesh.node("outsider"):
             pass
         grant = signed(mesh, "outsider", FLOW.address)
-        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
-        await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
+        await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+        await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
         store = control_of(hub).policy_store
         record = store.record
         unsaid = replace(record, log_index=record.log_index + 1, revoked=frozenset(), signatures=())

@@ -90,15 +90,15 @@ async def test_a_rotation_under_load_loses_nothing(mesh: LocalMesh) -> None:
         with Load(edge) as load:
             await until(lambda: delivered(hub) > 2000)
             for target in (FLOW.address, "read.logical.edge.>", ">"):
-                answer = await operator.query(KEY_ROTATE, RotateKey(target), node="hub")
+                answer = await operator.admin.query(KEY_ROTATE, RotateKey(target), node="hub")
                 seen = delivered(hub)
                 assert answer.change.epoch >= 1
                 await until(lambda seen=seen: delivered(hub) > seen + 5000)
         await until(lambda: delivered(hub) == load.sent)
         assert lost(hub) == {}
-        rows = [row for row in (await operator.audit_flow()).routes if row.route == FLOW.text]
+        rows = [row for row in (await operator.diagnostics.audit_flow()).routes if row.route == FLOW.text]
         assert all(row.unexplained == 0 and row.dropped == {} for row in rows)
-        assert len((await operator.query(KEY_LIST, NOTHING, node="hub")).epochs) >= 3
+        assert len((await operator.admin.query(KEY_LIST, NOTHING, node="hub")).epochs) >= 3
 
 
 async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
@@ -111,7 +111,7 @@ async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
         parts = parts_of(edge)
         with monkeypatch.context() as late:
             late.setattr(parts.sealing.keyring, "install", lambda packet, voters: 0)
-            await operator.query(KEY_ROTATE, RotateKey(">"), node="hub")
+            await operator.admin.query(KEY_ROTATE, RotateKey(">"), node="hub")
             await until(
                 lambda: any(parts.sealing.keyring.epochs.vector(FLOW.addr.tokens, parts.me.clock.now_ms()))
             )
@@ -130,7 +130,7 @@ async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap
         async with mesh.node("outsider"):
             pass
         grant = signed(mesh, "outsider", FLOW.address)
-        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+        await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider") as reader:
             await reader.read(FLOW).ready(WAIT_S)
             recorded: list[bytes] = []
@@ -146,7 +146,7 @@ async def test_a_revoked_reader_cannot_open_the_next_epoch_and_others_see_no_gap
                 await until(lambda: delivered(reader) > 1000 and delivered(hub) > 1000)
                 before = vector(recorded[-1])
                 begun = time.monotonic()
-                await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
+                await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
                 frames: list[bytes] = []
 
                 def catch(message: Message) -> None:
@@ -177,14 +177,14 @@ async def test_a_lost_key_packet_is_asked_for_and_nothing_is_lost(mesh: LocalMes
         async with mesh.node("outsider"):
             pass
         grant = signed(mesh, "outsider", reader_grant_below)
-        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+        await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         async with mesh.node("outsider") as reader:
             await reader.read(FLOW).ready(WAIT_S)
             # The packet goes missing on its way: the node has to notice by the first frame it cannot open.
             await parts_of(reader).policy_sync.subscriptions[0].close()
             with Load(edge) as load:
                 await until(lambda: delivered(reader) > 1000)
-                await operator.query(KEY_ROTATE, RotateKey("read.logical.edge.>"), node="hub")
+                await operator.admin.query(KEY_ROTATE, RotateKey("read.logical.edge.>"), node="hub")
                 seen = delivered(reader)
                 await until(lambda: delivered(reader) > seen + 8000)
             await until(lambda: delivered(reader) == load.sent - attach(reader) + 1)
@@ -244,7 +244,7 @@ async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
         await edge.share(FLOW).ready(WAIT_S)
         async with mesh.node("outsider"):
             pass
-        await operator.query(
+        await operator.admin.query(
             GRANT_ISSUE, IssueGrant(signed(mesh, "outsider", "read.logical.edge.line.>").raw), node="hub"
         )
         async with mesh.node("outsider") as reader:
@@ -258,7 +258,7 @@ async def test_frames_whose_key_never_comes_are_lost_for_a_reason_that_is_named(
             monkeypatch.setattr(parts_of(reader).presence.credentials, "_ask_keys", silence)
             with Load(edge) as load:
                 await until(lambda: delivered(reader) > 100)
-                await operator.query(KEY_ROTATE, RotateKey("read.logical.edge.>"), node="hub")
+                await operator.admin.query(KEY_ROTATE, RotateKey("read.logical.edge.>"), node="hub")
                 await until(lambda: parts_of(reader).policy_sync.pending.given_up > 0)
             bridge: Any = reader.read(FLOW)
             await until(lambda: bridge.flow("outsider")[0].dropped.get("epoch_unknown", 0) > 0)
@@ -282,10 +282,10 @@ async def test_a_revoked_producer_is_refused_at_once_even_backdated(mesh: LocalM
         await hub.read(FLOW).ready(WAIT_S)
         edge.graph.publish(FLOW, 1)
         await until(lambda: delivered(hub) == 1)
-        listed = (await operator.query(GRANT_LIST, NOTHING, node="hub")).grants
+        listed = (await operator.admin.query(GRANT_LIST, NOTHING, node="hub")).grants
         own = [row.id for row in listed if row.subject == "edge"]
         for grant_id in own:
-            await operator.query(GRANT_REVOKE, RevokeGrant(grant_id), node="hub")
+            await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant_id), node="hub")
         # A producer that will not hear goes on under its old keys, with an old stamp and an old policy epoch.
         before = parts_of(hub).sealing.opener.counters().get("revoked", 0)
         keyring = parts_of(edge).sealing.keyring
@@ -321,9 +321,11 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
         edge.graph.publish(VAULT, 7)
         await until(lambda: delivered(hub, VAULT) == 1)
         with pytest.raises(WiringError, match="shreddable"):
-            await operator.query(KEY_SHRED, ShredKey(FLOW.address, epoch=0), node="hub")
+            await operator.admin.query(KEY_SHRED, ShredKey(FLOW.address, epoch=0), node="hub")
         wraps = {node.name: parts_of(node).me.keys.wrap_pub for node in (hub, edge)}
-        report = await operator.query(KEY_SHRED, ShredKey(VAULT.address, epoch=1), node="hub", timeout=WAIT_S)
+        report = await operator.admin.query(
+            KEY_SHRED, ShredKey(VAULT.address, epoch=1), node="hub", timeout=WAIT_S
+        )
         assert set(report.change.confirmed) >= {"edge", "hub"}
         for node in (hub, edge):
             assert parts_of(node).me.keys.wrap_pub != wraps[node.name]
@@ -333,7 +335,7 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
         # The route goes on under its next epoch, and queries to the new wrapping keys arrive.
         edge.graph.publish(VAULT, 8)
         await until(lambda: delivered(hub, VAULT) == 2)
-        assert (await operator.query(REPORT, AskReport(), node="edge")).name == "edge"
+        assert (await operator.admin.query(REPORT, AskReport(), node="edge")).name == "edge"
         # What was sealed to the replaced keys opens for a while, and never after.
         for node in (hub, edge):
             sync = parts_of(node).policy_sync
@@ -349,9 +351,9 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
             assert newest.public_key().public_bytes_raw() == keys.wrap_pub
             # The same time has passed for the channels of the operator.
             parts_of(operator).sealing.channels.expire(late_ms)
-        assert (await operator.query(REPORT, AskReport(), node="edge")).name == "edge"
+        assert (await operator.admin.query(REPORT, AskReport(), node="edge")).name == "edge"
         with pytest.raises(WiringError, match="no epoch"):
-            await operator.query(KEY_SHRED, ShredKey(VAULT.address, epoch=99), node="hub")
+            await operator.admin.query(KEY_SHRED, ShredKey(VAULT.address, epoch=99), node="hub")
 
 
 async def test_who_was_away_when_a_voter_replaced_its_wrapping_key_is_told_the_newer_one(
@@ -361,7 +363,7 @@ async def test_who_was_away_when_a_voter_replaced_its_wrapping_key_is_told_the_n
         async with mesh.node("edge") as edge:
             await edge.share(VAULT).ready(WAIT_S)
         before = parts_of(hub).me.identity.wrap_pub
-        await operator.query(KEY_SHRED, ShredKey(VAULT.address, epoch=1), node="hub", timeout=WAIT_S)
+        await operator.admin.query(KEY_SHRED, ShredKey(VAULT.address, epoch=1), node="hub", timeout=WAIT_S)
         assert parts_of(hub).me.keys.wrap_pub != before
     async with mesh.node("hub") as hub:
         # In memory it has only the newest key now; edge knows the one of the voter's identity.
@@ -417,7 +419,7 @@ async def test_without_a_voter_nothing_new_opens_and_after_the_grace_nothing_is_
         shared = await edge.share(VAULT).ready(WAIT_S)
         edge.graph.publish(FLOW, 2)
         for node in (edge, hub, edge, hub):
-            await node.transport.barrier()
+            await node.diagnostics.transport.barrier()
         assert shared.state == "starting" and delivered(hub) == 1
         # The voter's next word, at most five seconds away, lets it go on: nothing was lost meanwhile.
         await until(lambda: delivered(hub) == 2)
@@ -457,7 +459,7 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
         async with mesh.node("outsider"):
             pass
         grant = signed(mesh, "outsider", words.address)
-        await operator.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
+        await operator.admin.query(GRANT_ISSUE, IssueGrant(grant.raw), node="hub")
         listener = wide_open(mesh)
         await listener.connect()
         try:
@@ -471,7 +473,7 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
                 heard: list[bytes] = []
                 subject = parts_of(reader).connection.subjects.route_any_site("d", words.addr)
                 await listener.subscribe(subject, lambda message: heard.append(message.data))
-                await operator.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
+                await operator.admin.query(GRANT_REVOKE, RevokeGrant(grant.hash.hex()), node="hub")
                 await until(lambda: not parts_of(reader).me.grants)
                 # The producer may hear of the revocation later than the reader.
                 await until(lambda: grant.hash in parts_of(edge).trust.policy.record.revoked)
@@ -509,11 +511,11 @@ async def test_a_member_that_declares_all_it_can_stops_no_revocation(
         await parts_of(hub).voter_client.ask(KEY_DECLARE, DeclareShreddable(own), WAIT_S)
         size = parts_of(hub).sealing.keyring.epochs.size_bytes
         monkeypatch.setattr("meshfold_security.epochs.RAISES_BYTES_MAX", size)
-        rows = (await operator.query(GRANT_LIST, NOTHING, node="hub")).grants
+        rows = (await operator.admin.query(GRANT_LIST, NOTHING, node="hub")).grants
         (wide,) = [row.id for row in rows if row.subject == "edge"]
         before = parts_of(hub).trust.policy_epoch
         assert (
-            await operator.query(GRANT_REVOKE, RevokeGrant(wide), node="hub")
+            await operator.admin.query(GRANT_REVOKE, RevokeGrant(wide), node="hub")
         ).change.policy_epoch == before + 1
-        epochs = (await operator.query(KEY_LIST, NOTHING, node="hub")).epochs
+        epochs = (await operator.admin.query(KEY_LIST, NOTHING, node="hub")).epochs
         assert sorted(row.epoch for row in epochs if "greedy" in row.node) == [1] * 8 + [2] * 8

@@ -90,4 +90,4 @@ async def test_the_first_query_after_an_unclean_stop_is_not_counted_as_refused(m
     async with mesh.node("hub") as hub:
         await killed(await mesh.node("edge").__aenter__())
         async with mesh.node("edge"):
-            assert "age" not in (await hub.query(REPORT, AskReport(), node="edge")).rejected
+            assert "age" not in (await hub.admin.query(REPORT, AskReport(), node="edge")).rejected

@@ -69,7 +69,7 @@ async def test_the_traceback_of_a_handler_goes_only_to_who_may_read_everything(
     assert all(line.startswith("    ") and "\x1b" not in line for line in rest)
     # It may read this route, but a function can quote the values of any other.
     with pytest.raises(GrantDenied, match="may not see exceptions"):
-        await panel.query(EXCEPTIONS, NOTHING, node="billing")
+        await panel.admin.query(EXCEPTIONS, NOTHING, node="billing")
 
 
 async def test_connectors_are_shown_without_their_secrets_and_observers_with_their_text(

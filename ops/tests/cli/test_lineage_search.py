@@ -51,12 +51,14 @@ async def test_a_search_crosses_nodes_and_keeps_to_the_grants(simulated_mesh: Si
     await shop.publish(ORDERS, 2, correlation="order-2")
     await simulated_mesh.advance(2)
 
-    lineage = await post.find_lineage(correlation="order-1")
+    lineage = await post.diagnostics.find_lineage(correlation="order-1")
     assert sorted(tree.node for tree in lineage.events) == ["office", "post", "shop"]
-    (invoice,) = (await post.effects(order.id)).effects
+    (invoice,) = (await post.diagnostics.effects(order.id)).effects
     assert (invoice.route, [letter.route for letter in invoice.effects]) == (INVOICES.text, [LETTERS.text])
-    assert [tree.route for tree in (await clerk.find_lineage(correlation="order-1")).events] == [ORDERS.text]
-    assert not (await clerk.effects(order.id)).effects
+    assert [tree.route for tree in (await clerk.diagnostics.find_lineage(correlation="order-1")).events] == [
+        ORDERS.text
+    ]
+    assert not (await clerk.diagnostics.effects(order.id)).effects
 
     for option in (
         "--correlation order-1",

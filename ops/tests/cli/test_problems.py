@@ -86,12 +86,12 @@ async def test_a_node_that_nobody_hears_is_missing_in_every_answer_and_leaves_no
         with monkeypatch.context() as cut:
             cut.setattr(parts_of(edge).connection.transport, "send", nothing)
             await until(lambda: parts_of(hub).voter.silent_members() == ["edge"])
-            flow = await operator.audit_flow()
+            flow = await operator.diagnostics.audit_flow()
             assert flow.silent == ["edge: it fell silent"] and flow.routes[0].silent
             assert tail() > 0
             assert any("edge is silent" in problem for problem in await told_by(hub))
         await until(lambda: tail() == 0)
-        assert (await operator.audit_flow()).silent == []
+        assert (await operator.diagnostics.audit_flow()).silent == []
         assert await told_by(hub) == []
 
 
@@ -166,7 +166,7 @@ async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_si
         await until(lambda: parts_of(hub).voter.silent_members() == ["lost"])
         assert any("lost is silent" in problem for problem in await told_by(hub))
         async with machines.operator() as operator:
-            assert "lost: it fell silent" in (await operator.audit_flow()).silent
+            assert "lost: it fell silent" in (await operator.diagnostics.audit_flow()).silent
             await parts_of(operator).voter_client.ask(MEMBER_RETIRE, WhichMember("lost"), WAIT_S)
         await until(lambda: expected() == {"late"} and not parts_of(hub).voter.silent_members())
 

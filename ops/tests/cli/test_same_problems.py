@@ -63,7 +63,7 @@ async def test_everything_names_the_same_problems(mesh: LocalMesh, monkeypatch: 
                 status_of(operator),
                 TopSampler(operator, "rate").sample(),
                 inspect_mesh(operator),
-                edge.report(),
+                edge.diagnostics.report(),
             )
             async with Scope("console") as scope:
                 survey = Survey(operator, scope)

@@ -27,7 +27,7 @@ async def test_status_names_the_candidates_and_a_timeout_names_the_node(
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         parts_of(hub).responder.serve(ELECTION_CAMPAIGN, never)
         with pytest.raises(TransportTimeout, match=r"^hub did not answer `election_campaign` within 0\.1 s$"):
-            await edge.query(
+            await edge.admin.query(
                 ELECTION_CAMPAIGN, Campaign("line", "0" * 16, 1.0), node="hub", timeout=0.0999649
             )
         campaign = asyncio.ensure_future(edge.election("line").campaign())

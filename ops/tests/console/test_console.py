@@ -54,7 +54,7 @@ async def test_the_console_shows_and_changes_only_what_grants_allow(mesh: LocalM
             assert await (await asyncio.create_subprocess_exec(sys.executable, *words.split())).wait() == 0
         (grant,) = (
             grant
-            for grant in (await operator.query(GRANT_LIST, NOTHING)).grants
+            for grant in (await operator.admin.query(GRANT_LIST, NOTHING)).grants
             if grant.subject == "outsider"
         )
         assert grant.capabilities[0].actions == "META_READ|PAYLOAD_OPEN"

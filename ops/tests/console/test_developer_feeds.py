@@ -201,7 +201,7 @@ async def test_each_revision_of_the_rules_comes_with_what_it_has_changed(mesh: L
         async with feed(client, "rules") as rules:
             assert (await rules(bool))["revisions"] == []
         for text in ("# one\n", "# two\n"):
-            await operator.query(RULES_APPLY, RulesText(text))
+            await operator.admin.query(RULES_APPLY, RulesText(text))
         async with feed(client, "rules") as rules:
             second, first = (await rules(bool))["revisions"]
     assert (second["rules"]["revision"], second["rules"]["applied_by"]) == (2, "operator")

@@ -678,7 +678,7 @@ async def _flow_rows(node: Node) -> Sequence[FlowRow]:
     """A node that is closing, or whose event loop is blocked, has none to give."""
     try:
         async with asyncio.timeout(SETTLE_S):
-            return (await node.report("flow")).rows.flow
+            return (await node.diagnostics.report("flow")).rows.flow
     except (TimeoutError, WiringError):
         return ()
 

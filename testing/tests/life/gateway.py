@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 from meshfold.consensus import Fence
 from meshfold.core import Retry, Route
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh import Bridge, Node
+from meshfold.mesh import Node, Publisher
 from meshfold_core.concurrency.tasks import first_of
 from testing.tests.life.database import Database
 from testing.tests.life.model.history import ARCHIVE, FIRST_GATEWAY, PIPELINE, RETRIES, Reading, Written
@@ -100,7 +100,7 @@ class Gateway:
         for more in self._more.values():
             more.set()
 
-    async def _confirm(self, bridge: Bridge, level: Literal["local", "broker"]) -> None:
+    async def _confirm(self, bridge: Publisher, level: Literal["local", "broker"]) -> None:
         confirmed = 0
         while True:
             await self._more[level].wait()

@@ -10,7 +10,7 @@ from typing import Any
 
 from meshfold.core import Event
 from meshfold.core.errors import MeshfoldError
-from meshfold.mesh import Bridge, Node
+from meshfold.mesh import Node, Publisher
 from meshfold_core.concurrency.tasks import first_of
 from testing.tests.life import records
 from testing.tests.life.gateway import RETENTION_BYTES
@@ -106,7 +106,7 @@ async def _write_rows(world: World, node: Node, consumer: str, site: str | None)
 
 
 async def _publish_limits(world: World, node: Node) -> None:
-    bridge: Bridge = node.share(LIMITS.with_options(retention="forever", retention_bytes=RETENTION_BYTES))
+    bridge: Publisher = node.share(LIMITS.with_options(retention="forever", retention_bytes=RETENTION_BYTES))
     limits = world.history.limits
     while True:
         if len(limits) < world.limits:

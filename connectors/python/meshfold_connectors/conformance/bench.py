@@ -113,7 +113,7 @@ class Bench:
     @staticmethod
     async def problems(node: Node) -> str:
         """Return the problems of a node as `meshfold status` has them, one in each line."""
-        report = await node.report()
+        report = await node.diagnostics.report()
         letters = [
             problem for problem in findings({node.name: report}) if problem.kind == ProblemKind.DEAD_LETTERS
         ]

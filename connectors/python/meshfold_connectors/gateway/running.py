@@ -246,7 +246,7 @@ class Gateway:
         :raises MeshfoldError: if the file cannot start,
             and no version that the gateway has accepted before can
         """
-        await asyncio.to_thread(self.choose_version, node.folder)
+        await asyncio.to_thread(self.choose_version, node.admin.folder)
         installation = _Installation(node)
         try:
             has_started = await self._start(installation)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, Self, TypeVar, get_args
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.durations import Duration, to_seconds
@@ -15,7 +15,7 @@ from meshfold_mesh.base.forks import check_process
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.base.supervised import Supervised
 
-__all__ = ("Bridge", "Level")
+__all__ = ("Bridge", "Level", "Publisher")
 
 T = TypeVar("T")
 Level = Literal["local", "broker", "processed", "replicated"]
@@ -23,7 +23,7 @@ LEVELS = get_args(Level)
 
 
 class Bridge(Supervised, ABC):
-    """A route between this graph and the mesh. Made by `Node.share` and `Node.read`.
+    """A route between this graph and the mesh. `Node.read` returns one, and `Node.share` a `Publisher`.
 
     On a live route an event arrives once or never, and events of one incarnation of a producer arrive in
     order. The reader counts every lost event as `dropped(link_loss)`. A durable route stores its events.
@@ -42,7 +42,7 @@ class Bridge(Supervised, ABC):
     def counters(self) -> dict[str, Any]:
         """Events that were delivered and lost, by reason."""
 
-    def ready(self, timeout: Duration = 5.0) -> Reply[Bridge]:
+    def ready(self, timeout: Duration = 5.0) -> Reply[Self]:
         """Wait until the bridge can move events: `await bridge.ready()`,
         or `.result()` outside the node's event loop.
 
@@ -56,6 +56,21 @@ class Bridge(Supervised, ABC):
         """
         timeout = to_seconds(timeout, "timeout")
         return self._reply(self._wait_ready(timeout))
+
+    def _reply(self, work: Coroutine[Any, Any, T]) -> Reply[T]:
+        check_process(self._pid, work)
+        return Reply(work, self._loop)
+
+    def _why_not_ready(self) -> str:
+        return self.hint or "is its other side running? `meshfold node ls` shows who is here"
+
+    def close(self) -> Reply[None]:
+        """Close the bridge. Events that were taken from the graph are sent first. Idempotent."""
+        return self._reply(self._scope.close())
+
+
+class Publisher(Bridge):
+    """The bridge that forwards a route of the local graph to the mesh. `Node.share` returns one."""
 
     def reached(self, level: Level, timeout: Duration | None = 30.0) -> Reply[None]:
         """Wait until all events that were published on this durable route before the call have come so far.
@@ -86,14 +101,3 @@ class Bridge(Supervised, ABC):
             fix='declare the route with retention="7d", and share it',
             item=self.route.text,
         )
-
-    def _reply(self, work: Coroutine[Any, Any, T]) -> Reply[T]:
-        check_process(self._pid, work)
-        return Reply(work, self._loop)
-
-    def _why_not_ready(self) -> str:
-        return self.hint or "is its other side running? `meshfold node ls` shows who is here"
-
-    def close(self) -> Reply[None]:
-        """Close the bridge. Events that were taken from the graph are sent first. Idempotent."""
-        return self._reply(self._scope.close())

@@ -19,7 +19,7 @@ from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.route import Route
 from meshfold_mesh.live.activity import Activity
 from meshfold_mesh.live.audience import Announcer, Audience
-from meshfold_mesh.live.base import Bridge
+from meshfold_mesh.live.base import Publisher
 from meshfold_mesh.live.credit_receiver import CreditReceiver
 from meshfold_mesh.live.frame_writer import FrameWriter
 from meshfold_mesh.live.pacer import BATCH_WINDOW_S, Pacer
@@ -52,7 +52,7 @@ REPORT_S = 5.0
 FRAMES_AT_ONCE_MAX = 4
 
 
-class OutgoingBridge(Bridge):
+class OutgoingBridge(Publisher):
     """Publishes a route of this graph to the mesh."""
 
     def __init__(

@@ -55,7 +55,7 @@ class Peer:
     async def ask(
         self, call: Call[RequestT, AnswerT], request: RequestT, timeout_s: float | None = None
     ) -> AnswerT:
-        """Send a request, and return the answer. Raises as `Node.query`."""
+        """Send a request, and return the answer. Raises as `NodeAdmin.query`."""
         return await self._requester.ask(self._identity, call, request, timeout_s)
 
     async def report(self, asked: AskReport, rows: AskRows, timeout_s: float | None = None) -> Report:
@@ -208,7 +208,7 @@ class Inspector:
         request: RequestT,
         timeout_s: float | None = None,
     ) -> AnswerT:
-        """Ask a node by its name, or with None this one. Raises as `Node.query`."""
+        """Ask a node by its name, or with None this one. Raises as `NodeAdmin.query`."""
         if name is None or (name == self._me.name and not self._me.quiet):
             return await self._responder.answer_self(call, request)
         identity = next((voter for voter in self._trust.voters if voter.name == name), None)
@@ -221,7 +221,7 @@ class Inspector:
     async def ask_all(
         self, call: Call[RequestT, AnswerT], request: RequestT, timeout_s: float | None = None
     ) -> Answers[AnswerT]:
-        """See `Node.query_all`."""
+        """See `NodeAdmin.query_all`."""
         return await (await self.peers()).each(lambda peer: peer.ask(call, request, timeout_s))
 
     async def reports(self) -> Answers[Report]:
@@ -245,7 +245,7 @@ class Inspector:
         return await (await self.peers()).each(lambda peer: peer.rows(request))
 
     async def audit_flow(self, *, values: bool) -> FlowAudit:
-        """See `Node.audit_flow`."""
+        """See `NodeDiagnostics.audit_flow`."""
         return audit_of(await self.rows(AskRows(ACCOUNTING, values=values)))
 
     async def read_past(
@@ -265,7 +265,7 @@ class Inspector:
         return await self._store.routes.read_past(route, TimeSpan(since_ns, until_ns), take, timeout_s)
 
     async def why(self, event: str) -> Cause:
-        """See `Node.why`."""
+        """See `NodeDiagnostics.why`."""
         tree = await self._producers.causes(event)
         if not tree.known:
             everyone = await self.ask_all(WHY, AskWhy(event))

@@ -74,7 +74,7 @@ class MeshSearch:
         return events
 
     async def lineage(self, wanted: EventFilter, limit: int) -> FoundLineage:
-        """See `Node.find_lineage`."""
+        """See `NodeDiagnostics.find_lineage`."""
         if type(limit) is not int or not 1 <= limit <= EVENTS_MAX:
             raise WiringError(f"limit cannot be {limit!r}", fix=f"use 1 to {EVENTS_MAX}", item="limit")
         await self._find_nodes()
@@ -88,7 +88,7 @@ class MeshSearch:
         return FoundLineage(trees, self._is_truncated or len(events) > limit, sorted(self._silent))
 
     async def effects(self, event_id: str) -> Effect:
-        """See `Node.effects`."""
+        """See `NodeDiagnostics.effects`."""
         parse_event_id(event_id)
         await self._find_nodes()
         cause = await self._inspector.why(event_id)

@@ -1,102 +1,113 @@
-"""`Node`: a member of a mesh in this process, for `with` and `async with`."""
+"""`Node`, the public API of a process in a mesh.
+
+This file is the complete surface of the class, in the order in which a program needs it: opening and running,
+publishing, consuming, calls, connectors, stored events, coordination, and operations. The methods validate
+their arguments and delegate to three parts:
+
+- `NodeLifecycle` connects and closes the node, and defers declarations until it is connected.
+- `NodeRoutes` shares, reads, publishes and streams routes.
+- `NodeConsumers` starts handlers, pipelines, queues and connectors.
+
+Many imports are inside of methods, so that a process loads only the features that it uses.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import os
-import weakref
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+import signal
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, Unpack, cast, overload
 
-from meshfold_consensus import Fence, Token
-from meshfold_core.concurrency.scope import error_text
-from meshfold_core.durations import Duration, Instant, instant_ns, to_seconds
+from meshfold_consensus import LEASE_S, Fence, Token
+from meshfold_core.durations import Duration, EventDuration, Instant, instant_ns, positive_ns, to_seconds
 from meshfold_core.errors import WiringError
 from meshfold_core.graph import Graph
-from meshfold_core.model.arguments import check_choice
-from meshfold_core.model.clocks import SystemClock
+from meshfold_core.kernel.stream import EventStream
+from meshfold_core.model.envelope import Envelope
 from meshfold_core.model.event import Event
+from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.route import Route, check_route
-from meshfold_mesh.base.forks import check_process, register_after_fork
+from meshfold_core.operators.pipeline import Pipeline
 from meshfold_mesh.base.reply import Reply
-from meshfold_mesh.live import Bridge
+from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.live.base import Bridge, Level, Publisher
 from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_mesh.member.context import Context
-from meshfold_mesh.member.directory import Member
-from meshfold_mesh.member.enrolment.find_enrolment import find_enrolment
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
-from meshfold_mesh.node.calling import MakesCalls
-from meshfold_mesh.node.cancel_scope import CancelScope, is_requested_end
-from meshfold_mesh.node.connecting import RunsConnectors
-from meshfold_mesh.node.declaring_work import DeclaresWork
-from meshfold_mesh.node.handling import HandlesEvents
-from meshfold_mesh.node.inspector import Inspector
-from meshfold_mesh.node.loop_thread import LoopThread
-from meshfold_mesh.node.reading_history import ReadsHistory
-from meshfold_mesh.node.session import Session
-from meshfold_mesh.protocol.call import Answers, AnswerT, Call, RequestT
-from meshfold_mesh.protocol.event_search import Effect, FoundLineage
-from meshfold_mesh.protocol.flow_totals import FlowAudit
-from meshfold_mesh.protocol.lineage import Cause
-from meshfold_mesh.protocol.report import Report
-from meshfold_mesh.protocol.route_rows import SECTIONS
+from meshfold_mesh.node.diagnostics import NodeDiagnostics
+from meshfold_mesh.node.handler import Handler, OnDecorator, OnOptions, ServeDecorator, handler_name
+from meshfold_mesh.node.history import EVENTS_MAX, Exported, export_history, read_history, time_span
+from meshfold_mesh.node.lifecycle import NodeLifecycle
+from meshfold_mesh.node.node_consumers import NodeConsumers
+from meshfold_mesh.node.node_routes import NodeRoutes
+from meshfold_mesh.node.running import run_node
+from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX
+from meshfold_mesh.rpc.call_route import CallRoute
+from meshfold_mesh.rpc.call_values import time_left_s, typed_value
 from meshfold_mesh.rpc.control_log import NodeLog
 from meshfold_mesh.rpc.election import Election
 from meshfold_mesh.rpc.write_client import WriteResponse
 from meshfold_mesh.telemetry import TelemetrySettings
-from meshfold_native import end_in_child
+from meshfold_mesh.telemetry.app_spans import active_traceparent
 
 if TYPE_CHECKING:
-    from meshfold_mesh.consumers.consumer import Consumer
-    from meshfold_mesh.consumers.options import ConsumerOptions
-    from meshfold_mesh.live.handler_spec import HandlerSpec
-    from meshfold_mesh.node.administration import Administration
-    from meshfold_mesh.node.network_host import NetworkHost
-    from meshfold_mesh.node.pipes import Pipes
-    from meshfold_mesh.node.replica import ReplicaProcess
+    from meshfold_core.flow.mailbox import DeliveryMode, OrderingPolicy
+    from meshfold_core.history.history import History
+    from meshfold_core.ports.connectors import Sink, Source
+    from meshfold_core.shapes.join_plan import JoinInput
+    from meshfold_core.writes.binding import WriteBinding
+    from meshfold_mesh.base.partition_key import Key
+    from meshfold_mesh.consumers.options import Since
+    from meshfold_mesh.consumers.partitions.keys import PartitionBy
+    from meshfold_mesh.consumers.pipelines.join import MeshJoinPlan
+    from meshfold_mesh.consumers.pipelines.operators_task import Build
+    from meshfold_mesh.consumers.queues.work_queue import WorkQueue
+    from meshfold_mesh.node.admin import NodeAdmin
+    from meshfold_mesh.node.session import Session
     from meshfold_mesh.node.shared_handlers import NodeBeside
 
 __all__ = ("Node",)
 
 T = TypeVar("T")
+Request = TypeVar("Request")
+Response = TypeVar("Response")
 
 
-def _text(path: str | Path | None) -> str | None:
-    return None if path is None else str(path)
+class Node:
+    """A process's membership in a mesh: a local graph, and the bridges that connect it to other nodes.
 
+    Create a node with `Node.open`, and connect it by entering it. With `async with`, the node runs in the
+    current event loop. With a plain `with`, it runs its own event loop in a background thread, and you wait
+    for results with `.result()`. `run` and `lifespan` also enter the node. A node can be entered only once.
 
-class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory):
-    """A member of a mesh: a local graph, and bridges that carry its routes.
+    Most programs need only `publish`, `on`, `stream`, `pipe`, `serve` and `call`. The lower-level `share` and
+    `read` connect a route of the local graph to the mesh explicitly. Lineage and health are available through
+    `diagnostics`, and administrative requests through `admin`.
 
-    Create one with `Node.open`, then enter it. With `async with` it runs in the current event loop. With
-    `with` it runs in its own event loop in a thread, and calls block. `run` and `lifespan` enter it, too. It
-    can be entered once.
+    You can declare handlers, pipelines, bridges and other consumers before the node is entered, for example
+    with decorators at module level. Entering the node starts them in order, and raises their errors.
 
-    Most programs need `publish`, `on`, `stream`, `pipe`, `serve` and `call`.
-    Below them, `share` and `read` return bridges. Handlers, pipelines,
-    bridges and consumers can be declared before the node is entered.
-    Entering then starts them, and raises their errors.
+    A node that has joined the mesh before and is not a voter can start offline. Entering it waits up to four
+    seconds for the broker and the voters. After that, it records its durable routes on disk and keeps
+    connecting in the background.
 
-    A node that has joined once, and is no voter, needs no broker and no voter to start. Entering it waits for
-    them for at most four seconds. After that it records its durable routes, and connects in the background.
+    If an essential component fails, the `with` block is interrupted and raises the error, so that a process
+    supervisor can restart the program. For example, a voter raises `StoreUnavailable` if its disk fails
+    permanently.
 
-    If a part fails that the node cannot do without, the block is interrupted and raises that error, so
-    that the program can be restarted. For example, it raises `StoreUnavailable` if the disk of a voter
-    fails for good.
+    If an exception propagates out of the block, `meshfold status` reports the node as failed until it runs
+    again. Ctrl-C, `sys.exit(0)` and task cancellation count as clean shutdowns. So does every exit of the
+    node `operator`, and of a node that was created with `stays=False`.
 
-    If an exception leaves the block, `meshfold status` says that the node has failed, until it runs again.
-    Ctrl-C, `sys.exit(0)` and the cancellation of the task are clean stops. So is every end of `operator`, and
-    of a node that was made with `stays=False`.
-
-    Ctrl-C while a plain `with` closes drops the connection instead of waiting for the broker.
-    The node still releases its folder.
+    Pressing Ctrl-C while a plain `with` block is shutting down drops the connection instead of waiting for
+    the broker. The node still releases the lock on its state directory.
     """
 
     def __init__(
@@ -112,66 +123,21 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         health_listen: str | None = None,
         replicas: bool = False,
     ) -> None:
-        super().__init__()
-        self._name = name
-        self._pid = os.getpid()
-        self._wait_s = wait_s
-        self._health_listen = health_listen
-        self._leave_health: Callable[[], None] | None = None
-        self._started = False
-        self._quiet = quiet
-        #: whether the node is missed if an error ends its block. That of a command is not
-        self._stays = stays and name != OPERATOR
-        self._needs_keys = needs_keys
-        if telemetry is None:
-            # The operator's nodes are commands: short, many, and not worth tracing.
-            telemetry = (
-                TelemetrySettings() if name == OPERATOR else TelemetrySettings.from_environ(os.environ)
-            )
-        self._telemetry = telemetry
-        self._context = context
-        self._session: Session | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._scope: CancelScope | None = None
-        self._thread: LoopThread | None = None
-        self._enrolment = find_enrolment(context, name)
-        self._replica = self._claim_replica() if replicas else None
-        keys = self._enrolment.keys if self._replica is None else self._replica.folder.keys
-        self._graph = Graph(name=name, producer=keys.tag, incarnation=os.urandom(8))
-        register_after_fork(self)
+        self._lifecycle = NodeLifecycle(
+            name,
+            context,
+            telemetry=telemetry,
+            quiet=quiet,
+            stays=stays,
+            needs_keys=needs_keys,
+            wait_s=wait_s,
+            health_listen=health_listen,
+            run_companion=Node._run_companion if replicas else None,
+        )
+        self._routes = NodeRoutes(self._lifecycle)
+        self._consumers = NodeConsumers(self._lifecycle, self._routes)
 
-    def _claim_replica(self) -> ReplicaProcess:
-        """Become a replica of the member. The enrolment of the replica follows when the node is entered."""
-        from meshfold_mesh.node.replica import ReplicaProcess
-
-        telemetry = self._telemetry
-        self._telemetry = dataclasses.replace(telemetry, service=telemetry.service or self._name)
-        run_node = partial(Node._run_beside, telemetry=self._telemetry, wait_s=self._wait_s)
-        replica = ReplicaProcess(self._enrolment, self._context, run_node)
-        weakref.finalize(self, replica.folder.claim.release)
-        self._name = replica.name
-        self._context = replica.context
-        return replica
-
-    @staticmethod
-    @contextlib.asynccontextmanager
-    async def _run_beside(name: str, context: Context, **options: Any) -> AsyncGenerator[NodeBeside]:
-        """Run a further node in this event loop."""
-        from meshfold_mesh.node.shared_handlers import NodeBeside
-
-        async with Node(name, context, **options) as node:
-            yield NodeBeside(node._running(), node._pipes_of(node._running()))
-
-    def _run_once(self, session: Session, what: str, start: Callable[[Pipes], Consumer]) -> Consumer:
-        assert self._replica is not None
-        return self._replica.handlers.add_pipeline(session, what, start)
-
-    def _run_handler(
-        self, session: Session, r: Route[Any], spec: HandlerSpec, options: ConsumerOptions | None
-    ) -> Bridge | Consumer:
-        if self._replica is None:
-            return session.run_handler(r, spec, options)
-        return self._replica.handlers.add(session, r, spec, options)
+    # Opening and running
 
     @classmethod
     def open(
@@ -187,37 +153,41 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         otlp: str | None = None,
         wait: Duration | None = None,
     ) -> Node:
-        """Find the mesh, and return a node of it. Entering the node connects it.
+        """Locate the mesh and return a node for it. The node connects when you enter it.
 
-        Options that are not given come from `MESHFOLD_*` and `NATS_*` variables, and then from the
-        file `config`. If these have a `health_listen`, health and metrics of all nodes of the process
-        are served there.
+        Options that you omit are taken from the `MESHFOLD_*` and `NATS_*` environment variables, and then
+        from the `config` file. If those settings include `health_listen`, the health endpoints and metrics of
+        all nodes in this process are served at that address.
 
-        A node does not work after a fork: in the child every use of it and its graph raises `WiringError`.
+        A node does not survive a fork. In the child process, any use of the node or of its graph raises
+        `WiringError`.
 
-        :param name: the node's name; None takes the name of the joined node, else `operator`
-        :param replicas: whether several processes may run under this name from one folder, as the workers of
-            a web server do. Each has its own keys and outbox, and the member's rights. One at a time runs the
-            handlers. The first start of each needs the voters
-        :param context: a context file or the name of a mesh;
-            None takes `state_dir`, else `MESHFOLD_CONTEXT`, else the one mesh that runs on this machine
-        :param config: a `meshfold.toml`; None takes `MESHFOLD_CONFIG`.
-            One in the working directory is not read unless it is named
-        :param nats: the server's URL, or several joined by commas, instead of the URL in the context
-        :param creds: a creds file, for servers that do not know the JWTs of this mesh
-        :param state_dir: folder of a joined node, or of a mesh that `meshfold init` created
-        :param otlp: URL of an OTLP/HTTP receiver for traces, such as http://127.0.0.1:4318;
-            None takes `OTEL_*` variables
-        :param wait: the time that a voter, the operator, or a node that is new in the mesh waits for a
-            server that cannot be reached. None: a voter waits until it can, the others raise
-            `TransportClosed` at once
-        :raises ConfigError: if no mesh is found, or a file, variable or option cannot be used
+        :param name: the name of the node. Defaults to the name under which this machine joined the mesh, or
+            to `operator`
+        :param replicas: allow several processes to run under this name from one state directory, as the
+            workers of a web server do. Each replica has its own keys and outbox, and the permissions of the
+            member. Only one replica at a time runs the handlers. The voters must be reachable when a replica
+            starts for the first time
+        :param context: a context file, or the name of a mesh. Defaults to `state_dir`, then to
+            `MESHFOLD_CONTEXT`, and then to the only mesh that is running on this machine
+        :param config: the path of a `meshfold.toml`. Defaults to `MESHFOLD_CONFIG`. A file in the working
+            directory is read only if you name it
+        :param nats: a server URL, or several separated by commas, to use instead of the URL in the context
+        :param creds: a NATS credentials file, for servers that do not accept the JWTs of this mesh
+        :param state_dir: the state directory of a node that has joined, or of a mesh that `meshfold init`
+            created
+        :param otlp: the URL of an OTLP/HTTP receiver for traces, such as http://127.0.0.1:4318. Defaults to
+            the `OTEL_*` environment variables
+        :param wait: how long a voter, the operator, or a node that is new to the mesh waits for an
+            unreachable server. By default a voter waits indefinitely, and the others raise `TransportClosed`
+            immediately
+        :raises ConfigError: if no mesh is found, or if a file, environment variable or option is invalid
         """
         wait = None if wait is None else to_seconds(wait, "wait")
         telemetry = (
             None if otlp is None else TelemetrySettings.from_environ(os.environ).with_endpoint(otlp, "otlp")
         )
-        options = {"name": name, "nats": nats, "creds": _text(creds), "dir": _text(state_dir)}
+        options = {"name": name, "nats": nats, "creds": _path_text(creds), "dir": _path_text(state_dir)}
         mesh_context, chosen = find_mesh(context, None if config is None else Path(config), options)
         return cls(
             chosen.name or mesh_context.member or OPERATOR,
@@ -228,61 +198,114 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
             replicas=replicas,
         )
 
-    @property
-    def graph(self) -> Graph:
-        """The local graph. It works before and after the node is connected."""
-        return self._graph
+    async def __aenter__(self) -> Self:
+        await self._lifecycle.start()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._lifecycle.stop(kind, error)
+
+    def __enter__(self) -> Self:
+        self._lifecycle.start_in_thread()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._lifecycle.stop_in_thread(kind, error)
+
+    def run(self, app: Callable[[Self, asyncio.Event], Awaitable[None]] | None = None) -> None:
+        """Connect the node and run it until the process receives SIGTERM, SIGHUP or Ctrl-C.
+
+        Call this method from the main thread, outside of an event loop. On shutdown, the node flushes its
+        queued events and notifies the mesh that it is leaving.
+
+        :param app: an `async def app(node, stop)`, as for `meshfold node run --app`. It is called once the
+            node is connected. A signal sets the event `stop`, and the node shuts down after the app returns
+        :raises MeshfoldError: the same errors as entering the node. An exception from the app is re-raised
+            after the node has stopped, and the mesh then reports the node as failed
+        """
+        asyncio.run(run_node(self, app))
+
+    @contextlib.asynccontextmanager
+    async def lifespan(self, app: object = None) -> AsyncGenerator[None]:
+        """Run the node for the lifetime of a web application: `FastAPI(lifespan=node.lifespan)`.
+
+        If the node fails after startup, the process receives SIGTERM, so that the web server does not keep
+        serving requests without its node.
+
+        :param app: the application, which the web framework passes. It is not used
+        :raises MeshfoldError: the same errors as entering the node
+        """
+        try:
+            async with self:
+                yield
+        finally:
+            if self._lifecycle.has_failed and callable(signal.getsignal(signal.SIGTERM)):
+                signal.raise_signal(signal.SIGTERM)
 
     @property
     def name(self) -> str:
-        """The node's name.
+        """The name of the node.
 
-        For a replica it is that of its member; commands show it with a suffix, as `shop~1a2b3c4d`.
+        All replicas of a member have the member's name. Commands distinguish them by a suffix, as in
+        `shop~1a2b3c4d`.
         """
-        return self._name if self._replica is None else self._replica.member
+        return self._lifecycle.member_name
 
     @property
     def id(self) -> str:
-        """Hex of the node's 8-byte tag. It is the same after a restart."""
-        return self._graph.producer.hex()
+        """The 8-byte identifier of the node, in hexadecimal. It is stable across restarts."""
+        return self.graph.producer.hex()
 
     @property
     def incarnation(self) -> str:
-        """Hex of the incarnation, which is new at each start."""
-        return self._graph.incarnation.hex()
+        """The identifier of this run of the node, in hexadecimal. It changes with every start."""
+        return self.graph.incarnation.hex()
 
     @property
-    def transport(self) -> Any:
-        """The connection to the broker, for tools. Use `share` and `read` for routes."""
-        return self._running().connection.transport
+    def graph(self) -> Graph:
+        """The local graph. You can use it whether or not the node is connected."""
+        return self._lifecycle.graph
 
-    @property
-    def folder(self) -> Path:
-        """The folder with this node's own files. Raises `WiringError` if the node is not connected."""
-        return self._running().me.store.restart_state.folder
+    # Publishing
 
-    @property
-    def network_host(self) -> NetworkHost:
-        """What `NodePlacement` needs of this node. Raises `WiringError` if the node is not connected."""
-        return self._running().network_host()
+    def publish(
+        self,
+        r: Route[T],
+        value: T,
+        *,
+        until: Level | None = None,
+        timeout: Duration = "30s",
+        **envelope: Unpack[Envelope],
+    ) -> Reply[Event[T]]:
+        """Publish a value to the mesh and return its event:
+        `await node.publish(orders, order, key=order.id)`.
 
-    def report(self, *sections: str) -> Reply[Report]:
-        """The state of this node, from which its health pages and metrics are made. It asks no other node.
+        The first call for a route shares that route. When the call completes depends on the route:
 
-        :param sections: the lists of `Report.rows` to fill:
-            `routes`, `flow`, `queues`, `bridges` or `outboxes`
-        :raises WiringError: if the node is not connected, or a section is unknown
+        - On a durable route, it completes when the event is on this node's disk. The node sends the event
+          from there as soon as it can, if necessary after a restart. If the node's state directory is
+          temporary, the call waits for the broker instead.
+        - On a live route, and on a route with `linger`, it completes when the event is queued in memory.
+
+        Events are published in call order, unless a call has to wait because of backpressure. Concurrent
+        calls share one disk write. An event without `parents` continues the active OpenTelemetry span.
+
+        :param until: the acknowledgement level to wait for on a durable route: `local`, `broker`, `processed`
+            or `replicated`. See `Publisher.reached`.
+            Passing it flushes the route without waiting for `linger`
+        :param timeout: how long to wait for the acknowledgement. A timeout does not withdraw the event, so
+            publishing it again would create a duplicate
+        :param envelope: `key`, `time` and the other options of `Graph.publish`
+        :raises EncodeError: if the value does not match the schema. Nothing is published
+        :raises WiringError: if the node is not connected, or if `until` is passed for a live route. Nothing
+            is published
+        :raises MeshfoldError: the same errors as `share` and `Publisher.reached`
         """
-        for section in sections:
-            check_choice("section", section, SECTIONS)
-        return self._reply(self._running().reporter.own(sections))
-
-    def members(self) -> list[Member]:
-        """The members whose heartbeats this node receives, by name: voters and contacts.
-
-        A voter receives those of all. `meshfold node ls` asks one for the whole list.
-        """
-        return self._running().trust.directory.members()
+        return self._routes.publish(r, value, until, timeout, envelope)
 
     def share(
         self,
@@ -294,71 +317,386 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         grace: Duration | None = None,
         outbox_bytes: int | None = None,
         token: Token | None = None,
-    ) -> Bridge:
-        """Publish a route of this graph to the mesh from now on. A request route also accepts write requests.
+    ) -> Publisher:
+        """Forward all future events on a route of the local graph to the mesh, and return its `Publisher`.
 
-        The events of a durable route are stored on this node's disk and at the broker, in order: see
-        `Bridge.reached`. The route declares whether and how long they are stored. If it is live here, but
-        stored in the mesh, `meshfold status` has a problem.
+        Use `share` instead of `publish` to set the options below, or if operators in the local graph produce
+        the events. Sharing a request route also makes this node accept write requests for it.
 
-        :param express: never wait for more events.
-            Otherwise events that follow a frame within 1 ms are sent together
-        :param fence: for a request route: accept only writers with the token of the current leader
-        :param flow: what happens when readers on other nodes that use `block` are slow. With `propagate` (the
-            default) up to 65,536 events wait here. Then the overflow rule applies: `drop_oldest` (the
-            default) drops and counts events, `block` makes `publish` wait, `reject` makes it raise. With
-            `isolate` events are sent without waiting for readers. With `block`, publish with `apublish` or
-            from another thread, because the node's event loop does the sending. On a durable route up to
-            262,144 events wait for the outbox; then `reject` (the default) or `block` applies.
-        :param outbox_bytes: for a route with `retention`: the space on this node's disk, 256 MiB by default
-        :param token: for a route with `latest=True`: the token of this node's leadership;
-            values with a lower one are then ignored
-        :param grace: the time for which the route is sent without hearing a voter, if that is to be less than
-            the mesh's grace period; at least 15. A reader that was revoked meanwhile can read for that long.
-            Afterwards events wait here
+        The events of a durable route are stored in order, first on this node's disk and then at the broker.
+        See `Publisher.reached`. The route declares whether its events are stored, and for how long. If this
+        node declares the route as live but the mesh stores it, `meshfold status` reports a problem.
+
+        :param express: send each event immediately. By default, events that follow a frame within 1 ms are
+            batched
+        :param fence: for a request route, accept writes only with the fencing token of the current leader
+        :param flow: the backpressure policy towards slow remote consumers that use `block`. With `propagate`
+            (the default), up to 65,536 events are buffered on this node. After that the overflow policy
+            applies: `drop_oldest` (the default) drops and counts events, `block` makes `publish` wait, and
+            `reject` makes it raise. With `isolate`, events are sent without waiting for consumers. With
+            `block`, publish with `apublish` or from another thread, because the node's event loop does the
+            sending. On a durable route, up to 262,144 events are buffered for the outbox, and then `reject`
+            (the default) or `block` applies
+        :param grace: how long to keep sending without contact to a voter, if that should be shorter than the
+            grace period of the mesh. The minimum is 15 seconds. A consumer whose access is revoked in the
+            meantime can keep reading for that long. Afterwards, events are buffered on this node
+        :param outbox_bytes: for a route with `retention`, the size of its outbox on this node's disk.
+            Defaults to 256 MiB
+        :param token: for a route with `latest=True`, the fencing token of this node's leadership. Values with
+            a lower token are then ignored
         :raises ConfigError: if `grace` is too short or too long
-        :raises GrantDenied: if this node holds no grant with OWN on the route
-        :raises SchemaMismatch: if the schema is not compatible with one of the same version that the route
-            was shared with. On a durable route the voters find that, so `ready` raises it
-        :raises WiringError: if an option does not fit the route, the route takes no requests and has a fence,
-            a bridge does not support the flow, or this node has shared 16,384 routes
+        :raises GrantDenied: if this node has no grant with OWN on the route
+        :raises SchemaMismatch: if the route was shared before with an incompatible schema of the same
+            version. For a durable route the voters detect this, so `ready` raises the error
+        :raises WiringError: if an option does not apply to the route, a fence is passed for a route that
+            accepts no requests, the flow policy is not supported across nodes, or this node already shares
+            16,384 routes
         """
-        grace = None if grace is None else to_seconds(grace, "grace")
-        options = None
-        if check_route(r).is_durable or outbox_bytes is not None or token is not None:
-            from meshfold_mesh.store.options import ShareOptions
-
-            options = ShareOptions.of(r, outbox_bytes, token)
-
-        def start(session: Session) -> Bridge:
-            if grace is not None:
-                session.bridge_factory.rule.limit_grace(r, grace)
-            if options is None:
-                return session.share_live(r, express, fence, flow)
-            session.presence.hints.sharing_durably(r)
-            return session.store.routes.share(r, options, flow, express=express, fence=fence)
-
-        return self._declare(f"the bridge of {r.text}", start)
+        return self._routes.share(
+            r, express=express, fence=fence, flow=flow, grace=grace, outbox_bytes=outbox_bytes, token=token
+        )
 
     def store_payload(self, event: Event[Any], timeout: Duration = 30.0) -> Reply[None]:
-        """Copy the file of an event to the broker, encrypted,
-        so that readers can open it while this node is offline.
+        """Upload the file of an event to the broker,
+        so that consumers can open it while this node is offline.
 
-        On return the broker has the event and all chunks. They count towards the route's `retention_bytes`,
-        and expire with its events. They are not in the outbox: if the broker loses them, readers need this
-        node until you call this again.
+        The file is encrypted. When the call completes, the broker has stored the event and all chunks of the
+        file. The chunks count towards the route's `retention_bytes`, and expire with its events. They are not
+        kept in the outbox, so if the broker loses them, consumers depend on this node until you call this
+        method again.
 
-        :param event: from `graph.payloads.publish_file` or `forward`, on a route that is shared durably,
-            but not as `latest`
-        :param timeout: the time without progress
+        :param event: an event from `graph.payloads.publish_file` or `forward`, on a shared durable route that
+            is not a `latest` route
+        :param timeout: how long the upload may make no progress
         :raises WiringError: for any other event
         :raises TooLarge: if the file is larger than half of `retention_bytes`
-        :raises PayloadGone, PayloadDamaged: if the file was removed or changed
-        :raises StoreDamaged: if the broker has lost its stream meanwhile; call this again
-        :raises MeshfoldError: as `Bridge.reached`
+        :raises PayloadGone, PayloadDamaged: if the file was deleted or modified
+        :raises StoreDamaged: if the broker lost its stream during the upload. Call this method again
+        :raises MeshfoldError: the same errors as `Publisher.reached`
         """
         timeout = to_seconds(timeout, "timeout")
         return self._reply(self._running().store.routes.store_payload(event, timeout))
+
+    # Consuming
+
+    @overload
+    def on(
+        self, r: Route[T], *, batch: None = None, **options: Unpack[OnOptions]
+    ) -> OnDecorator[T, Event[T]]: ...
+
+    @overload
+    def on(
+        self, r: Route[T], *, batch: int, **options: Unpack[OnOptions]
+    ) -> OnDecorator[list[T], list[Event[T]]]: ...
+
+    def on(
+        self,
+        r: Route[Any],
+        *,
+        concurrency: int = 1,
+        retry: Retry | None = None,
+        batch: int | None = None,
+        linger: Duration | None = None,
+        name: str | None = None,
+        since: Literal["first", "last"] | int | datetime | None = None,
+        failover: bool = False,
+        partitions: int | None = None,
+        by: Key = None,
+        lease: Duration = LEASE_S,
+    ) -> OnDecorator[Any, Any]:
+        """Register a function as the handler of a route's events: `@node.on(orders)`.
+
+        You can use the decorator before or after the node is entered. The function receives the value, or the
+        whole event if its parameter is annotated as `Event`. An `async def` function runs in the node's event
+        loop, and a plain function runs in a thread. Events with the same key are handled in order, one at a
+        time. If the node has replicas, only one of them at a time runs the handlers.
+
+        On a route with `retention`, the handler is a durable consumer with at-least-once delivery. Its offset
+        advances past an event after the function has returned, so events can be redelivered after a crash or
+        a failover. If the function raises, the event is retried, and other keys continue until about 4,096
+        events are pending. If it raises `Rejected`, or the retries are exhausted, the event becomes a dead
+        letter, which `meshfold consumer show` lists.
+
+        Events that the function publishes on durable routes are stored before its offset is committed. Other
+        routes do not delay the commit, unless `graph.publish` or one of your own threads has published on
+        them during a call.
+
+        On a live route, failures are only counted. A handler that cannot keep up loses the oldest events,
+        which are also counted. A route with `latest=True` is handled like a live route, except that each run
+        starts with the newest stored value of each key. If this node and the producer disagree on whether the
+        route is durable, `meshfold status` reports a problem.
+
+        :param concurrency: the maximum number of concurrent calls, up to 1,024. If it is greater than 1,
+            events without a key are handled in no particular order
+        :param retry: the retry policy. By default, an event on a durable route is retried indefinitely, with
+            a backoff from 0.1 to 30 seconds, and an event on a live route is not retried
+        :param batch: call the function with lists of up to this many items. A batch that fails is split in
+            half and retried
+        :param linger: how long to wait for a batch to fill, as seconds, a `timedelta`, or a string such as
+            `200ms`
+        :param name: the consumer name, as for `pipeline`. Defaults to the name of the function, or to
+            `on/{route}` for a lambda. The placeholder `{route}` is replaced by the route, so that one
+            function can handle several routes. A handler with a new name starts without an offset
+        :param since: where to start if there is no committed offset, as for `pipeline`
+        :param failover: run the handler on only one of the nodes that declare this name, and store its offset
+            and dead letters at the broker
+        :param partitions: divide the keys into 1 to 64 partitions, which are balanced across the nodes that
+            declare this name. Implies `failover`. Each partition has its own offset, dead letters and
+            `concurrency`. A changed number takes effect once all nodes declare it
+        :param by: the key that determines partitioning and ordering, as for `pipeline`
+        :param lease: the failover timeout, as for `pipeline`
+        :raises WiringError: if an option is invalid; if `since`, `failover` or `partitions` is passed for a
+            route without `retention`; if the function is a generator or does not take exactly one argument;
+            or if this node already has a consumer with this name
+        :raises GrantDenied: if this node has no grant with META_READ on the route. Without PAYLOAD_OPEN, the
+            handler waits for that permission. With failover, PAYLOAD_OPEN is required, and so is a role that
+            `runs` the name
+        """
+        from meshfold_mesh.live.handler_spec import HandlerSpec
+
+        if not check_route(r).has_history and (since is not None or failover or partitions is not None):
+            option = "partitions" if partitions is not None else "failover" if failover else "since"
+            raise WiringError(
+                f"{r.text} does not store its events, so {option}= does not apply",
+                fix='declare the route with retention="7d"',
+                item=option,
+            )
+        if by is not None and partitions is None:
+            raise WiringError(
+                f"the handler of {r.text} has no partitions", fix="pass partitions=, or remove by=", item="by"
+            )
+
+        def decorate(function: Callable[[Any], object]) -> Handler[Any, object]:
+            spec = HandlerSpec.of(
+                function, handler_name(function, name, r), concurrency, retry, batch, linger, by
+            )
+            options = None
+            if r.has_history:
+                from meshfold_mesh.consumers.options import ConsumerOptions
+
+                options = ConsumerOptions.of(
+                    spec.name,
+                    retry=spec.retry,
+                    since=since,
+                    failover=failover,
+                    partitions=partitions,
+                    lease=lease,
+                )
+            return Handler(function, spec.name, self._consumers.handler(r, spec, options), self._reply)
+
+        return cast("OnDecorator[Any, Any]", decorate)
+
+    def stream(self, r: Route[T], *, capacity: int = 1024) -> EventStream[T]:
+        """Return the future events of a route as an async iterator: `async for event in node.stream(orders)`.
+
+        The node subscribes to the route automatically, and reads a durable route from the broker's store. On
+        a `latest` route, the stream starts with the current values.
+
+        A stream never applies backpressure. If its buffer is full, the oldest event is dropped and counted.
+        It unsubscribes when it is garbage collected. It is therefore safe to open one stream for each client
+        of a web application.
+
+        :param capacity: the size of the buffer, in events
+        :raises GrantDenied: if this node has no permission to read the route
+        :raises WiringError: if `capacity` is less than 1
+        """
+        return self._routes.stream(r, capacity)
+
+    def pipe(self, r: Route[T]) -> Pipeline[T, Consumer]:
+        """Start building a pipeline whose inputs and outputs are routes of the mesh. See `Graph.pipe`.
+
+        The terminal operation of the pipeline subscribes to all of its inputs, and `into` shares its output.
+
+        If an input is durable, `into` creates a consumer, and accepts the same options as `Node.pipeline`.
+        The consumer is named after its output by default. After a restart it resumes from its checkpoint, and
+        stores each result exactly once. In contrast, `stream` reads from the first stored event and saves no
+        offset. If all inputs are live, the pipeline runs in the node's graph without checkpoints.
+
+        If the node has replicas, only one of them at a time runs the pipelines that end with `into`.
+
+        The terminal operation raises `GrantDenied` if this node has no permission to read an input or to
+        publish an output. It raises `WiringError` if the name is already in use, if an option requires a
+        durable input, or if `observe` is used with a durable input.
+        """
+        return self._consumers.pipe(check_route(r))
+
+    def pipeline(
+        self,
+        name: str,
+        *,
+        retry: Retry | None = None,
+        since: Since = None,
+        failover: bool = False,
+        partitions: int | None = None,
+        by: PartitionBy = None,
+        outputs: Iterable[Route[Any]] | None = None,
+        lease: Duration = LEASE_S,
+        state_bytes: int | None = None,
+        reset_state: bool = False,
+    ) -> Callable[[Build], Consumer]:
+        """Run several pipelines or actors as one consumer with one checkpoint: `@node.pipeline("alarms")`.
+
+        The decorated function receives an empty graph, and installs the pipelines or actors in it. It is
+        called once when it is declared, and again whenever the consumer is restored from a checkpoint.
+
+        Durable inputs are read in the order in which the broker stored them. The offset, state, dead letters
+        and outputs are committed atomically, and outputs are sent only after the commit. Downstream consumers
+        therefore see each output exactly once. Other side effects of your functions can be repeated.
+
+        The graph may also read live and `latest` routes, for example as a lookup table, and publish on such
+        routes. Live events are delivered at most once. If the node has replicas, only one of them at a time
+        runs the consumer, unless it is partitioned.
+
+        :param name: the consumer name: up to about 40 characters from `a-z 0-9 . _ / -`. A consumer with a
+            new name starts without an offset or state
+        :param retry: the retry policy for functions, windows, timers and actors that have none of their own.
+            When the retries are exhausted, the event becomes a dead letter. The state changes and outputs of
+            a failed attempt are rolled back. Defaults to `Retry(3)`
+        :param since: where to start if there is no checkpoint: at the `first` (default) or `last` stored
+            event, at the first event with at least this sequence number, or at the first event that was
+            stored at or after this time
+        :param failover: run the consumer on only one of the nodes that declare this name, and store its
+            checkpoints at the broker. By default it runs on this node, with checkpoints on the local disk. If
+            a new version of your program changes this option, the checkpoint is migrated
+        :param partitions: divide the keys into 1 to 64 partitions, which are balanced across the nodes that
+            declare this name. Implies `failover`. Events with the same key reach the same partition, in
+            order. Changing the number requires `reset_state=True`
+        :param by: the partition key: an expression, or a function of the value that returns a string or an
+            integer. It must give the same result on every node. An event for which it gives no key becomes a
+            dead letter. Defaults to the key of the event, and events without a key then share one partition.
+            With several inputs, pass a mapping from each partitioned input to its key. The remaining inputs
+            are broadcast to all partitions
+        :param outputs: the routes to publish to the mesh. Defaults to all routes that the operators write,
+            except those in the layer `internal`
+        :param lease: with failover, the time after which another node takes over from a failed one, from 0.2
+            to 60 seconds
+        :param state_bytes: with failover, the maximum size of one checkpoint including its outputs, from 1 to
+            60 MiB. Defaults to 16 MiB. The broker stores up to four times this amount
+        :param reset_state: discard the saved state of operators that have changed in this version. Without
+            it, the consumer fails with an error that names those operators
+        :raises GrantDenied: if no role of this node `reads` the inputs and `publishes` the outputs or, with
+            failover, `runs` the name
+        :raises WiringError: if an option is invalid; if the name is already in use on this node; if the
+            function installs neither a durable input nor an actor, or installs a queue outside of a network;
+            or if the node's state directory is temporary and `failover` is not set
+        :raises ConfigError: if `lease` is out of range
+        """
+        from meshfold_mesh.consumers.options import ConsumerOptions
+        from meshfold_mesh.consumers.pipelines.definitions import pipeline_tasks
+        from meshfold_mesh.consumers.pipelines.operators_task import OperatorWiring
+
+        options = ConsumerOptions.of(
+            name,
+            retry=retry,
+            since=since,
+            failover=failover,
+            partitions=partitions,
+            lease=lease,
+            state_bytes=state_bytes,
+        )
+
+        def declare(build: Build) -> Consumer:
+            wiring = OperatorWiring.of(name, build, outputs, reset_state=reset_state)
+            return self._consumers.pipeline(options, pipeline_tasks(options, wiring, by))
+
+        return declare
+
+    def plan_join(
+        self,
+        name: str,
+        left: JoinInput,
+        right: JoinInput,
+        *,
+        within: EventDuration | None = None,
+        partitions: int = 16,
+        retry: Retry | None = None,
+        since: Since = None,
+        lease: Duration = LEASE_S,
+        state_bytes: int | None = None,
+        reset_state: bool = False,
+    ) -> MeshJoinPlan:
+        """Choose a strategy for joining two durable routes, as `graph.shapes.plan_join` does for local ones.
+
+        The plan runs as a partitioned consumer. See `pipeline` for the options.
+
+        :raises WiringError: if an option is invalid, or if no join strategy is correct for these inputs
+        """
+        from meshfold_mesh.consumers.options import ConsumerOptions
+        from meshfold_mesh.consumers.pipelines.join import MeshJoinPlan
+
+        options = ConsumerOptions.of(
+            name, retry=retry, since=since, partitions=partitions, lease=lease, state_bytes=state_bytes
+        )
+        start = partial(self._consumers.pipeline, options)
+        return MeshJoinPlan(options, left, right, within, start, reset_state=reset_state)
+
+    def queue(
+        self,
+        name: str,
+        jobs: Route[T],
+        *,
+        retry: Retry | None = None,
+        since: Since = None,
+        results: Route[Any] | None = None,
+        dead_letter_route: Route[T] | None = None,
+        groups: Iterable[str] | None = None,
+        delivery_mode: DeliveryMode = "mpmc_unique",
+        ordering_policy: OrderingPolicy = "fifo",
+        weights: Mapping[str, int] | None = None,
+        capacity: int = 1024,
+        max_bytes: int | None = None,
+        ttl: Duration | None = None,
+        job_lease: Duration = 30.0,
+        host: bool = True,
+        lease: Duration = LEASE_S,
+    ) -> WorkQueue[T]:
+        """Declare a work queue that distributes the events of a durable route to workers on any node.
+
+        A job is redelivered until a worker acknowledges it or it becomes a dead letter, and its result is
+        published exactly once. The queue itself runs on one node at a time, like a `pipeline` with failover.
+        See `pipeline` for `name`, `since`, `lease` and further errors.
+
+        :param retry: the retry policy for failed jobs. Later jobs with the same key wait during the retries.
+            Raising `Rejected` in a `with job` block skips them. Defaults to 20 retries within 15 minutes
+        :param results: the route on which the values of `job.ack(result)` are published
+        :param dead_letter_route: a route that receives a copy of each dead letter
+        :param groups: the consumer groups. Each group receives every job, even while it has no workers.
+            Defaults to one group named `consumers`, or to no groups with `mpmc_replicated`
+        :param delivery_mode: which workers receive a job. `mpmc_unique`: one worker in each group.
+            `mpmc_replicated`: every worker. `key_affine`: the worker to which the job's key is assigned.
+            `mpsc_serial`: the only worker. It cannot be changed later
+        :param ordering_policy: any ordering policy of a mailbox except `latest_only`. It cannot be changed
+            later
+        :param weights: with `weighted_fair`, the number of turns that each key gets
+        :param capacity: the maximum number of jobs in the queue, up to 16,384. Further jobs remain in the
+            route until there is room
+        :param max_bytes: the maximum total payload size of those jobs, up to 16 MiB. Defaults to 2 MiB
+        :param ttl: how long a job may wait in the queue before it expires. By default jobs do not expire
+        :param job_lease: the time after which a job returns to the queue if its worker has not started it, or
+            has dropped it
+        :param host: whether the queue may run on this node. With False, the node needs only the grants that
+            `WorkQueue.consumer` requires
+        :raises SchemaMismatch: if `dead_letter_route` and `jobs` have different schemas
+        """
+        from meshfold_core.flow.mailbox import MailboxConfig
+        from meshfold_mesh.consumers.options import ConsumerOptions
+        from meshfold_mesh.consumers.queues.settings import QueueSettings
+
+        options = ConsumerOptions.of(name, retry=retry, since=since, failover=True, lease=lease)
+        descriptor = MailboxConfig(
+            capacity,
+            delivery_mode,
+            ordering_policy,
+            max_bytes=max_bytes,
+            ttl=ttl,
+            lease=job_lease,
+            retry=retry,
+            weights=weights or {},
+        )
+        settings = QueueSettings.of(
+            name, jobs, descriptor, results, dead_letter_route, groups, options.reading()
+        )
+        return self._consumers.queue(options, settings, host=host)
 
     def read(
         self,
@@ -367,68 +705,111 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         since: Literal["first", "last"] | int | datetime | None = None,
         latest: bool = False,
     ) -> Bridge:
-        """Read a route of another node into this graph:
-        whole events with PAYLOAD_OPEN, else their metadata only.
+        """Subscribe to a route of another node, and publish its events in the local graph.
 
-        A live route is read at most once, and a durable one from the store. No offset is saved, so each run
-        begins at `since`. To continue after a restart, use `on` or `pipe`. If the producer disagrees on
-        whether the route is durable, `meshfold status` has a problem.
+        With the permission PAYLOAD_OPEN this node receives whole events, and otherwise only their metadata. A
+        live route is delivered at most once, and a durable route is read from the broker's store. If this
+        node and the producer disagree on whether the route is durable, `meshfold status` reports a problem.
 
-        The store is read as fast as this graph gives credit, so attach observers first. The reader gets
-        what was stored since this node has had its right. Earlier events need `reads_since`.
+        The bridge does not commit an offset, so every run starts at `since`. To resume after a restart, use
+        `on` or `pipe` instead.
 
-        :param since: for a route with `retention`: begin at the `first` (default) or `last` stored event, at
-            the first one with at least this sequence number, or at what the broker stored from this time on
-        :param latest: begin with the newest stored value of each key.
-            It works on any durable route, and is implied if the route has `latest=True`
-        :raises GrantDenied: if this node holds no grant with META_READ on the route
-        :raises WiringError: if an option does not fit the route, this node reads the route with other
-            options, or it reads 16,384 routes live
+        Stored events are delivered as fast as the graph grants credit, so attach your observers before you
+        call this method. The node can read the events that were stored since it received its permission.
+        Reading older events requires `reads_since` in the rules.
+
+        :param since: for a route with `retention`, where to start: at the `first` (default) or `last` stored
+            event, at the first event with at least this sequence number, or at the first event that the
+            broker stored at or after this time
+        :param latest: start with the newest stored value of each key. This works on any durable route, and is
+            implied if the route has `latest=True`
+        :raises GrantDenied: if this node has no grant with META_READ on the route
+        :raises WiringError: if an option does not apply to the route, this node already reads the route with
+            different options, or it already reads 16,384 live routes
         """
-        options = None
-        if check_route(r).is_durable or latest or since is not None:
-            from meshfold_mesh.store.options import ReadOptions, require_durable
-
-            require_durable(r, "since= and latest= do not apply")
-            options = ReadOptions("latest" if latest or r.latest else "at_least_once", since)
-        return self._declare(f"the bridge of {r.text}", lambda session: session.read(r, options))
+        return self._routes.read(r, since=since, latest=latest)
 
     def merge(self, r: Route[T], sites: Sequence[str | None], *, into: Route[T]) -> Bridge:
-        """Read the `latest` route `r` of several sites, and publish one value for each key on `into`,
-        in this graph.
+        """Combine the `latest` route `r` of several sites into one value per key, on the local route `into`.
 
-        The rule of `Schema.merged` decides. Without one, the first of `sites` that has a value owns the key.
-        Nodes that have the same events get the same values, in whichever order they arrived. If another value
-        lost, the result is tainted COHERENCE_CONFLICT, and this node's audit log names the losing event.
-        Nothing stored is changed. Changes that follow each other quickly are coalesced.
+        Conflicts are resolved by the rule of `Schema.merged`. If the schema has no rule, the first of `sites`
+        that has a value for a key wins. The result does not depend on the order of arrival, so nodes that
+        have received the same events compute the same values.
 
-        :param sites: their names; None is this site
-        :raises GrantDenied: if this node may not open the route of one of the sites
-        :raises WiringError: if a name is invalid, there is no site or one twice,
-            or `into` is `r` or has a merge already
+        If a different value loses a conflict, the result is tainted COHERENCE_CONFLICT, and this node's audit
+        log records the losing event. Stored events are never modified. Updates in quick succession are
+        coalesced.
+
+        :param sites: the names of the sites. None stands for this site
+        :raises GrantDenied: if this node has no permission to decrypt the route of one of the sites
+        :raises WiringError: if a site name is invalid, `sites` is empty or has duplicates, or `into` is `r`
+            or is already the target of a merge
         """
+        return self._routes.merge(r, sites, into)
 
-        def start(session: Session) -> Bridge:
-            parts = session.site_parts()
-            return session.store.routes.merge(into, lambda scope: parts.merge(scope, r, sites, into))
+    # Calls and write requests
 
-        return self._declare(f"the merge into {into.text}", start)
+    def serve(
+        self, call: CallRoute[Request, Response], *, concurrency: int = 64
+    ) -> ServeDecorator[Request, Response]:
+        """Register a function as the server of a remote call: `@node.serve(quote)`.
 
-    async def run_links(self) -> None:
-        """Run the links that the rules declare, until cancelled.
+        You can use the decorator before or after the node is entered. An `async def` function runs in the
+        node's event loop, and is cancelled at the caller's deadline. A plain function runs in a thread. If
+        the function raises an exception, the caller receives it.
 
-        This node's name must begin with `link-`. Enter it with `async with`.
+        Requests are load-balanced across all nodes that serve the call. When this node shuts down, calls in
+        progress have five seconds to complete, and queued calls are redirected to other nodes.
 
-        Of several such nodes one runs them, and the others stand by. Cancelling it or killing the process
-        loses nothing. It waits for the relay, the other sites, the broker and the voters; `meshfold link ls`
-        says what it waits for. It writes to the disk in the event loop, so give it a process of its own.
-        `MESHFOLD_RELAY_*` name the login at the relay.
-
-        :raises ConfigError: if the node has another name, or these variables are invalid
+        :param concurrency: the maximum number of concurrent calls, up to 1,024. The node accepts up to 4,096
+            outstanding calls, and further calls wait at their callers
+        :raises WiringError: if the function is a generator or does not take exactly one argument, or if this
+            node already serves the call
+        :raises GrantDenied: if the rules do not allow this node to serve the call
+        :raises SchemaMismatch: if this node served the call before with an incompatible request schema of the
+            same version
         """
-        from meshfold_mesh.sites.server import run_links
+        from meshfold_mesh.live.handler_spec import HandlerSpec
 
-        await run_links(self._running().site_parts(), self, None)
+        def decorate(function: Callable[[Any], object]) -> Handler[Any, object]:
+            spec = HandlerSpec.of(function, call.text, concurrency, None, None, None)
+            server = self._lifecycle.declare(
+                f"the server of {call.text}", lambda session: session.calls.serve(call, spec)
+            )
+            return Handler(function, call.text, server, self._reply)
+
+        return cast("ServeDecorator[Request, Response]", decorate)
+
+    def call(
+        self, call: CallRoute[Request, Response], request: Request, *, timeout: Duration = "10s"
+    ) -> Reply[Response]:
+        """Call a function that a node serves, and return its response: `await node.call(quote, order)`.
+
+        The function runs at most once. Calls are not stored, and their order is not guaranteed. The request
+        and the response are encrypted end to end between the two nodes.
+
+        :param timeout: the deadline for the call, up to one hour, including the wait for a server. Inside a
+            served function, the deadline of that function also applies
+        :raises Exception: the exception that the function raised, with its message and its plain attributes.
+            It has the same class if this process has that class. Otherwise it has the nearest base class, or
+            is a `CallFailed`
+        :raises TransportTimeout: if no response arrives in time. Its field `may_have_run` is false if no
+            server accepted the call
+        :raises GrantDenied: if the rules do not allow this node to make the call. A node needs no rule for a
+            call that it serves itself
+        :raises EncodeError, SchemaMismatch, DecodeError: if the request or the response does not match its
+            schema, on either node
+        :raises TooLarge: if the request or the response exceeds 512 KiB
+        :raises WiringError: if the node is not connected, or the timeout is out of range
+        """
+        timeout_s = to_seconds(timeout, "timeout")
+        if not 0 < timeout_s <= TIMEOUT_S_MAX:
+            raise WiringError(
+                f"a call cannot have timeout={timeout!r}", fix="use up to an hour", item="timeout"
+            )
+        client = self._running().calls.client
+        value = typed_value(call.request, request, "the request")
+        return self._reply(client.call(call, value, min(timeout_s, time_left_s()), active_traceparent()))
 
     def request(
         self,
@@ -443,32 +824,34 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
         correlation: str | None = None,
         parents: Iterable[Event[Any] | str] = (),
     ) -> Reply[WriteResponse[T]]:
-        """Ask the node that shares the request route `r` to write `value`, and return the outcome.
+        """Send a write request, such as a new setpoint, to the owner of a request route,
+        and return the outcome.
 
-        For a question, use `call`.
+        For general request-response communication, use `call` instead.
 
-        The value is sealed to the owner, which checks the grant, its budget and the fence, and publishes the
-        value on its request route, at most once. Requests of this node for one route are accepted in the
-        order of the calls. The owner runs its device in a thread, or in its event loop while the device
-        answers within half a millisecond.
+        The value is encrypted for the owner. The owner checks the grant, its budget and the fence, and then
+        publishes the value on its request route at most once. It accepts this node's requests for a route in
+        call order. The owner runs its device in a thread, or in its event loop as long as the device responds
+        within half a millisecond.
 
-        :param timeout: the time in all; the owner waits four fifths of it for the device.
-            It does not take the request afterwards, also if the clocks differ
-        :param node: the owner's name, if several nodes share the route
-        :param token: the token of a leadership, if the route is shared with a fence
-        :param key: partition key of the event, as `time`, `correlation` and `parents`
-        :raises GrantDenied: if this node holds no grant with WRITE_REQUEST on the route
-        :raises TransportTimeout: if nobody shares the route;
-            or if no answer came, and it is unknown whether the value was written
-        :raises EncodeError, SchemaMismatch: if the value does not fit the schema, here or at the owner
-        :raises TooLarge: if the value is larger than 512 KiB
-        :raises Fenced: if there was a newer leader
-        :raises WouldBlock: if the owner has no credit for the event; nothing was written
-        :raises FrameRejected: with reason `limit` beyond the grant's budget, `fence` for a token that this
-            node did not win; or if the answer is not authentic
-        :raises ConfigError: if several nodes share the route and `node` is not given
-        :raises WiringError: if `r` is not a request route, has no fence for the token,
-            or `time` exceeds 64 bits
+        :param timeout: the overall deadline. The owner waits for the device for up to 80% of it. It rejects a
+            request whose deadline has passed, even if the clocks of the two nodes differ
+        :param node: the name of the owner, if several nodes share the route
+        :param token: the fencing token of a leadership, if the route is shared with a fence
+        :param key: the partition key of the event. Like `time`, `correlation` and `parents`, it has the same
+            meaning as in `Graph.publish`
+        :raises GrantDenied: if this node has no grant with WRITE_REQUEST on the route
+        :raises TransportTimeout: if no node shares the route, or if no response arrives. In the second case
+            the value may or may not have been written
+        :raises EncodeError, SchemaMismatch: if the value does not match the schema, on either node
+        :raises TooLarge: if the value exceeds 512 KiB
+        :raises Fenced: if a newer leader has been elected
+        :raises WouldBlock: if the owner has no credit for the event. Nothing is written
+        :raises FrameRejected: with the reason `limit` if the grant's budget is exceeded, with the reason
+            `fence` if this node did not win the token, or if the response fails authentication
+        :raises ConfigError: if several nodes share the route and `node` is omitted
+        :raises WiringError: if `r` is not a request route, a token is passed for a route without a fence, or
+            `time` exceeds 64 bits
         """
         timeout = to_seconds(timeout, "timeout")
         client = self._running().clients.writes
@@ -486,295 +869,242 @@ class Node(RunsConnectors, DeclaresWork, MakesCalls, HandlesEvents, ReadsHistory
             )
         )
 
+    # Connectors
+
+    def source(
+        self,
+        name: str,
+        source: Source,
+        *,
+        into: Route[Any],
+        failover: bool = False,
+        linger: Duration = "50ms",
+        silent_after: Duration | None = None,
+        ahead_max: Duration | None = "1m",
+        ids_max: int = 100_000,
+        setpoints: WriteBinding[Any, Any] | None = None,
+    ) -> Bridge:
+        """Run a source connector, which publishes readings from an external system on a durable route.
+
+        You can call this method before or after the node is entered. The readings, their ids and the source's
+        offset are committed in one local transaction. Only then does the source acknowledge the readings, and
+        consumers on this node receive them from disk, even while the broker is unavailable. The source
+        reconnects indefinitely after failures, and `meshfold status` shows why it is disconnected.
+
+        Only readings of good quality become events, in the order in which they were read. Two companion
+        routes carry the rest: `STREAM-quality` has each change in the quality of a tag, and `STREAM-refused`
+        has the records that were rejected. A rejected record does not stop the source.
+
+        The returned bridge is `ready` while the source is connected. Its `counters` count the readings that
+        were `published`, `repeated`, `refused` or `not_good`, and the `connections`, `failures` and `gaps`.
+
+        :param name: the name under which the offset is saved: up to 64 characters from `a-z 0-9 _ -`
+        :param failover: run the source on only one of the nodes that declare it, namely the leader of the
+            election `connectors/NAME`. The ids for deduplication remain local to each node
+        :param linger: the minimum time between two transactions, unless the source has a backlog. A higher
+            value saves CPU time. If the route has a higher `linger`, that applies, up to one minute
+        :param silent_after: mark a tag as bad if it has no reading for this long. By default there is no such
+            limit
+        :param ahead_max: reject readings whose timestamps are ahead of this node's clock by more than this.
+            None accepts all timestamps
+        :param ids_max: how many reading ids to keep for deduplication
+        :param setpoints: a write binding with `acknowledged=True`. Each request is written to the tag that
+            its key names. It is written within three seconds of its arrival and while the requester is still
+            waiting, or not at all. Its outcome is `refused` if the device is offline, or if less than one
+            second of that time remains
+        :raises WiringError: if an argument is invalid, the name is already in use, the route is not durable,
+            or another source publishes one of the same tags on the route; or if this node is a replica, has a
+            temporary state directory, reads the route, or shares it with different options
+        :raises GrantDenied: if this node does not own the route and its two companion routes
+        """
+        from meshfold_mesh.connecting.options import SourceOptions
+
+        options = SourceOptions.of(
+            name,
+            source,
+            into,
+            failover=failover,
+            linger=linger,
+            silent_after=silent_after,
+            ahead_max=ahead_max,
+            ids_max=ids_max,
+            setpoints=setpoints,
+        )
+        return self._consumers.source(name, source, options)
+
+    def sink(
+        self,
+        name: str,
+        sink: Sink,
+        *,
+        of: Route[Any],
+        retry: Retry | None = None,
+        since: Since = None,
+        failover: bool = False,
+        lease: Duration = LEASE_S,
+        batch: int | None = None,
+        linger: Duration | None = None,
+        timeout: Duration = "30s",
+    ) -> Consumer:
+        """Run a sink connector, which writes the events of a durable route to an external system.
+
+        You can call this method before or after the node is entered. The sink is a consumer, and receives the
+        events of each key in order. While the external system is unavailable, events remain in the store for
+        the retention period of the route. The sink reconnects indefinitely after failures, and
+        `meshfold status` shows why it is disconnected.
+
+        An event that the sink rejects becomes a dead letter, which `meshfold consumer show` lists, and the
+        sink continues. If the external system stores the offset together with the events, that offset takes
+        precedence, and each event is written exactly once.
+
+        The returned consumer is `ready` once the sink has connected. It has the `counters` of a handler. In
+        addition, they count the events that this process has `written` or `rejected`, and its `batches`,
+        `connections` and `failures`.
+
+        :param name: the consumer name: up to about 40 characters from `a-z 0-9 _ -`
+        :param retry: the retry policy for failed writes. A batch that fails is split in half and retried, and
+            an event becomes a dead letter when its retries are exhausted. Connection failures do not count as
+            attempts. By default, writes are retried indefinitely
+        :param since: where to start if there is no committed offset, as for `pipeline`
+        :param failover: run the sink on only one of the nodes that declare this name, and store its offset
+            and dead letters at the broker
+        :param lease: the failover timeout, as for `pipeline`
+        :param batch: the maximum number of events in one write. Defaults to the sink's attribute `batch`, or
+            to 1,000
+        :param linger: how long to wait for a batch to fill. Defaults to the sink's attribute `linger`, or to
+            100 ms
+        :param timeout: the time after which a write counts as failed
+        :raises WiringError: if an argument is invalid, the name is already in use, the route is not durable,
+            or this node is a replica
+        :raises GrantDenied: in the same cases as `on`
+        """
+        from meshfold_mesh.connecting.options import SinkOptions
+
+        options = SinkOptions.of(
+            name,
+            sink,
+            of,
+            retry=retry,
+            since=since,
+            failover=failover,
+            lease=lease,
+            batch=batch,
+            linger=linger,
+            timeout=timeout,
+        )
+        return self._consumers.sink(name, sink, options)
+
+    # Stored events
+
+    def history(
+        self,
+        r: Route[T],
+        *,
+        since: Instant | None = None,
+        until: Instant | None = None,
+        limit: int = EVENTS_MAX,
+        timeout: Duration = "2m",
+    ) -> Reply[History[T]]:
+        """Return the stored events of a durable route whose event times are in the range [`since`, `until`).
+
+        The method scans everything that is stored at the time of the call, so it also finds events that a
+        producer uploaded late. The events are not published in the local graph. If events are missing, the
+        result lists them in `gaps`, and the node logs a warning.
+
+        :param limit: the maximum number of events to hold in memory. Use `export` for more
+        :param timeout: how long to wait for each batch of events
+        :raises WiringError: if the route is live or retains only its latest values, or if `until` is before
+            `since`
+        :raises GrantDenied: if this node has no permission to read the route, or if all events in the range
+            were stored before it received that permission
+        :raises SchemaMismatch, DecodeError: if no event in the range matches the schema
+        :raises TooLarge: if the range has more than `limit` events
+        :raises TransportTimeout, NoQuorum: if the broker or the voters do not respond
+        """
+        span = time_span(since, until)
+        route = check_route(r)
+        timeout_s = positive_ns(timeout, "timeout") / 1e9
+        return self._reply(read_history(self._lifecycle, route, span, limit, timeout_s))
+
+    def export(
+        self,
+        r: Route[Any],
+        path: str | Path,
+        *,
+        since: Instant | None = None,
+        until: Instant | None = None,
+        progress: Callable[[int, float], object] | None = None,
+        timeout: Duration = "2m",
+    ) -> Reply[Exported]:
+        """Write the events that `history` would return to a file, without holding them all in memory.
+
+        The file formats are those of `History.save`. The result has the number of `events` and the `gaps`. If
+        the export fails, no file is created.
+
+        :param progress: a callback that repeatedly receives the number of events so far, and the fraction of
+            the store that has been scanned, from 0 to 1
+        :raises MeshfoldError: the same errors as `history` and `History.save`
+        """
+        span = time_span(since, until)
+        route = check_route(r)
+        timeout_s = positive_ns(timeout, "timeout") / 1e9
+        return self._reply(export_history(self._lifecycle, route, Path(path), span, progress, timeout_s))
+
+    # Coordination
+
+    def election(self, name: str) -> Election:
+        """Return the leader election with this name.
+
+        Any node can be a candidate. At most one node leads at a time, and each leader gets a fencing token.
+
+        :param name: up to 128 characters from `a-z 0-9 . _ / -`
+        :raises WiringError: if the name is invalid
+        """
+        return self._lifecycle.election(name)
+
     @property
     def control_log(self) -> NodeLog:
-        """The control log of the mesh: small, linearizable and durable.
+        """The control log of the mesh, which is durable and linearizable.
 
-        Use it for settings and coordination, not for data.
+        It has a small capacity, so use it for configuration and coordination, and not for data.
         """
         session = self._running
         return NodeLog(lambda: session().voter_client, lambda: session().voter.log_status(), self._reply)
 
-    def election(self, name: str) -> Election:
-        """An election of the mesh: any node may be a candidate, one leads at a time,
-        and each leader gets a fencing token.
-
-        :param name: `a-z 0-9 . _ / -`, at most 128 characters
-        :raises WiringError: if the name is invalid
-        """
-        return Election(name, lambda: self._running().failover.electorate, SystemClock(), self._reply)
-
-    @overload
-    def query(
-        self,
-        call: Call[RequestT, AnswerT],
-        request: RequestT,
-        /,
-        *,
-        node: str | None = None,
-        timeout: Duration | None = None,
-    ) -> Reply[AnswerT]: ...
-    @overload
-    def query(
-        self,
-        call: str,
-        /,
-        *,
-        node: str | None = None,
-        timeout: Duration | None = None,
-        **fields: str | int | None,
-    ) -> Reply[Any]: ...
-    def query(
-        self,
-        call: Any,
-        request: Any = None,
-        /,
-        *,
-        node: str | None = None,
-        timeout: Duration | None = None,
-        **fields: str | int | None,
-    ) -> Reply[Any]:
-        """Send a request to one node, and return its answer.
-
-        The calls are declared in `meshfold_mesh.protocol`.
-
-        A name may stand for call and request: `status`, which returns a `Report`, or a command of
-        `Graph.query` with its fields.
-
-        :param node: its name; without it the voters answer their calls, and this node answers the others
-        :param timeout: the time for each node that is asked; default: that of the call
-        :raises WiringError: for an unknown name or field
-        :raises ConfigError: if there is no such node, or it does not know the call
-        :raises TransportTimeout: if the node does not answer
-        :raises NoQuorum: if no majority of the voters answers
-        :raises MeshfoldError: the error that the node answered with
-        """
-        timeout = None if timeout is None else to_seconds(timeout, "timeout")
-        if isinstance(call, str):
-            from meshfold_mesh.protocol.named_queries import named_query
-
-            call, request = named_query(call, fields)
-        return self._reply(self._query_one(call, request, node, timeout))
-
-    def query_all(
-        self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: Duration | None = None
-    ) -> Reply[Answers[AnswerT]]:
-        """Send a request to all living members and every voter.
-
-        A node that fails or does not answer is listed as `silent`.
-
-        :param timeout: the time for each node; default: that of the call
-        """
-        timeout = None if timeout is None else to_seconds(timeout, "timeout")
-        return self._reply(self.inspector.ask_all(call, request, timeout))
+    # Operations
 
     @property
-    def admin(self) -> Administration:
-        """Changes the policy and the voters, for a node whose grants allow that.
-
-        :raises WiringError: if the node is not connected
-        """
-        from meshfold_mesh.node.administration import Administration
-
-        session = self._running()
-        return Administration(
-            session.me,
-            session.trust,
-            session.records.audit,
-            session.scope,
-            session.requester,
-            session.voter_client,
-            session.failover,
-        )
+    def diagnostics(self) -> NodeDiagnostics:
+        """Read-only insight into this node and the mesh: health reports, members, lineage and flow audits."""
+        return NodeDiagnostics(self._lifecycle)
 
     @property
-    def inspector(self) -> Inspector:
-        """Asks the other nodes for their reports and rows, for commands and the console.
+    def admin(self) -> NodeAdmin:
+        """The administrative client, which queries other nodes and changes the policy and the voters.
 
-        :raises WiringError: if the node is not connected
+        The grants of this node determine which of these operations are permitted.
         """
-        return self._running().inspector
+        from meshfold_mesh.node.admin import NodeAdmin
 
-    def why(self, event_id: str) -> Reply[Cause]:
-        """The causes of an event on all nodes and linked sites, as a tree.
+        return NodeAdmin(self._lifecycle, self)
 
-        If `known` is false, no node that answered remembers the event,
-        and `silent` has the nodes that did not answer.
-
-        :raises WiringError: if `event_id` is not an event id
-        """
-        return self._reply(self.inspector.why(event_id))
-
-    def find_lineage(
-        self,
-        *,
-        route: Route[Any] | str | None = None,
-        trace: bytes | str | None = None,
-        correlation: str | None = None,
-        limit: int = 20,
-    ) -> Reply[FoundLineage]:
-        """The newest events that fit all that is given, each with its causes as `why` has them.
-
-        All nodes search what they retain, on the routes that this node may read.
-        `silent` has those that did not answer.
-
-        :param trace: a trace id, as 16 bytes or 32 hex digits
-        :param limit: 1 to 256
-        :raises WiringError: if nothing is given, or a route, trace id or limit is not valid
-        """
-        from meshfold_core.kernel.lineage_search import EventFilter
-        from meshfold_mesh.node.mesh_search import MeshSearch
-
-        wanted = EventFilter.of(route, trace, correlation)
-        return self._reply(MeshSearch(self.inspector).lineage(wanted, limit))
-
-    def effects(self, event_id: str) -> Reply[Effect]:
-        """What an event has caused on the nodes of this site,
-        as a tree of at most 256 events that they still retain.
-
-        :raises WiringError: if `event_id` is not an event id
-        """
-        from meshfold_mesh.node.mesh_search import MeshSearch
-
-        return self._reply(MeshSearch(self.inspector).effects(event_id))
-
-    def audit_flow(self, *, values: bool = False) -> Reply[FlowAudit]:
-        """The accounting of every route at every other node that reads it:
-        `offered = delivered + dropped + pending`.
-
-        :param values: add the latest value of each route that this node may open, as a short text in `latest`
-        """
-        return self._reply(self.inspector.audit_flow(values=values))
-
-    async def _query_one(
-        self, call: Call[RequestT, AnswerT], request: RequestT, node: str | None, timeout_s: float | None
-    ) -> AnswerT:
-        if node is None and call.answered_by != "node":
-            return await self._running().voter_client.ask(call, request, timeout_s)
-        return await self.inspector.ask(node, call, request, timeout_s)
-
-    def after_fork_in_child(self) -> None:
-        """Disable the graph, because the child has no thread that runs it."""
-        end_in_child(self._graph)
-
-    def _connected(self) -> Session | None:
-        check_process(self._pid)
-        return self._session
-
-    def _has_failed(self) -> bool:
-        return self._started and self._scope is not None and self._scope.has_failed
+    # Internals
 
     def _running(self) -> Session:
-        check_process(self._pid)
-        if self._session is None:
-            raise WiringError(
-                f"node {self._name} is not connected",
-                fix="enter it: `with Node.open(...) as node:`",
-                item="node",
-            )
-        return self._session
+        return self._lifecycle.running()
 
-    def _reply(self, work: Any) -> Reply[Any]:
-        check_process(self._pid, work)
-        if self._loop is None or self._loop.is_closed():
-            work.close()
-            self._running()
-        assert self._loop is not None
-        return Reply(work, self._loop)
+    def _reply(self, work: Coroutine[Any, Any, T]) -> Reply[T]:
+        return self._lifecycle.reply(work)
 
-    async def __aenter__(self) -> Self:
-        check_process(self._pid)
-        if self._declarations is None:
-            # Its keys and numbers belong to one run.
-            raise WiringError(
-                f"node {self._name} was entered before", fix="open a new one with `Node.open`", item="node"
-            )
-        self._loop = asyncio.get_running_loop()
-        scope = self._scope = CancelScope()
-        self._serve_health(self._loop)
-        try:
-            if self._replica is not None:
-                self._enrolment = await self._replica.prepare()
-            session = Session(
-                self._name,
-                self._context,
-                self._enrolment,
-                self._graph,
-                self._telemetry,
-                quiet=self._quiet,
-                fail=scope.cancel,
-            )
-            self._session = session
-            is_command = self._quiet or not self._stays
-            await session.start(self._wait_s, needs_keys=self._needs_keys, is_command=is_command)
-            if self._replica is not None:
-                self._replica.start(session)
-            self._start_declarations(session)
-        except BaseException as error:
-            await self._end(type(error))
-            raise
-        if self._thread is not None:
-            scope.continue_in_main_thread()
-        self._started = True
-        return self
+    @staticmethod
+    @contextlib.asynccontextmanager
+    async def _run_companion(name: str, context: Context, **options: Any) -> AsyncGenerator[NodeBeside]:
+        """Run an additional node in this event loop. A replica uses it to act as its member."""
+        from meshfold_mesh.node.shared_handlers import NodeBeside
 
-    def _serve_health(self, loop: asyncio.AbstractEventLoop) -> None:
-        async def reports(sections: tuple[str, ...]) -> dict[str, Report | None]:
-            return {self._name: None if self._session is None else await self._session.reporter.own(sections)}
+        async with Node(name, context, **options) as node:
+            yield NodeBeside(node._running(), node._consumers.pipes(node._running()))
 
-        if self._health_listen is not None:
-            # Imported here, because the HTTP server and the metrics take 2 MiB.
-            from meshfold_mesh.telemetry.health_pages import HealthSource, share_health
 
-            source = HealthSource(loop, reports, lambda: self._started)
-            self._leave_health = share_health(self._health_listen, source)
-
-    async def _end(self, kind: type[BaseException] | None) -> None:
-        assert self._scope is not None
-        self._scope.leave()
-        session = self._session
-        self._session = None
-        try:
-            if session is not None:
-                await session.close()
-        finally:
-            if self._replica is not None and self._declarations is None:
-                self._replica.folder.claim.release()
-            leave = self._leave_health
-            self._leave_health = None
-            if leave is not None:
-                # In a thread, because it waits for requests that this loop answers.
-                await asyncio.to_thread(leave)
-            self._scope.exit(kind)
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if os.getpid() == self._pid:
-            await self._leave(kind, self._failure_of(error))
-
-    def _failure_of(self, error: BaseException | None) -> str:
-        """What the voters are told about the exception that ends the block. Call it where the block runs."""
-        if error is None or not self._stays or is_requested_end(error):
-            return ""
-        return f"its app: {error_text(error)}"
-
-    async def _leave(self, kind: type[BaseException] | None, failure: str) -> None:
-        if self._session is not None:
-            heartbeats = self._session.presence.heartbeats
-            heartbeats.failure = heartbeats.failure or failure
-            await self._end(kind)
-
-    def __enter__(self) -> Self:
-        check_process(self._pid)
-        self._thread = LoopThread(f"meshfold-{self._name}")
-        self._thread.begin(self.__aenter__())
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if os.getpid() == self._pid and self._session is not None:
-            assert self._thread is not None
-            hurry = self._session.connection.transport.abandon
-            self._thread.end(self._leave(kind, self._failure_of(error)), hurry)
+def _path_text(path: str | Path | None) -> str | None:
+    return None if path is None else str(path)

@@ -20,6 +20,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.node.node import Node
 from meshfold_mesh.node.pipes import withhold_retained
+from meshfold_mesh.node.session import Session
 
 if TYPE_CHECKING:
     from meshfold_core.actors.spec import Crossing
@@ -103,7 +104,7 @@ class NodePlacement:
                 )
 
     def _check_live(self, graph: Graph, network: str, crossings: Sequence[Crossing], stored: bool) -> None:
-        host = self._node.network_host
+        session = self._session()
         self._require_outside()
         fix = "create the network in the function of `node.pipeline`"
         if graph is not self._node.graph:
@@ -120,7 +121,7 @@ class NodePlacement:
             )
         for crossing in crossings:
             for action in (Action.OWN,) if crossing.leaves else (Action.META_READ, Action.PAYLOAD_OPEN):
-                host.require(action, crossing.route)
+                session.trust.require(action, crossing.route)
             if crossing.durable and not (stored or crossing.leaves):
                 raise WiringError(
                     f"a connection from {crossing.route.text} is durable",
@@ -191,14 +192,17 @@ class NodePlacement:
 
     def _connected(self) -> bool:
         with contextlib.suppress(WiringError):
-            return not self._node.network_host.loop.is_closed()
+            return not self._session().scope.loop.is_closed()
         return False
 
     def _require_outside(self) -> None:
         with contextlib.suppress(RuntimeError):
-            if asyncio.get_running_loop() is self._node.network_host.loop:
+            if asyncio.get_running_loop() is self._session().scope.loop:
                 raise WiringError(
                     "the network would block the event loop of its node",
                     fix="use `await asyncio.to_thread(net.start)`, and the same for edits and close",
                     item="placement",
                 )
+
+    def _session(self) -> Session:
+        return self._node._running()  # pyright: ignore[reportPrivateUsage] - the session is not public API

@@ -12,14 +12,14 @@ import contextlib
 import math
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeVar
 
 from meshfold_core.concurrency.scope import Scope, error_text
 from meshfold_core.errors import ConfigError, MeshfoldError
 from meshfold_core.graph import Graph
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
-from meshfold_mesh.live import Bridge
+from meshfold_mesh.live import Bridge, Publisher
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.factory import BridgeFactory
 from meshfold_mesh.live.missed_frames import MissedFrames
@@ -84,12 +84,12 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.options import ConsumerOptions
     from meshfold_mesh.live.handler_spec import HandlerSpec
     from meshfold_mesh.node.calls import Calls
-    from meshfold_mesh.node.network_host import NetworkHost
     from meshfold_mesh.sites.parts import Parts
     from meshfold_mesh.store.options import ReadOptions
 
 __all__ = ("Session",)
 
+B = TypeVar("B", bound=Bridge)
 
 #: Seconds that the program of a failed node has to leave its block. After that the node closes by itself.
 LEAVE_S: Final = 5.0
@@ -419,7 +419,7 @@ class Session:
         calls: Calls = vars(self).setdefault("calls", made)
         return calls
 
-    def shared(self, route: Route[Any]) -> Bridge | None:
+    def shared(self, route: Route[Any]) -> Publisher | None:
         """Return the open bridge that shares a route.
 
         For a route that is declared as durable, only one that stores it.
@@ -429,7 +429,7 @@ class Session:
 
     def share_live(
         self, route: Route[Any], express: bool, fence: Fence | None, flow: FlowPolicy | None
-    ) -> Bridge:
+    ) -> Publisher:
         """Share a live route. See `Node.share`."""
         return self._checked("publishes", self.bridge_factory.share(route, express, fence, flow))
 
@@ -446,7 +446,7 @@ class Session:
         if (bridge := self.store.routes.tail(route, graph, since)) is not None:
             self._checked("reads", bridge)
 
-    def _checked(self, use: Literal["reads", "publishes"], bridge: Bridge) -> Bridge:
+    def _checked(self, use: Literal["reads", "publishes"], bridge: B) -> B:
         self.check_durability(use, bridge.route, lambda: bridge.state == "closed")
         return bridge
 
@@ -505,12 +505,6 @@ class Session:
             self.clients.payloads,
             self.reporter.show_links,
         )
-
-    def network_host(self) -> NetworkHost:
-        """Return what a network of actors needs."""
-        from meshfold_mesh.node.network_host import NetworkHost
-
-        return NetworkHost(self.scope.loop, self.trust.require)
 
     async def start(self, wait_s: float | None, *, needs_keys: bool, is_command: bool) -> None:
         """Connect and take part, or start alone. After an error, `close` ends what was started.

@@ -32,7 +32,7 @@ from meshfold_mesh.consumers.consumer import Consumer, TaskStatus
 from meshfold_mesh.consumers.options import ConsumerOptions, name_in_use
 from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.member.enrolment.replica_folder import replica_lock, try_lock
-from meshfold_mesh.node.handling import Handler
+from meshfold_mesh.node.handler import Handler
 from meshfold_mesh.node.pipes import Pipes
 from meshfold_mesh.store.attribution import HandlerOutputs
 from meshfold_mesh.store.lazy_store import LazyStore

@@ -54,7 +54,7 @@ class FoundEvents(Record, frozen=True):
 
 
 class FoundLineage(Record, frozen=True):
-    """What `Node.find_lineage` returns."""
+    """What `NodeDiagnostics.find_lineage` returns."""
 
     #: each with its causes, in the order of their times
     events: list[Cause]
@@ -65,7 +65,7 @@ class FoundLineage(Record, frozen=True):
 
 
 class Effect(Record, frozen=True, kw_only=True):
-    """An event with what it has caused. `Node.effects` returns it."""
+    """An event with what it has caused. `NodeDiagnostics.effects` returns it."""
 
     event: str
     #: as in `Cause`

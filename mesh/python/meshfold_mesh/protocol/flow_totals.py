@@ -98,7 +98,7 @@ class OutboxBacklog(Record, frozen=True):
 
 
 class FlowAudit(Record, frozen=True):
-    """The accounting of every route at every reader. `Node.audit_flow` returns it."""
+    """The accounting of every route at every reader. `NodeDiagnostics.audit_flow` returns it."""
 
     #: a row for each reader and each incarnation of a producer, by route
     routes: list[FlowRow]

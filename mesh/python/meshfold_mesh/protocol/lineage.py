@@ -31,7 +31,7 @@ NESTING_MAX: Final = 64
 
 
 class Cause(Record, frozen=True, kw_only=True, omit_defaults=True):
-    """An event with its causes. `Node.why` returns it."""
+    """An event with its causes. `NodeDiagnostics.why` returns it."""
 
     event: Name
     #: None if it is unknown, or may not be read

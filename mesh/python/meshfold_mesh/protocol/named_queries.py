@@ -1,4 +1,4 @@
-"""Queries by name, for people: `meshfold query`, and `Node.query` in a notebook."""
+"""Queries by name, for people: `meshfold query`, and `NodeAdmin.query` in a notebook."""
 
 from __future__ import annotations
 

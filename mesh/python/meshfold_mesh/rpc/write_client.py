@@ -64,7 +64,7 @@ class WriteResponse(Generic[T]):
     reacted in time.
     """
 
-    #: id of the event that the request became, for `Node.why`
+    #: id of the event that the request became, for `NodeDiagnostics.why`
     write: str
     #: name of the node that accepted it
     owner: str

@@ -86,7 +86,7 @@ class CrossingSpans:
 
     async def _collect(self) -> None:
         for _ in range(PAGES_MAX):
-            answers = (await self._node.query_all(NEW_SPANS, AskNewSpans(self._places))).answers
+            answers = (await self._node.admin.query_all(NEW_SPANS, AskNewSpans(self._places))).answers
             places = {answer.run: answer.place for answer in answers.values() if answer.place}
             for name, answer in answers.items():
                 if answer.missed:

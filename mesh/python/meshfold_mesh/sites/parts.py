@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 __all__ = ("LinkNode", "Parts")
 
 
-class LinkNode(Protocol):
-    """The methods of a connected `Node` with which the links use their own mesh. `Node` describes them."""
+class LinkAdmin(Protocol):
+    """The methods of `NodeAdmin` with which the links query their own mesh."""
 
     def query(
         self,
@@ -55,6 +55,15 @@ class LinkNode(Protocol):
         self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: float | None = None
     ) -> Awaitable[Answers[AnswerT]]:
         """Ask all nodes."""
+        ...
+
+
+class LinkNode(Protocol):
+    """The methods of a connected `Node` with which the links use their own mesh. `Node` describes them."""
+
+    @property
+    def admin(self) -> LinkAdmin:
+        """The administrative client."""
         ...
 
     def election(self, name: str) -> Election:

@@ -211,7 +211,7 @@ class SiteQueries:
         if asked.depth <= 0:
             return b""
         deeper = AskWhy(asked.event, asked.depth - 1)
-        tree = await self._node.query(WHY, deeper)
+        tree = await self._node.admin.query(WHY, deeper)
         if not tree.known:
             with self._passing_on(link, asked.event):
                 forwarded = await self._causes(deeper, is_passed_on=True)
@@ -224,7 +224,7 @@ class SiteQueries:
             return b""
         with self._passing_on(link, asked.trace or asked.event):
             deeper = AskTrace(asked.trace, asked.event, depth=asked.depth - 1)
-            everyone = await self._node.query_all(TRACE, deeper, timeout=NODE_S)
+            everyone = await self._node.admin.query_all(TRACE, deeper, timeout=NODE_S)
             traces = [trace for trace in everyone.answers.values() if trace.spans]
             if spans := [span for span in merge_spans(traces) if self._may_show(link, span.route)]:
                 return _document(structs.replace(traces[0], spans=spans))

@@ -40,7 +40,7 @@ NO_PLAN: Final = LinkPlan("", has_standby=True)
 
 
 async def run_links(parts: Parts, node: LinkNode, access: RelayAccess | None) -> None:
-    """Run the links until cancelled. See `Node.run_links`."""
+    """Run the links until cancelled. See `NodeAdmin.run_links`."""
     if not parts.me.name.startswith(LINK_PREFIX):
         fix = f"use a node whose name begins with {LINK_PREFIX}"
         raise ConfigError(f"{parts.me.name} cannot run the links", fix=fix, item="name")

@@ -17,7 +17,7 @@ from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.base.reply import Reply, is_inside
-from meshfold_mesh.live.base import Bridge, Level
+from meshfold_mesh.live.base import Level, Publisher
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import AcknowledgingPartitions
@@ -48,7 +48,7 @@ TEMPORARY_CLOSE_S: Final = 10.0
 _log = get_logger("meshfold.mesh")
 
 
-class DurableShare(Bridge):
+class DurableShare(Publisher):
     """Stores the events of a route: tap, outbox, broker.
 
     :param live: the bridge for readers that do not read from the store; it is closed with this one
@@ -66,7 +66,7 @@ class DurableShare(Bridge):
         route: Route[Any],
         options: ShareOptions,
         flow: FlowPolicy,
-        live: Bridge,
+        live: Publisher,
     ) -> None:
         super().__init__(route, scope)
         self._me = me

@@ -20,7 +20,7 @@ from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
-from meshfold_mesh.live import Bridge
+from meshfold_mesh.live import Bridge, Publisher
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.factory import BridgeFactory
 from meshfold_mesh.member.enrolment.link_grants import carries
@@ -100,7 +100,7 @@ class DurableRoutes:
         *,
         express: bool,
         fence: Fence | None,
-    ) -> Bridge:
+    ) -> Publisher:
         """Share a route, or return its open bridge. See `Node.share`."""
         known = self._shares.get(route.address)
         if known is not None and known.state != "closed":

@@ -93,8 +93,8 @@ def log(
 
     async def work(asking: Node) -> Answers[AuditTail]:
         if node is not None:
-            return Answers({node: await asking.query(AUDIT, AskAudit(count), node=node)})
-        return require_answer(await asking.query_all(AUDIT, AskAudit(count)))
+            return Answers({node: await asking.admin.query(AUDIT, AskAudit(count), node=node)})
+        return require_answer(await asking.admin.query_all(AUDIT, AskAudit(count)))
 
     everyone = Answers({"": _from_file(file)}) if file is not None else call.run(work)
     logs = [

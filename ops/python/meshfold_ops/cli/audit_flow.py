@@ -39,7 +39,7 @@ def flow(call: Invocation) -> None:
 
 async def _audit(node: Node) -> FlowAudit:
     """Name the consumers whose outputs are read. Their readers know only the node that has stored them."""
-    audit = await node.audit_flow()
+    audit = await node.diagnostics.audit_flow()
     names: dict[str, str] = {}
     if not audit.silent and any(row.sender not in (None, row.producer) for row in audit.routes):
         with contextlib.suppress(MeshfoldError):

@@ -325,7 +325,7 @@ def cancel(call: Invocation, name: Name, node: OfNode = "") -> None:
 
     async def work(asking: Node) -> SeekAction | None:
         tasks = await find_consumer(asking, name, node)
-        await asking.query(CONSUMER_CANCEL, consumer_of(tasks[0]))
+        await asking.admin.query(CONSUMER_CANCEL, consumer_of(tasks[0]))
         return next((task.command.action for task in tasks if task.command is not None), None)
 
     action = call.run(work)
@@ -358,7 +358,7 @@ def unregister(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False
                 " and repeat results",
                 yes=yes,
             )
-        await asking.query(CONSUMER_UNREGISTER, consumer_of(tasks[0]))
+        await asking.admin.query(CONSUMER_UNREGISTER, consumer_of(tasks[0]))
         return [TaskName(name, task.task).journal.address for task in tasks if task.failover]
 
     journals = call.run(work)

@@ -35,7 +35,7 @@ def usage(call: Invocation) -> None:
             "no application keeps anything there"
         ]
 
-    call.emit(call.run(lambda node: node.query(LOG_USAGE, NOTHING)), lines)
+    call.emit(call.run(lambda node: node.admin.query(LOG_USAGE, NOTHING)), lines)
 
 
 @app.command()

@@ -21,7 +21,7 @@ def effects(call: Invocation, event: Annotated[str, typer.Argument(help="an even
 
     Example: meshfold effects $(meshfold route latest edge/host/cpu --json | jq -r .id)
     """
-    tree = call.run(lambda node: node.effects(event))
+    tree = call.run(lambda node: node.diagnostics.effects(event))
     notes = [] if tree.effects else [f"no effect is retained: {RETENTION_HINT}"]
     if tree.truncated:
         notes.append("there are further effects; run `meshfold effects` for one of these")

@@ -44,8 +44,8 @@ def exceptions(
 
     async def work(asking: Node) -> Answers[RecentExceptions]:
         if node is None:
-            return await asking.query_all(EXCEPTIONS, NOTHING)
-        return Answers({node: await asking.query(EXCEPTIONS, NOTHING, node=node)})
+            return await asking.admin.query_all(EXCEPTIONS, NOTHING)
+        return Answers({node: await asking.admin.query(EXCEPTIONS, NOTHING, node=node)})
 
     everyone = call.run(work, needs_keys=False)
     lines = [*_lines(everyone.answers), *unanswered(everyone.silent)] or ["no node has an exception"]

@@ -68,14 +68,14 @@ def expiry(call: Invocation) -> None:
 
 async def _expiry_of(node: Node) -> Expiry:
     now_ms = time.time_ns() // 1_000_000
-    invites = (await node.query(INVITE_LIST, NOTHING)).invites
-    members = [row for row in (await node.query(MEMBER_LIST, NOTHING)).nodes if not row.retired]
-    grants = (await node.query(GRANT_LIST, NOTHING)).grants
-    rotation_ms = (await node.query(KEY_LIST, NOTHING)).next_rotation_ms
-    everyone = await node.inspector.reports()
+    invites = (await node.admin.query(INVITE_LIST, NOTHING)).invites
+    members = [row for row in (await node.admin.query(MEMBER_LIST, NOTHING)).nodes if not row.retired]
+    grants = (await node.admin.query(GRANT_LIST, NOTHING)).grants
+    rotation_ms = (await node.admin.query(KEY_LIST, NOTHING)).next_rotation_ms
+    everyone = await node.diagnostics.inspector.reports()
     ends = [
         Ending("route_keys", "", "", rotation_ms, "voters"),
-        *_of_reports(everyone.answers, node.inspector.voters),
+        *_of_reports(everyone.answers, node.diagnostics.inspector.voters),
         *(Ending("identity", row.name, "", row.not_after_ms, "voters") for row in members),
         *_of_grants(grants, now_ms),
         *(

@@ -21,7 +21,7 @@ from meshfold_ops.lookup.routes import stored_route
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
-    from meshfold_mesh.node.reading_history import Exported
+    from meshfold_mesh.node.history import Exported
 
 __all__ = ("export",)
 

@@ -69,7 +69,7 @@ def ls(call: Invocation) -> None:
     Example: meshfold grant ls
     """
 
-    listing = call.run(lambda node: node.query(GRANT_LIST, NOTHING))
+    listing = call.run(lambda node: node.admin.query(GRANT_LIST, NOTHING))
     call.emit(listing, lambda listing: [grant_line(grant) for grant in listing.grants])
 
 
@@ -347,7 +347,7 @@ def show(
             ]
         return out
 
-    call.emit(call.run(lambda node: node.query(GRANT_SHOW, ShowGrant(grant_id))), lines)
+    call.emit(call.run(lambda node: node.admin.query(GRANT_SHOW, ShowGrant(grant_id))), lines)
 
 
 @app.command()
@@ -381,6 +381,6 @@ def explain(
 
     # A voter knows all grants.
     at_a_voter = dataclasses.replace(EXPLAIN, answered_by="voter")
-    explanation = call.run(lambda node: node.query(at_a_voter, AskExplain(address, action, node_name)))
+    explanation = call.run(lambda node: node.admin.query(at_a_voter, AskExplain(address, action, node_name)))
     call.emit(explanation, lambda _: [f"{explanation.decision}: {explanation.because}"])
     raise typer.Exit(0 if explanation.decision == "allowed" else 1)

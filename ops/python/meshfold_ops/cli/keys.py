@@ -61,7 +61,7 @@ def ls(call: Invocation) -> None:
             out.append(f"{row.node:<44} epoch {row.epoch:<6} since {since}{more}")
         return out
 
-    call.emit(call.run(lambda node: node.query(KEY_LIST, NOTHING)), lines)
+    call.emit(call.run(lambda node: node.admin.query(KEY_LIST, NOTHING)), lines)
 
 
 @app.command()

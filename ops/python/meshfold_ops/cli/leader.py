@@ -42,8 +42,8 @@ def leader(
 
     async def ask(node: Node, name: str) -> GroupRow:
         if step_down:
-            return await node.query(GROUP_STEP_DOWN, StepDown(name))
-        return await node.query(GROUP_LEADER, GroupName(name))
+            return await node.admin.query(GROUP_STEP_DOWN, StepDown(name))
+        return await node.admin.query(GROUP_LEADER, GroupName(name))
 
     async def work(node: Node) -> GroupRow:
         row = await ask(node, group)

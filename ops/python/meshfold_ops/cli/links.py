@@ -72,7 +72,7 @@ def invite(
     if out.exists():
         raise ConfigError(f"{out} exists", fix="remove it, or choose another file", item="--out")
     request = links.InviteSites(link, name or _context(call).mesh, uses, parse_duration(for_, "--for"))
-    made = call.run(lambda node: node.query(links.LINK_INVITE, request))
+    made = call.run(lambda node: node.admin.query(links.LINK_INVITE, request))
     write_private(out, f"{made.token}\n".encode())
     lines = [
         f"the token is valid until {utc(made.until_ms)}",
@@ -92,7 +92,7 @@ def withdraw(call: Invocation, link: Link) -> None:
 
     Example: meshfold link withdraw ships
     """
-    done = call.run(lambda node: node.query(links.LINK_WITHDRAW, links.WithdrawTokens(link)))
+    done = call.run(lambda node: node.admin.query(links.LINK_WITHDRAW, links.WithdrawTokens(link)))
     call.emit(done, lambda _: [f"withdrew {done.tokens} tokens"])
 
 
@@ -114,7 +114,7 @@ def join(
 
     token = read_named_text(token_file, TOKEN_BYTES_MAX, "--token-file")
     request = links.JoinSite(token, name or _context(call).mesh)
-    row = call.run(lambda node: node.query(links.LINK_JOIN, request))
+    row = call.run(lambda node: node.admin.query(links.LINK_JOIN, request))
     lines = [
         f"joined {row.site}, whose fingerprint is {row.fingerprint}",
         "delete the token, then run: meshfold link run",
@@ -131,7 +131,7 @@ def rm(call: Invocation, site: Site, yes: Yes = False) -> None:
     Example: meshfold link rm ship-7 --yes
     """
     confirm(f"this ends the link to {site}, and linking again needs a command there", yes=yes)
-    row = call.run(lambda node: node.query(links.LINK_REMOVE, links.RemoveSite(site)))
+    row = call.run(lambda node: node.admin.query(links.LINK_REMOVE, links.RemoveSite(site)))
     call.emit(row, lambda _: [f"removed {row.site}; the token that admitted it admits no more sites"])
 
 
@@ -232,8 +232,12 @@ def show(call: Invocation, site: Site) -> None:
     from meshfold_mesh.sites import status
 
     async def ask(node: Node) -> LinkReport | None:
-        runner = (await node.query(links.LINK_SITES, NOTHING)).runner
-        return None if runner is None else await node.query(links.LINK_SHOW, links.AskSite(site), node=runner)
+        runner = (await node.admin.query(links.LINK_SITES, NOTHING)).runner
+        return (
+            None
+            if runner is None
+            else await node.admin.query(links.LINK_SHOW, links.AskSite(site), node=runner)
+        )
 
     (folder,) = _folders(call, site)
     report = None if folder.exists() and folder.is_running() else call.run(ask)

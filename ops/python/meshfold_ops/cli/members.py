@@ -251,11 +251,11 @@ def _list_or_withdraw(
     from meshfold_mesh.member.enrolment.invites import describe
 
     if withdraw is not None:
-        gone = _ask_several(chosen, lambda node: node.query(INVITE_WITHDRAW, WithdrawInvite(withdraw)))
+        gone = _ask_several(chosen, lambda node: node.admin.query(INVITE_WITHDRAW, WithdrawInvite(withdraw)))
         gone = gone or describe(invites.withdraw(withdraw), now_ms)
         emit(gone, as_json=as_json, lines=lambda row: [f"withdrawn: {row.name}"])
         return
-    listing = _ask_several(chosen, lambda node: node.query(INVITE_LIST, NOTHING))
+    listing = _ask_several(chosen, lambda node: node.admin.query(INVITE_LIST, NOTHING))
     listing = listing or InviteList([describe(invite, now_ms) for invite in invites.all()])
     emit(
         listing,
@@ -321,7 +321,7 @@ def invite(
         site=chosen.site,
         uses=uses,
     )
-    _ask_several(chosen, lambda node: node.query(INVITE_PUT, invites.offer(token.id)))
+    _ask_several(chosen, lambda node: node.admin.query(INVITE_PUT, invites.offer(token.id)))
     document = {
         "mesh": chosen.mesh,
         "node": name,

@@ -65,7 +65,7 @@ class MeshState:
 
 async def inspect_mesh(node: Node) -> MeshState:
     """Collect the state of the mesh from a node."""
-    inspector = node.inspector
+    inspector = node.diagnostics.inspector
     begun_ms = time.time_ns() // 1_000_000
     # All at once, because each of them waits for the nodes that are down.
     everyone, plaintext, clock_offsets = await asyncio.gather(
@@ -76,8 +76,8 @@ async def inspect_mesh(node: Node) -> MeshState:
     ended_ms = time.time_ns() // 1_000_000
     routes = (row for rows in plaintext.answers.values() for row in rows.routes)
     return MeshState(
-        server=node.transport.server,
-        max_payload_bytes=node.transport.max_payload_bytes,
+        server=node.diagnostics.transport.server,
+        max_payload_bytes=node.diagnostics.transport.max_payload_bytes,
         fenced=await inspector.is_fenced(),
         reports=everyone.answers,
         # The clock of this machine has a check of its own.
@@ -86,7 +86,7 @@ async def inspect_mesh(node: Node) -> MeshState:
         asked_ms=(begun_ms, ended_ms),
         clock_offsets=clock_offsets,
         plaintext=sorted({row.route for row in routes if row.secrecy == "none"}),
-        login_faults=tuple(node.transport.login_faults),
+        login_faults=tuple(node.diagnostics.transport.login_faults),
         voters=inspector.voters,
     )
 

@@ -95,7 +95,7 @@ class NetworkWatch:
                 partial(peer.ask, GRAPH), await peer.ask(REPORT, AskReport(elections=False))
             )
 
-        peers = await node.inspector.peers()
+        peers = await node.diagnostics.inspector.peers()
         return self._sample(require_answer(await peers.each(rows_of)))
 
     def _sample(self, everyone: Answers[list[Row]]) -> _Sample:

@@ -103,7 +103,7 @@ async def _run(
         if node is None:
             return {}
         try:
-            return {node.name: await node.report(*sections)}
+            return {node.name: await node.diagnostics.report(*sections)}
         except WiringError:
             # It is not connected.
             return {node.name: None}

@@ -53,7 +53,7 @@ def ls(call: Invocation) -> None:
             for row in answer.nodes
         ]
 
-    call.emit(call.run(lambda node: node.query(MEMBER_LIST, NOTHING)), lines)
+    call.emit(call.run(lambda node: node.admin.query(MEMBER_LIST, NOTHING)), lines)
 
 
 @on_mesh
@@ -63,7 +63,7 @@ def approve(call: Invocation, node: Which) -> None:
     Example: meshfold node approve edge-1
     """
     call.emit(
-        call.run(lambda asking: asking.query(MEMBER_APPROVE, WhichMember(node))),
+        call.run(lambda asking: asking.admin.query(MEMBER_APPROVE, WhichMember(node))),
         lambda answer: [f"{answer.name} {answer.id} may come back"],
     )
 
@@ -105,7 +105,7 @@ def rm(call: Invocation, node: Which) -> None:
     Example: meshfold node rm edge-1
     """
     call.emit(
-        call.run(lambda asking: asking.query(MEMBER_REMOVE, WhichMember(node))),
+        call.run(lambda asking: asking.admin.query(MEMBER_REMOVE, WhichMember(node))),
         lambda answer: [f"{answer.name} {answer.id} is forgotten"],
     )
 

@@ -73,8 +73,8 @@ def query(
 
     async def work(member: Node) -> Answers[object]:
         if node is None:
-            return await member.query_all(query, request, timeout=TIMEOUT_S)
-        return Answers({node: await member.query(query, request, node=node, timeout=TIMEOUT_S)})
+            return await member.admin.query_all(query, request, timeout=TIMEOUT_S)
+        return Answers({node: await member.admin.query(query, request, node=node, timeout=TIMEOUT_S)})
 
     everyone = call.run(work)
     document = (

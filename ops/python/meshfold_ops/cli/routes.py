@@ -111,7 +111,9 @@ async def _show(node: Node, text: str) -> tuple[MeshRoute, _Shown]:
         # Only a reader has described it.
         route = msgspec.structs.replace(route, direction=None, live=None, published=None, node=None)
     stored = await stored_if_known(node, text)
-    audit = audit_of(require_answer(await node.inspector.rows(AskRows(ACCOUNTING, [route.route]))))
+    audit = audit_of(
+        require_answer(await node.diagnostics.inspector.rows(AskRows(ACCOUNTING, [route.route])))
+    )
     flow = [row for row in audit.routes if row.route == route.route]
     queues = [row for row in audit.local if row.route == route.route]
     readers = {
@@ -157,7 +159,9 @@ async def _latest_event(node: Node, route: MeshRoute) -> QueriedEvent | None:
     """
 
     async def ask(*names: str) -> QueriedEvent | None:
-        answers = await all_of(node.query(LATEST, AskLatest(route.address), node=name) for name in names)
+        answers = await all_of(
+            node.admin.query(LATEST, AskLatest(route.address), node=name) for name in names
+        )
         events = (answer.event for answer in answers if answer.event is not None)
         return max(events, key=lambda event: (event.time, event.seq), default=None)
 
@@ -173,7 +177,7 @@ async def _latest_event(node: Node, route: MeshRoute) -> QueriedEvent | None:
     if stored is None:
         return await ask(route.node) if route.node else None
     r = stored.declare(route.as_route())
-    node.inspector.require(Action.PAYLOAD_OPEN, r)
+    node.diagnostics.inspector.require(Action.PAYLOAD_OPEN, r)
     await node.read(r, **read_arguments(stored)).ready(LOAD_S)
     newest = max(
         node.graph.latest_by_key(r).values(), key=lambda event: (event.time, event.seq), default=None
@@ -255,7 +259,7 @@ def set_retention(
         )
 
     async def change(node: Node) -> Retention:
-        state = (await node.query(DURABLE_STATE, AskState(address))).state
+        state = (await node.admin.query(DURABLE_STATE, AskState(address))).state
         if state is None:
             raise WiringError(f"{route} is not a durable route", item=route)
         try:
@@ -267,7 +271,7 @@ def set_retention(
         )
         if is_shorter:
             confirm(f"this can remove stored events of {route}", yes=yes)
-        return await node.query(DURABLE_RETENTION, SetRetention(address, None if unpin else retention))
+        return await node.admin.query(DURABLE_RETENTION, SetRetention(address, None if unpin else retention))
 
     call.emit(call.run(change), lambda retention: [f"{route} is kept {retention.text}"])
 
@@ -286,7 +290,7 @@ def purge(
     Address.parse(route)
     confirm(f"this removes every stored event of {route}", yes=yes)
     call.emit(
-        call.run(lambda node: node.query(DURABLE_PURGE, Purge(route))),
+        call.run(lambda node: node.admin.query(DURABLE_PURGE, Purge(route))),
         lambda purged: [f"removed about {purged.events} events of {purged.route}"],
     )
 

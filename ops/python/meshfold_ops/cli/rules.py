@@ -53,7 +53,7 @@ def plan(call: Invocation, file: RulesFile = Path("rules.toml")) -> None:
         outlook = [f"`meshfold apply` would write revision {plan.revision + 1}"] if plan.differs else []
         return [*_describe(plan), *outlook]
 
-    call.emit(call.run(lambda node: node.query(RULES_PLAN, request)), lines)
+    call.emit(call.run(lambda node: node.admin.query(RULES_PLAN, request)), lines)
 
 
 @on_mesh
@@ -67,7 +67,7 @@ def apply(call: Invocation, file: RulesFile = Path("rules.toml")) -> None:
     def lines(plan: RulesPlan) -> list[str]:
         return [*_describe(plan), *([f"applied revision {plan.revision}"] if plan.differs else [])]
 
-    call.emit(call.run(lambda node: node.query(RULES_APPLY, request)), lines)
+    call.emit(call.run(lambda node: node.admin.query(RULES_APPLY, request)), lines)
 
 
 @on_mesh
@@ -82,6 +82,6 @@ def export(
     Example: meshfold export
     """
     call.emit(
-        call.run(lambda node: node.query(RULES_EXPORT, AskRules(revision))),
+        call.run(lambda node: node.admin.query(RULES_EXPORT, AskRules(revision))),
         lambda rules: rules.text.splitlines(),
     )

@@ -74,7 +74,7 @@ async def status_of(node: Node) -> Status:
 
     :raises TransportTimeout: if none answers
     """
-    inspector = node.inspector
+    inspector = node.diagnostics.inspector
     everyone, _ = await asyncio.gather(inspector.reports(), inspector.compare_clocks())
     reports = require_answer(everyone).answers
     problems = problems_of(node, everyone)

@@ -42,7 +42,7 @@ def usage(call: Invocation) -> None:
         total = f"all nodes use {_mib(store.used_bytes)} of {_mib(store.pool_bytes)}"
         return [*map(_node_line, store.nodes), total]
 
-    call.emit(call.run(lambda node: node.query(DURABLE_USAGE, NOTHING)), lines)
+    call.emit(call.run(lambda node: node.admin.query(DURABLE_USAGE, NOTHING)), lines)
 
 
 @app.command()
@@ -64,6 +64,6 @@ def quota(
     async def set_quota(node: Node) -> NodeUsage:
         if size_bytes is not None and await node.admin.member(name) is None:
             raise ConfigError(f"no member is named {name!r}", fix="`meshfold node ls` lists them", item=name)
-        return await node.query(DURABLE_SET_QUOTA, SetQuota(name, size_bytes))
+        return await node.admin.query(DURABLE_SET_QUOTA, SetQuota(name, size_bytes))
 
     call.emit(call.run(set_quota), lambda changed: [_node_line(changed)])

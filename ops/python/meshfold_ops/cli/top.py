@@ -111,7 +111,7 @@ class TopSampler:
 
     async def sample(self) -> TopSample:
         """Ask all nodes."""
-        peers = await self._node.inspector.peers(follow=True)
+        peers = await self._node.diagnostics.inspector.peers(follow=True)
         everyone = await peers.each(lambda peer: peer.report(AskReport(), AskRows((*ACCOUNTING, "bridges"))))
         now = time.monotonic()
         rows = {name: report.rows for name, report in everyone.answers.items()}

@@ -57,10 +57,12 @@ def why(
         _show_search(
             call,
             call.run(
-                lambda node: node.find_lineage(route=route, trace=trace, correlation=correlation, limit=limit)
+                lambda node: node.diagnostics.find_lineage(
+                    route=route, trace=trace, correlation=correlation, limit=limit
+                )
             ),
         )
-    tree = call.run(lambda node: node.why(event))
+    tree = call.run(lambda node: node.diagnostics.why(event))
     silent = sorted(silent_in(tree))
     url = f"{jaeger.rstrip('/')}/trace/{tree.trace}" if jaeger and tree.trace else None
     link = [f"trace, if it was sampled: {url}"] if url else []

@@ -68,7 +68,7 @@ class _Count(Record, frozen=True):
 
 
 async def letters_feed(node: Node, survey: Survey) -> AsyncGenerator[_Listing]:
-    """Yield the tasks that have dead letters, each with its newest ones. Raises as `Node.query`."""
+    """Yield the tasks that have dead letters, each with its newest ones. Raises as `NodeAdmin.query`."""
     #: Asking again would only fill the audit log of the node.
     refusals: dict[_Holder, str] = {}
 
@@ -126,14 +126,14 @@ async def _find(node: Node, holder: _Holder) -> list[ListedTask]:
 
 
 async def letter_feed(node: Node, subject: str) -> AsyncGenerator[_Held]:
-    """Yield one dead letter with its value. Raises as `Node.query`."""
+    """Yield one dead letter with its value. Raises as `NodeAdmin.query`."""
     choice = parse_subject(subject, _Choice)
     (task,) = await _find(node, choice.holder)
     yield await _held(node, task, task.progress.dead, choice.event or "")
 
 
 async def redrive(node: Node, subject: str) -> _Count:
-    """Deliver one dead letter again, or all of a task. Raises as `Node.query`.
+    """Deliver one dead letter again, or all of a task. Raises as `NodeAdmin.query`.
 
     :raises ConfigError: if none was
     """

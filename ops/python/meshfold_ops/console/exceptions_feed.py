@@ -36,7 +36,9 @@ async def exceptions_feed(node: Node, survey: Survey) -> AsyncGenerator[dict[str
     async def ask(name: str, counted: tuple[object, ...]) -> None:
         at = time.monotonic()
         try:
-            known[name] = _OfNode(counted, at, (await node.query(EXCEPTIONS, NOTHING, node=name)).exceptions)
+            known[name] = _OfNode(
+                counted, at, (await node.admin.query(EXCEPTIONS, NOTHING, node=name)).exceptions
+            )
         except GrantDenied:
             known[name] = _OfNode(counted, at, withheld=True)
         except MeshfoldError as error:

@@ -74,7 +74,7 @@ def feeds_of(node: Node, survey: Survey) -> dict[str, Feed]:
         "link": lambda subject: _every(2.0, partial(_link, node, subject)),
         "credit": lambda subject: _every(1.0, partial(_credit, node, subject)),
         "why": partial(_why, node),
-        "grants": lambda _: _every(3.0, lambda: node.query(GRANT_LIST, NOTHING)),
+        "grants": lambda _: _every(3.0, lambda: node.admin.query(GRANT_LIST, NOTHING)),
         "refusals": lambda _: _every(5.0, partial(_refusals, node)),
         "graph": lambda name: _every(STEP_S, partial(_graph, node, name)),
     }
@@ -104,33 +104,33 @@ async def _watch(survey: Survey, subjects: str) -> AsyncGenerator[Document]:
 
 async def _credit(node: Node, subject: str) -> Answer:
     owner, _, route = subject.partition(" ")
-    return await node.query(GRAPH, AskGraph("credit_stats", {"route": route}, ROWS_MAX), node=owner)
+    return await node.admin.query(GRAPH, AskGraph("credit_stats", {"route": route}, ROWS_MAX), node=owner)
 
 
 async def _link(node: Node, subject: str) -> LinkReport:
     runner, _, site = subject.partition(" ")
-    return await node.query(LINK_SHOW, AskSite(site), node=runner)
+    return await node.admin.query(LINK_SHOW, AskSite(site), node=runner)
 
 
 async def _refusals(node: Node) -> _Refusals:
-    everyone = await node.query_all(REFUSALS, NOTHING)
+    everyone = await node.admin.query_all(REFUSALS, NOTHING)
     return _Refusals(everyone.answers, everyone.silent)
 
 
 async def _why(node: Node, event: str) -> AsyncGenerator[Document]:
-    tree = await node.why(event)
+    tree = await node.diagnostics.why(event)
     yield _Why(tree)
     yield _WhyWithTrace(tree, await find_spans(node, AskTrace(event=event)))
 
 
 async def _graph(node: Node, name: str) -> Answer:
-    report = await node.query(REPORT, AskReport(elections=False), node=name)
-    return Answer(await wiring_rows(lambda asked: node.query(GRAPH, asked, node=name), report))
+    report = await node.admin.query(REPORT, AskReport(elections=False), node=name)
+    return Answer(await wiring_rows(lambda asked: node.admin.query(GRAPH, asked, node=name), report))
 
 
 #: The changes that a page can ask for. The node that makes one refuses it to a user without the right.
 ACTIONS: Final[dict[str, Callable[[Node, str], Awaitable[Record]]]] = {
     "redrive": redrive,
     "revoke": revoke_grant,
-    "step-down": lambda node, group: node.query(GROUP_STEP_DOWN, StepDown(group)),
+    "step-down": lambda node, group: node.admin.query(GROUP_STEP_DOWN, StepDown(group)),
 }

@@ -72,7 +72,9 @@ async def history_feed(node: Node, subject: str) -> AsyncGenerator[_Progress]:
     since_ns, until_ns = (None if ms is None else ms * 1_000_000 for ms in (span.since_ms, span.until_ms))
     digest = _Digest()
     async with Subtasks() as subtasks:
-        reading = subtasks.start(node.inspector.read_past(route, since_ns, until_ns, digest.take, LOAD_S))
+        reading = subtasks.start(
+            node.diagnostics.inspector.read_past(route, since_ns, until_ns, digest.take, LOAD_S)
+        )
         while not reading.done():
             yield digest.progress
             await asyncio.wait([reading], timeout=STEP_S)

@@ -59,7 +59,7 @@ class RouteFeed:
         :raises MeshfoldError: as `Bridge.ready`, if the values have to come from the store
         """
         route, options = await find_route(self._node, text)
-        require = self._node.inspector.require
+        require = self._node.diagnostics.inspector.require
         graph = self._node.graph
         require(Action.PAYLOAD_OPEN, route)
         graph.flow.retain(route, history=RETAINED_EVENTS, max_bytes=RETAINED_BYTES)

@@ -31,11 +31,11 @@ class _Revisions(Record, frozen=True):
 
 
 async def rules_feed(node: Node) -> AsyncGenerator[_Revisions]:
-    """Yield the revisions, and again after each `apply`. Raises as `Node.query`."""
+    """Yield the revisions, and again after each `apply`. Raises as `NodeAdmin.query`."""
     shown: Revision | None = None
     document = _Revisions([])
     while True:
-        newest = await node.query(RULES_EXPORT, AskRules())
+        newest = await node.admin.query(RULES_EXPORT, AskRules())
         if newest != shown:
             shown = newest
             kept = [newest, *await _before(node, newest.revision)]
@@ -49,7 +49,7 @@ async def _before(node: Node, newest: int) -> list[Revision]:
     earlier: list[Revision] = []
     with contextlib.suppress(ConfigError):
         for number in reversed(range(max(0, newest - EARLIER_MAX), newest)):
-            earlier.append(await node.query(RULES_EXPORT, AskRules(number)))  # noqa: PERF401 - an error keeps those before it
+            earlier.append(await node.admin.query(RULES_EXPORT, AskRules(number)))  # noqa: PERF401 - an error keeps those before it
     return earlier
 
 

@@ -154,12 +154,12 @@ class Survey:
             if key[0] != "watched":  # nobody may ask for that again, so its error would stay
                 self._errors[key] = str(error)
             self.parts.pop("/".join(key), None)
-        changed = key[0] == "status" and (first or key[1] in self._node.inspector.voters)
+        changed = key[0] == "status" and (first or key[1] in self._node.diagnostics.inspector.voters)
         if key[0] == "members" or changed or before != self._errors.get(key):
             self._summarize()
 
     async def _compare_clocks(self) -> None:
-        await self._node.inspector.compare_clocks()
+        await self._node.diagnostics.inspector.compare_clocks()
 
     async def _list_stored(self) -> None:
         self._stored_due = time.monotonic() + STORED_S
@@ -172,14 +172,14 @@ class Survey:
                 self.parts["stored"] = part
 
     async def _list_members(self) -> None:
-        peers = await self._node.inspector.peers(follow=True)
+        peers = await self._node.diagnostics.inspector.peers(follow=True)
         if peers.complete:
             self._keep_members(peers.by_name)
             self._silent = peers.silent
         else:
             self._members = self._members | peers.by_name
         self._ask_new_members()
-        for voter in self._members.keys() & self._node.inspector.voters:
+        for voter in self._members.keys() & self._node.diagnostics.inspector.voters:
             self._ask("status", voter)
 
     def _ask_new_members(self) -> None:
@@ -268,7 +268,7 @@ class Survey:
         return LinksPart([site_of(link, known.get(link.site), now) for link in links], sorted(leaving), at)
 
     def _summarize(self) -> None:
-        inspector = self._node.inspector
+        inspector = self._node.diagnostics.inspector
         voters = inspector.voters
         reports = self.reports()
         unheard = [("status", name) for name in voters if name not in reports]

@@ -101,11 +101,13 @@ async def outsider(node: Node, marks: dict[str, str], stop: asyncio.Event) -> No
         tell("refused", **_refusal(node, target.text, "META_READ", error))
     subjects = Subjects(node.admin.context.cluster, node.admin.context.site)
     try:
-        await node.transport.subscribe(subjects.route_any_site("d", target.addr), lambda message: None)
+        await node.diagnostics.transport.subscribe(
+            subjects.route_any_site("d", target.addr), lambda message: None
+        )
     except GrantDenied as error:
         tell("refused", **_refusal(node, target.text, "subscribe", error))
     try:
-        await node.query(KEYS, FetchKeys([]), timeout=READY_S)
+        await node.admin.query(KEYS, FetchKeys([]), timeout=READY_S)
     except MeshfoldError as error:
         tell("refused", **_refusal(node, "", "keys", error))
     tell("ready")

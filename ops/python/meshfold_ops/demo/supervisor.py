@@ -189,12 +189,12 @@ class Supervisor:
     async def _causes(self, operator: Node) -> tuple[Cause | NoCause, Trace]:
         """Return the causes and the trace of the newest traced event that the hub derived."""
         try:
-            newest = await operator.query(TRACE, AskTrace(route=PRESSURE.text), node="hub")
+            newest = await operator.admin.query(TRACE, AskTrace(route=PRESSURE.text), node="hub")
             event = newest.event
             if event is None:
-                latest = await operator.query(LATEST, AskLatest(PRESSURE.text), node="hub")
+                latest = await operator.admin.query(LATEST, AskLatest(PRESSURE.text), node="hub")
                 event = None if latest.event is None else latest.event.id
-            why = NoCause() if event is None else await operator.query(WHY, AskWhy(event), node="hub")
+            why = NoCause() if event is None else await operator.admin.query(WHY, AskWhy(event), node="hub")
             return why, NO_TRACE if newest.trace_id is None else await self._trace(
                 operator, newest.trace_id, event
             )
@@ -205,7 +205,7 @@ class Supervisor:
         """Return the trace as recorded by all nodes. Wait briefly for its last hop."""
         end = time.monotonic() + TRACE_S
         while True:
-            spans = merge_spans((await operator.query_all(TRACE, AskTrace(trace_id))).answers.values())
+            spans = merge_spans((await operator.admin.query_all(TRACE, AskTrace(trace_id))).answers.values())
             if len({span.service for span in spans}) > 1 or time.monotonic() > end:
                 return Trace(trace_id, event, spans)
             await asyncio.sleep(WATCH_S)
@@ -213,7 +213,7 @@ class Supervisor:
     async def _summary(self, operator: Node) -> Summary:
         everyone = await _ask_all(operator, AskReport(), AskRows(("flow",), values=True))
         audit = audit_of(Answers({name: report.rows for name, report in everyone.answers.items()}))
-        control = control_of(groups_of(everyone.answers, operator.inspector.voters))
+        control = control_of(groups_of(everyone.answers, operator.diagnostics.inspector.voters))
         problems = problems_of(operator, everyone)
         tap = self._demo.tap
         broker = None
@@ -243,6 +243,8 @@ async def _ask_all(
     """Return the reports of all nodes with their rows. There are none while the members cannot be listed."""
 
     try:
-        return await (await operator.inspector.peers()).each(lambda peer: peer.report(asked, rows, timeout_s))
+        return await (await operator.diagnostics.inspector.peers()).each(
+            lambda peer: peer.report(asked, rows, timeout_s)
+        )
     except MeshfoldError as error:
         return Answers({}, (f"the voters: {error}",))

@@ -98,12 +98,12 @@ def consumer_of(task: ListedTask) -> ConsumerName:
 async def listed_tasks(node: Node, name: str = "") -> list[ListedTask]:
     """Return the tasks that the voters know, of the consumers with a name or with "" of all.
 
-    Raises as `Node.query`.
+    Raises as `NodeAdmin.query`.
     """
     tasks: list[ListedTask] = []
     after = ""
     for _ in range(PAGES_MAX):
-        page = await node.query(CONSUMER_LIST, ListTasks(name, after))
+        page = await node.admin.query(CONSUMER_LIST, ListTasks(name, after))
         tasks += page.tasks
         if not (after := page.after):
             break
@@ -151,7 +151,7 @@ async def show_task(node: Node, task: ListedTask, event: str = "") -> RunningTas
 async def _show_task(node: Node, task: ListedTask, event: str, silent: set[str]) -> RunningTask | None:
     query = ShowTasks([(task.name, task.task)], LETTERS_SHOWN_MAX, event)
     try:
-        answer = await node.query(CONSUMER_SHOW, query, node=task.node)
+        answer = await node.admin.query(CONSUMER_SHOW, query, node=task.node)
     except _NOT_RUNNING as error:
         if _is_silence(error):
             silent.add(task.node)
@@ -177,7 +177,7 @@ async def _running(node: Node, tasks: Sequence[ListedTask], silent: set[str]) ->
                 for start in range(0, len(wanted), TASKS_SHOWN_MAX):
                     with contextlib.suppress(NotLeader, GrantDenied):
                         query = ShowTasks(wanted[start : start + TASKS_SHOWN_MAX])
-                        for shown in (await node.query(CONSUMER_SHOW, query, node=name)).tasks:
+                        for shown in (await node.admin.query(CONSUMER_SHOW, query, node=name)).tasks:
                             running[name, shown.name, shown.task, shown.failover] = shown
         except MeshfoldError as error:
             if _is_silence(error):
@@ -243,7 +243,7 @@ async def change_letters(
 ) -> ChangedLetters:
     """Redrive or discard the dead letters with some ids, or with None all, in the tasks of one consumer.
 
-    Raises as `Node.query`.
+    Raises as `NodeAdmin.query`.
 
     :raises ConfigError: if a task does not run. The others may have done it
     """
@@ -253,7 +253,7 @@ async def change_letters(
             if task.failover:
                 return await node.admin.task(task.name, task.task).change_letters(action, events, ASK_S)
             request = ChangeLetters(task.name, task.task, secrets.token_hex(8), action, events)
-            return await node.query(CONSUMER_LETTERS, request, node=task.node)
+            return await node.admin.query(CONSUMER_LETTERS, request, node=task.node)
         except _NOT_RUNNING as error:
             where = "a node that declares it" if task.failover else f"its program on {task.node}"
             raise ConfigError(
@@ -274,14 +274,14 @@ async def submit_command(
 ) -> list[CommandResult | None]:
     """Leave a command for one consumer at the voters. Return the result of each task; None while it waits.
 
-    :raises MeshfoldError: as `Node.query`
+    :raises MeshfoldError: as `NodeAdmin.query`
     """
     command = SubmitCommand(consumer_of(tasks[0]), secrets.token_hex(8), action, since_ns, event)
-    await node.query(CONSUMER_COMMAND, command)
+    await node.admin.query(CONSUMER_COMMAND, command)
 
     async def sync(task: ListedTask) -> CommandResult | None:
         with contextlib.suppress(*_NOT_RUNNING):
-            result = await node.query(CONSUMER_SYNC, SyncTask(task.name, task.task), node=task.node)
+            result = await node.admin.query(CONSUMER_SYNC, SyncTask(task.name, task.task), node=task.node)
             return result if result.id == command.id else None
         return None
 

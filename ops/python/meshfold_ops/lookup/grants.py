@@ -16,7 +16,7 @@ __all__ = ("revoke_grant",)
 
 async def revoke_grant(node: Node, grant_id: str) -> GrantRevocation:
     """Revoke the grant whose id begins with `grant_id`. Raises as `Administration.change_policy`."""
-    known = (await node.query(GRANT_LIST, NOTHING)).grants
+    known = (await node.admin.query(GRANT_LIST, NOTHING)).grants
     matches = [grant.id for grant in known if grant.id.startswith(grant_id)]
     if len(matches) != 1:
         raise ConfigError(

@@ -36,13 +36,16 @@ class LinkListing(Record, frozen=True):
 
 
 async def list_links(node: Node) -> LinkListing:
-    """Return all other sites. Their links are `stopped` while no node runs them. Raises as `Node.query`."""
-    known = await node.query(LINK_SITES, NOTHING)
+    """Return all other sites.
+
+    Their links are `stopped` while no node runs them. Raises as `NodeAdmin.query`.
+    """
+    known = await node.admin.query(LINK_SITES, NOTHING)
     summaries: dict[str, LinkSummary] = {}
     if known.runner is not None:
         # A node that has died leads until its lease ends.
         with contextlib.suppress(TransportTimeout):
-            report = await node.query(REPORT, AskReport(elections=False), node=known.runner)
+            report = await node.admin.query(REPORT, AskReport(elections=False), node=known.runner)
             summaries = {summary.site: summary for summary in report.links}
     rows = [
         ListedLink(

@@ -19,8 +19,10 @@ def problems_of(node: Node, everyone: Answers[Report]) -> list[Problem]:
     """Return the findings of the reports that a node has got,
     and what it knows to be wrong with its own clock.
     """
-    problems = findings(everyone.answers, everyone.silent, node.inspector.voters)
-    return problems + [problem for problem in node.inspector.clock_problems() if problem not in problems]
+    problems = findings(everyone.answers, everyone.silent, node.diagnostics.inspector.voters)
+    return problems + [
+        problem for problem in node.diagnostics.inspector.clock_problems() if problem not in problems
+    ]
 
 
 def problem_lines(errors: list[str], warnings: list[str]) -> list[str]:

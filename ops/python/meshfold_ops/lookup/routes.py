@@ -103,7 +103,7 @@ async def catalog_of(node: Node, only: Address | None = None) -> RouteCatalog:
     :raises TransportTimeout: if no node answers
     """
     asked = AskRows(("routes",), None if only is None else [only.short])
-    everyone = require_answer(await node.inspector.rows(asked))
+    everyone = require_answer(await node.diagnostics.inspector.rows(asked))
     rows = [(name, row) for name, answer in everyone.answers.items() for row in answer.routes]
     rows = [(name, row) for name, row in rows if only is None or row.address == only.text]
     rows.sort(key=lambda named: (named[1].address, named[1].direction == "share", named[1].published))
@@ -138,7 +138,7 @@ async def stored_routes(node: Node, *, states: bool = False) -> list[ListedRoute
     async def ask(query: ListRoutes) -> RoutePage:
         try:
             async with asyncio.timeout(2 * ASK_S):
-                return await node.query(DURABLE_ROUTES, query, timeout=ASK_S)
+                return await node.admin.query(DURABLE_ROUTES, query, timeout=ASK_S)
         except TimeoutError:
             raise TransportTimeout("no voter has answered", timeout_s=2 * ASK_S) from None
 
@@ -150,7 +150,7 @@ async def stored_route(node: Node, address: Address) -> Route[Any]:
     """Return a durable route with the schema that was stored last.
 
     :raises ConfigError: if it is not durable
-    :raises MeshfoldError: as `Node.query`
+    :raises MeshfoldError: as `NodeAdmin.query`
     """
     stored = await stored_state(node, address.text)
     if stored is None:
@@ -204,8 +204,8 @@ async def describe_route(node: Node, text: str) -> tuple[MeshRoute, tuple[str, .
 
 
 async def stored_state(node: Node, text: str) -> RouteState | None:
-    """Return what the voters know of a durable route; None for another route. Raises as `Node.query`."""
-    return (await node.query(DURABLE_STATE, AskState(text), timeout=ASK_S)).state
+    """Return what the voters know of a durable route; None for another route. Raises as `NodeAdmin.query`."""
+    return (await node.admin.query(DURABLE_STATE, AskState(text), timeout=ASK_S)).state
 
 
 async def stored_if_known(node: Node, text: str) -> RouteState | None:

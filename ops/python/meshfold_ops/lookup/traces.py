@@ -24,11 +24,11 @@ async def find_spans(node: Node, asked: AskTrace) -> MeshTrace:
 
     :raises TransportTimeout: if no node answers
     """
-    first = require_answer(await node.query_all(TRACE, asked))
+    first = require_answer(await node.admin.query_all(TRACE, asked))
     # For a route, several nodes may answer with different events. Take the newest.
     traces = (trace for trace in first.answers.values() if trace.spans)
     newest = max(traces, key=lambda trace: trace.spans[0].start_ns, default=None)
     if newest is None or newest.trace_id is None:
         return MeshTrace(None, None, [], first.silent)
-    everyone = require_answer(await node.query_all(TRACE, AskTrace(newest.trace_id)))
+    everyone = require_answer(await node.admin.query_all(TRACE, AskTrace(newest.trace_id)))
     return MeshTrace(newest.trace_id, newest.event, merge_spans(everyone.answers.values()), everyone.silent)

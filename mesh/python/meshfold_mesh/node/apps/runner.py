@@ -65,7 +65,7 @@ async def _read_new_events(node: Node, r: Route[Any]) -> Bridge:
     """Read a route as its producer has declared it. Without voters it is read live."""
     stored = None
     with contextlib.suppress(MeshfoldError):
-        stored = (await node.query(DURABLE_STATE, AskState(r.address))).state
+        stored = (await node.admin.query(DURABLE_STATE, AskState(r.address))).state
     if stored is None:
         return node.read(r)
     return node.read(stored.declare(r), since=None if stored.delivery == "latest" else "last")
@@ -74,7 +74,7 @@ async def _read_new_events(node: Node, r: Route[Any]) -> Bridge:
 async def _shared(node: Node, wanted: Collection[str]) -> dict[str, Route[Any]]:
     """Return those of the wanted routes that their owners share, by address."""
     only = [Address.parse(address).short for address in wanted] if len(wanted) <= ONLY_MAX else None
-    everyone = await node.inspector.rows(AskRows(("routes",), only))
+    everyone = await node.diagnostics.inspector.rows(AskRows(("routes",), only))
     return {
         row.address: Route(
             Address.parse(row.address), Schema.from_descriptor(rows.schemas[row.schema_id]), row.secrecy
@@ -88,7 +88,7 @@ async def _shared(node: Node, wanted: Collection[str]) -> dict[str, Route[Any]]:
 async def _without_app(node: Node, stop: asyncio.Event) -> None:
     """A node whose name begins with `link-` runs the links."""
     if node.name.startswith(LINK_PREFIX):
-        await first_of(node.run_links(), stop.wait())
+        await first_of(node.admin.run_links(), stop.wait())
     await stop.wait()
 
 

@@ -1,0 +1,124 @@
+"""Implements `Node.history` and `Node.export`, which read the stored events of a time span."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from meshfold_core.concurrency.tasks import uninterrupted
+from meshfold_core.durations import Instant, instant_ns
+from meshfold_core.errors import TooLarge, WiringError
+from meshfold_core.logs import get_logger
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.node.lifecycle import NodeLifecycle
+
+if TYPE_CHECKING:
+    from meshfold_core.history.gap import Gap
+    from meshfold_core.history.history import History
+    from meshfold_mesh.store.past_gaps import TimeSpan
+
+__all__ = ("EVENTS_MAX", "Exported", "export_history", "read_history", "time_span")
+
+T = TypeVar("T")
+
+#: The default limit of `Node.history`. Each event needs a few hundred bytes in addition to its value.
+EVENTS_MAX: Final = 2_000_000
+#: An export writes a chunk when it has buffered this many events, or this many bytes of values.
+CHUNK_EVENTS: Final = 65_536
+CHUNK_BYTES: Final = 32 * 1024 * 1024
+
+_log = get_logger("meshfold.mesh")
+
+
+@dataclass(frozen=True, slots=True)
+class Exported:
+    """The result of `Node.export`."""
+
+    events: int
+    #: as in `History`
+    gaps: tuple[Gap, ...]
+
+
+async def read_history(
+    lifecycle: NodeLifecycle, route: Route[T], span: TimeSpan, limit: int, timeout_s: float
+) -> History[T]:
+    """Collect the events of a time span in memory. See `Node.history`."""
+    from meshfold_core.history.history import History
+
+    events: list[Event[T]] = []
+
+    async def take(more: list[Event[Any]], share: float) -> None:
+        events.extend(more)
+        if len(events) > limit:
+            raise TooLarge(
+                f"{route.text} has more than {limit} events in this time",
+                fix="ask for a shorter time, pass a higher limit=, or write them to a file with `export`",
+                item=route.text,
+            )
+
+    gaps = await lifecycle.running().store.routes.read_past(route, span, take, timeout_s)
+    if gaps:
+        more = f", and there are {len(gaps) - 1} more gaps" if len(gaps) > 1 else ""
+        _log.warning("the history of %s may be incomplete: %s%s", route.text, gaps[0], more)
+    return History(route, events, gaps)
+
+
+async def export_history(
+    lifecycle: NodeLifecycle,
+    route: Route[Any],
+    path: Path,
+    span: TimeSpan,
+    progress: Callable[[int, float], object] | None,
+    timeout_s: float,
+) -> Exported:
+    """Write the events of a time span to a file, in chunks. See `Node.export`."""
+    from meshfold_core.history.writer import HistoryWriter
+
+    with HistoryWriter(path, route) as writer:
+        chunks = _Chunks(writer.write, progress)
+        gaps = await lifecycle.running().store.routes.read_past(route, span, chunks.take, timeout_s)
+        await chunks.flush()
+        await uninterrupted(asyncio.to_thread(writer.finish, gaps))
+    return Exported(chunks.events, tuple(gaps))
+
+
+class _Chunks:
+    """Buffers events, and writes them in chunks from a thread so that the event loop is not blocked."""
+
+    def __init__(
+        self, write: Callable[[list[Event[Any]]], None], progress: Callable[[int, float], object] | None
+    ) -> None:
+        self._write = write
+        self._progress = progress
+        self._waiting: list[Event[Any]] = []
+        self._waiting_bytes = 0
+        self.events = 0
+
+    async def take(self, events: list[Event[Any]], share: float) -> None:
+        self.events += len(events)
+        self._waiting += events
+        self._waiting_bytes += sum(event.payload_size for event in events)
+        if len(self._waiting) >= CHUNK_EVENTS or self._waiting_bytes >= CHUNK_BYTES:
+            await self.flush()
+        if self._progress is not None:
+            self._progress(self.events, share)
+
+    async def flush(self) -> None:
+        await uninterrupted(asyncio.to_thread(self._write, self._waiting))
+        self._waiting = []
+        self._waiting_bytes = 0
+
+
+def time_span(since: Instant | None, until: Instant | None) -> TimeSpan:
+    """Validate the arguments `since` and `until`, and return their time span."""
+    from meshfold_mesh.store.past_gaps import TimeSpan
+
+    since_ns = None if since is None else instant_ns(since, "since")
+    until_ns = None if until is None else instant_ns(until, "until")
+    if since_ns is not None and until_ns is not None and until_ns < since_ns:
+        raise WiringError(f"until={until} is before since={since}", fix="exchange them", item="until")
+    return TimeSpan(since_ns, until_ns)

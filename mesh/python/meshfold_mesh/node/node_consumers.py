@@ -1,0 +1,154 @@
+"""`NodeConsumers`: declares the handlers, pipelines, queues and connectors of a node.
+
+It decides where each one runs. On an ordinary node, that is the node's own session. If the node has replicas,
+handlers and unpartitioned pipelines must run only once, so they are passed to `SharedHandlers`.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from meshfold_core.errors import WiringError
+from meshfold_core.model.route import Route
+from meshfold_core.operators.pipeline import Pipeline
+from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.live import Bridge
+from meshfold_mesh.node.lifecycle import NodeLifecycle
+from meshfold_mesh.node.node_routes import NodeRoutes
+from meshfold_mesh.node.pipeline_ends import NodeEnds
+from meshfold_mesh.node.pipes import Pipes
+from meshfold_mesh.node.session import Session
+from meshfold_mesh.node.silence import NodePipeline
+
+if TYPE_CHECKING:
+    from meshfold_core.ports.connectors import Sink, Source
+    from meshfold_mesh.connecting.options import SinkOptions, SourceOptions
+    from meshfold_mesh.connecting.runs import ConnectorRuns
+    from meshfold_mesh.consumers.options import ConsumerOptions
+    from meshfold_mesh.consumers.pipelines.graph_definition import GraphDefinition
+    from meshfold_mesh.consumers.queues.settings import QueueSettings
+    from meshfold_mesh.consumers.queues.work_queue import WorkQueue
+    from meshfold_mesh.live.handler_spec import HandlerSpec
+
+__all__ = ("NodeConsumers",)
+
+T = TypeVar("T")
+
+
+class NodeConsumers:
+    """Starts what `Node` has validated, as soon as the node is connected. It is thread-safe."""
+
+    def __init__(self, lifecycle: NodeLifecycle, routes: NodeRoutes) -> None:
+        self._lifecycle = lifecycle
+        self._routes = routes
+        #: guards the parts that are created on first use, which can happen in any thread
+        self._lock = threading.Lock()
+        self._pipes: Pipes | None = None
+
+    def handler(self, r: Route[Any], spec: HandlerSpec, options: ConsumerOptions | None) -> Bridge | Consumer:
+        """Declare a handler. See `Node.on`.
+
+        :param options: None for a live or `latest` route, whose handler has no offset
+        """
+
+        def start(session: Session) -> Bridge | Consumer:
+            replica = self._lifecycle.replica
+            if replica is None:
+                return session.run_handler(r, spec, options)
+            return replica.handlers.add(session, r, spec, options)
+
+        return self._lifecycle.declare(f"the handler {spec.name}", start)
+
+    def pipe(self, r: Route[T]) -> Pipeline[T, Consumer]:
+        """See `Node.pipe`."""
+        graph = self._lifecycle.graph
+        is_replica = self._lifecycle.replica is not None
+        return NodePipeline(graph, r, ends=NodeEnds(graph, self._declare, self._declare_once, is_replica))
+
+    def pipeline(self, options: ConsumerOptions, tasks: Sequence[GraphDefinition]) -> Consumer:
+        """Declare a consumer that runs a graph for each of its tasks. See `Node.pipeline`."""
+        return self._declare_once(
+            f"the consumer {options.name}",
+            lambda pipes: pipes.start_consumer(options, tasks),
+            lambda _: options.partitions is None,
+        )
+
+    def queue(self, options: ConsumerOptions, settings: QueueSettings, *, host: bool) -> WorkQueue[Any]:
+        """See `Node.queue`."""
+
+        def declare(session: Session) -> WorkQueue[Any]:
+            start = partial(self.pipes(session).start_consumer, options) if host else None
+            return session.failover.queues.declare(settings, start)
+
+        return self._lifecycle.declare(f"the queue {options.name}", declare, consumer=options.name)
+
+    def source(self, name: str, source: Source, options: SourceOptions) -> Bridge:
+        """See `Node.source`."""
+        return self._lifecycle.declare(
+            f"the source {name}", lambda session: self._connectors(session).source(source, options)
+        )
+
+    def sink(self, name: str, sink: Sink, options: SinkOptions) -> Consumer:
+        """See `Node.sink`."""
+        return self._lifecycle.declare(
+            f"the sink {name}",
+            lambda session: self._connectors(session).sink(sink, options, session.start_handler),
+            consumer=name,
+        )
+
+    def pipes(self, session: Session) -> Pipes:
+        """Return the runner of this node's pipelines."""
+        with self._lock:
+            self._pipes = self._pipes or Pipes(
+                session.me,
+                session.trust,
+                session.scope,
+                self._routes.ensure_shared,
+                partial(self._routes.ensure_read, session=session),
+                partial(session.check_durability, "reads"),
+                session.store,
+                session.failover,
+            )
+            return self._pipes
+
+    def _declare(self, what: str, start: Callable[[Pipes], T]) -> T:
+        return self._lifecycle.declare(what, lambda session: start(self.pipes(session)))
+
+    def _declare_once(
+        self, what: str, start: Callable[[Pipes], Consumer], is_once: Callable[[Pipes], bool]
+    ) -> Consumer:
+        """Declare a pipeline. If `is_once` returns true, only one replica at a time runs it."""
+
+        def declare(session: Session) -> Consumer:
+            pipes = self.pipes(session)
+            replica = self._lifecycle.replica
+            if replica is not None and is_once(pipes):
+                return replica.handlers.add_pipeline(session, what, start)
+            return start(pipes)
+
+        return self._lifecycle.declare(what, declare, consumer=what.removeprefix("the consumer "))
+
+    def _connectors(self, session: Session) -> ConnectorRuns:
+        from meshfold_mesh.connecting.runs import ConnectorRuns
+
+        if self._lifecycle.replica is not None:
+            raise WiringError(
+                "each replica would run the connector",
+                fix="give it a node of its own, or several with failover=True",
+                item="replicas",
+            )
+        with self._lock:
+            reporter = session.reporter
+            reporter.connectors = reporter.connectors or ConnectorRuns(
+                session.me,
+                session.trust,
+                session.handler_scope,
+                session.store.routes,
+                self._routes.share,
+                session.bridges.write_servers,
+                self._lifecycle.election,
+            )
+            return reporter.connectors

@@ -1,0 +1,197 @@
+"""`NodeRoutes`: shares, reads, publishes and streams the routes of a node.
+
+`publish` and `stream` create their bridges on first use, from the declaration of the route alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any, Final, Literal, TypeVar
+
+from meshfold_consensus import Fence, Token
+from meshfold_core.durations import Duration, to_seconds
+from meshfold_core.errors import TransportTimeout, WiringError, WouldBlock
+from meshfold_core.graph import Graph
+from meshfold_core.kernel.stream import EventStream
+from meshfold_core.model.arguments import check_choice
+from meshfold_core.model.clocks import SystemClock
+from meshfold_core.model.envelope import Envelope
+from meshfold_core.model.event import Event
+from meshfold_core.model.policy import FlowPolicy
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route, check_route
+from meshfold_mesh.base.reply import Reply
+from meshfold_mesh.live.base import LEVELS, Bridge, Level, Publisher
+from meshfold_mesh.node.lifecycle import NodeLifecycle
+from meshfold_mesh.node.pipes import is_private
+from meshfold_mesh.node.session import Session
+from meshfold_mesh.telemetry.app_spans import active_traceparent
+
+__all__ = ("NodeRoutes",)
+
+T = TypeVar("T")
+
+#: How long, in seconds, the first `publish` on a live route waits for its consumers to discover this node.
+ANNOUNCE_S: Final = 2.0
+
+
+class NodeRoutes:
+    """Implements the methods of `Node` with the same names, which document them. It is thread-safe."""
+
+    def __init__(self, lifecycle: NodeLifecycle) -> None:
+        self._lifecycle = lifecycle
+        #: guards the lookup and creation of bridges, because any thread may be the first to use a route
+        self._lock = threading.Lock()
+        #: separate graphs that contain only the streams of durable routes
+        self._tail_graphs: dict[str, Graph] = {}
+
+    def share(
+        self,
+        r: Route[Any],
+        *,
+        express: bool = False,
+        fence: Fence | None = None,
+        flow: FlowPolicy | None = None,
+        grace: Duration | None = None,
+        outbox_bytes: int | None = None,
+        token: Token | None = None,
+    ) -> Publisher:
+        """See `Node.share`."""
+        grace = None if grace is None else to_seconds(grace, "grace")
+        options = None
+        if check_route(r).is_durable or outbox_bytes is not None or token is not None:
+            from meshfold_mesh.store.options import ShareOptions
+
+            options = ShareOptions.of(r, outbox_bytes, token)
+
+        def start(session: Session) -> Publisher:
+            if grace is not None:
+                session.bridge_factory.rule.limit_grace(r, grace)
+            if options is None:
+                return session.share_live(r, express, fence, flow)
+            session.presence.hints.sharing_durably(r)
+            return session.store.routes.share(r, options, flow, express=express, fence=fence)
+
+        return self._lifecycle.declare(f"the bridge of {r.text}", start)
+
+    def ensure_shared(self, r: Route[Any]) -> Publisher:
+        """Return the publisher of a route, and share the route with default options if it has none."""
+        with self._lock:
+            return self._lifecycle.running().shared(r) or self.share(r)
+
+    def publish(
+        self, r: Route[T], value: T, until: Level | None, timeout: Duration, envelope: Envelope
+    ) -> Reply[Event[T]]:
+        """See `Node.publish`."""
+        session = self._lifecycle.running()
+        check_route(r)
+        timeout_s = to_seconds(timeout, "timeout")
+        bridge = self.ensure_shared(r)
+        stored = session.store.shared(r.address)
+        is_stored = stored is not None
+        if until is not None:
+            check_choice("until", until, LEVELS)
+            if not is_stored:
+                raise WiringError(
+                    f"{r.text} is live, so its events are never {until}",
+                    fix='declare the route with retention="7d"',
+                    item="until",
+                )
+        if not envelope.get("parents") and not envelope.get("traceparent"):
+            envelope["traceparent"] = active_traceparent()
+        publisher = session.me.graph if stored is None else stored.attribution.publisher()
+        # Publishing before the coroutine starts keeps the events in call order.
+        try:
+            event = publisher.try_publish(r, value, **envelope)
+        except WouldBlock:
+            event = None
+
+        async def finish() -> Event[T]:
+            published = event or await publisher.apublish(r, value, **envelope)
+            if is_stored and (until or bridge.route.linger is None or bridge.state == "failed"):
+                default: Level = "broker" if session.me.context.temporary_state else "local"
+                await bridge.reached(until or default, timeout_s)
+            elif not is_stored and bridge.state != "ready":
+                # If discovery takes longer, the events wait in the send queue, as they do during an outage.
+                with contextlib.suppress(TransportTimeout):
+                    await bridge.ready(min(timeout_s, ANNOUNCE_S))
+            return published
+
+        return self._lifecycle.reply(finish())
+
+    def read(
+        self,
+        r: Route[Any],
+        *,
+        since: Literal["first", "last"] | int | datetime | None = None,
+        latest: bool = False,
+    ) -> Bridge:
+        """See `Node.read`."""
+        options = None
+        if check_route(r).is_durable or latest or since is not None:
+            from meshfold_mesh.store.options import ReadOptions, require_durable
+
+            require_durable(r, "since= and latest= do not apply")
+            options = ReadOptions("latest" if latest or r.latest else "at_least_once", since)
+        return self._lifecycle.declare(f"the bridge of {r.text}", lambda session: session.read(r, options))
+
+    def ensure_read(self, r: Route[Any], session: Session) -> None:
+        """Read a route with default options, unless it is read already or never leaves this node."""
+        with self._lock:
+            if not is_private(r) and not session.bridges.is_read(r.address):
+                self.read(r)
+
+    def merge(self, r: Route[T], sites: Sequence[str | None], into: Route[T]) -> Bridge:
+        """See `Node.merge`."""
+
+        def start(session: Session) -> Bridge:
+            parts = session.site_parts()
+            return session.store.routes.merge(into, lambda scope: parts.merge(scope, r, sites, into))
+
+        return self._lifecycle.declare(f"the merge into {into.text}", start)
+
+    def stream(self, r: Route[T], capacity: int) -> EventStream[T]:
+        """See `Node.stream`."""
+        since_ns = SystemClock.wall_ns()
+        has_history = check_route(r).has_history
+        graph = self._tail_graph(r) if has_history else self._lifecycle.graph
+        stream = graph.stream(r, replay_latest=r.latest, capacity=capacity, overflow="drop_oldest")
+        if not r.is_durable:
+            stream.leave_out(partial(self._is_retained, since_ns))
+        try:
+            read = partial(self._tail, r, since_ns) if has_history else partial(self.ensure_read, r)
+            self._lifecycle.declare(f"the stream of {r.text}", read)
+        except BaseException:
+            stream.close()
+            raise
+        return stream
+
+    def _tail_graph(self, r: Route[Any]) -> Graph:
+        """Return the graph for the streams of a durable route.
+
+        A route with placeholders gets its own graph, because it would otherwise receive the events of
+        overlapping routes twice.
+        """
+        name = r.address if r.placeholders else ""
+        with self._lock:
+            if name not in self._tail_graphs:
+                self._tail_graphs[name] = Graph()
+            return self._tail_graphs[name]
+
+    def _tail(self, r: Route[Any], since_ns: int, session: Session) -> None:
+        session.trust.require(Action.META_READ, r)
+        since = datetime.fromtimestamp(since_ns / 1e9, UTC)
+        session.scope.call_soon_threadsafe(lambda: session.tail(r, self._tail_graph(r), since))
+
+    def _is_retained(self, since_ns: int, event: Event[Any]) -> bool:
+        """Return whether an event is an old retained value, which the bridge fetched when it started.
+
+        Only retained values are filtered by their timestamps, so clock skew cannot hide a new event.
+        """
+        session = self._lifecycle.connected() if event.time < since_ns else None
+        bridge = None if session is None else session.bridges.incoming.get(event.route.address)
+        return bridge is not None and event.seq < bridge.inlet.attach_seq(event.producer, event.incarnation)
