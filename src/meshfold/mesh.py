@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.node.admin import NodeAdmin as NodeAdmin
     from meshfold_mesh.node.diagnostics import NodeDiagnostics as NodeDiagnostics
     from meshfold_mesh.node.handler import Handler as Handler
+    from meshfold_mesh.node.history import Exported as Exported
     from meshfold_mesh.node.local import LocalMesh
     from meshfold_mesh.node.placement import NodePlacement
     from meshfold_mesh.protocol.event_search import Effect as Effect
