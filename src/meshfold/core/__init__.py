@@ -82,7 +82,7 @@ from meshfold_core.operators.operator import Operator
 from meshfold_core.operators.pipeline import Pipeline
 from meshfold_core.operators.stage import Port as Port
 from meshfold_core.operators.stage import Stage as Stage
-from meshfold_core.operators.window_methods import WindowResult
+from meshfold_core.operators.windows import WindowResult
 from meshfold_core.schema import Schema
 from meshfold_native import EdgeCounters as EdgeCounters
 from meshfold_native import EdgeInfo as EdgeInfo

@@ -25,7 +25,7 @@ from meshfold_core.errors import WiringError
 from meshfold_core.operators.stage import Fold, working_copy
 from meshfold_native import refuse_coroutine
 
-__all__ = ("KeyState", "Process")
+__all__ = ("KeyState", "Process", "scan_as_process")
 
 S = TypeVar("S")
 
@@ -299,3 +299,20 @@ def _results(function: Callable[..., Any], state: KeyState[Any], *arguments: Any
     if isinstance(results, str | bytes | dict):
         raise TypeError(f"yield the results, or return a list of them, not a {type(results).__name__}")
     return list(results)
+
+
+def scan_as_process(
+    step: Callable[[Any, Any], Any], *, with_result: bool
+) -> Callable[[KeyState[Any], Any], list[Any]]:
+    refuse_async(step)
+
+    def on_value(state: KeyState[Any], value: Any) -> list[Any]:
+        result = step(state.value, value)
+        if with_result:
+            state.value, result = result
+        else:
+            state.value = result
+        return [result]
+
+    on_value.__qualname__ = getattr(step, "__qualname__", type(step).__name__)
+    return on_value

@@ -6,7 +6,7 @@ import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 import typing_extensions
 
@@ -17,12 +17,9 @@ from meshfold_core.operators.layers import as_layer, layers_in
 
 if TYPE_CHECKING:
     from meshfold_core.model.route import Route
-    from meshfold_core.operators.pipeline import Pipeline
 
-__all__ = ("EachKey", "End", "Fold", "Port", "Scan", "Stage", "Staged", "Stateful", "working_copy")
+__all__ = ("EachKey", "End", "Fold", "Port", "Scan", "Stage", "Stateful", "working_copy")
 
-#: The type of the values.
-T = TypeVar("T")
 #: What the end of a pipeline returns: an `Operator` in a graph, and a `Consumer` on a node.
 End = typing_extensions.TypeVar("End", default=Any)
 
@@ -72,18 +69,6 @@ def _copied(data: Any) -> Any:
     if kind is list:
         return [*map(_copied, data)]
     return data if data is None or kind in (str, int, float, bool) else copy.deepcopy(data)
-
-
-class Staged(ABC, Generic[T, End]):
-    """What the groups of methods of `Pipeline` build on."""
-
-    _source: Route[Any]
-    _stages: tuple[Stage, ...]
-    _label: str
-
-    @abstractmethod
-    def stage(self, *stages: Stage, label: str | None = None) -> Pipeline[Any, End]:
-        """Append stages."""
 
 
 class Stateful(ABC):

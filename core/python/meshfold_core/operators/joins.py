@@ -1,0 +1,57 @@
+"""The option types of the joins of `Pipeline`, and the validation of an interval join's bounds."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, TypedDict
+
+from meshfold_core.durations import Duration, EventDuration, event_ns
+from meshfold_core.errors import WiringError
+from meshfold_core.operators.expressions import Expr
+
+if TYPE_CHECKING:
+    from meshfold_core.model.route import Route
+
+__all__ = ("IntervalOptions", "LatestOptions", "LookupOptions", "interval_bounds")
+
+
+class LatestOptions(TypedDict, total=False):
+    """The arguments of a join that do not change the type of its results."""
+
+    partition_by: tuple[Expr, ...] | bool | None
+    keys_max: int | None
+
+
+class LookupOptions(LatestOptions, total=False):
+    wait: Duration | None
+    versioned: bool
+    waiting_max: int
+
+
+class IntervalOptions(TypedDict, total=False):
+    before: EventDuration | None
+    after: EventDuration | None
+    partition_by: tuple[Expr, Expr] | None
+    unsafe_cross: bool
+    watermark: Route[Any] | None
+    out_of_orderness: EventDuration
+    grace: EventDuration
+    ahead_max: EventDuration | None
+    idle: Duration | None
+    late: tuple[Route[Any], Route[Any]] | None
+    items_max: int
+
+
+def interval_bounds(
+    within: EventDuration | None, before: EventDuration | None, after: EventDuration | None
+) -> dict[str, int]:
+    """Return how much earlier and how much later the right value may be, in ns."""
+    if (within is None) == (before is None and after is None):
+        raise WiringError(
+            "an interval join needs one interval",
+            fix="give either within, or before, after or both",
+            item="within",
+        )
+    if within is not None:
+        return dict.fromkeys(("before", "after"), event_ns(within, "within"))
+    sides = {"before": before, "after": after}
+    return {name: 0 if side is None else event_ns(side, name) for name, side in sides.items()}

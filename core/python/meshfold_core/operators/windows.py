@@ -1,0 +1,103 @@
+"""The option and result types of `Pipeline.window`, and the stages that compute its results in Python."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypedDict, TypeVar
+
+from meshfold_core.concurrency.async_functions import refuse_async
+from meshfold_core.durations import Duration, EventDuration, Instant
+from meshfold_core.errors import WiringError
+from meshfold_core.operators.expressions import Aggregate, Expr
+from meshfold_core.operators.stage import Stage, computed
+
+if TYPE_CHECKING:
+    from meshfold_core.model.route import Route
+
+__all__ = ("Aggregates", "WindowOptions", "WindowResult", "result_stages", "split_aggregate")
+
+T = TypeVar("T")
+
+Aggregates: TypeAlias = Aggregate[Any] | tuple[Aggregate[Any], ...] | Mapping[str, Aggregate[Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class WindowResult(Generic[T]):
+    """The result of a window with `bounds=True`.
+
+    >>> with graph.pipe(celsius).window(width="1us", aggregate=count(), bounds=True).stream() as counts:
+    ...     numbers = graph.publish_many(celsius, [20.0, 21.0], times=[100, 200], keys=["north", "north"])
+    ...     graph.finish()
+    ...     list(counts.blocking(timeout=0))
+    [WindowResult(start=0, end=1000, key='north', value=2)]
+    """
+
+    #: event times in ns. A session starts with its first value
+    start: int
+    end: int
+    key: str | None
+    value: T
+
+
+class WindowOptions(TypedDict, Generic[T], total=False):
+    """The arguments of `window` that do not change the type of its results."""
+
+    width: EventDuration | None
+    slide: EventDuration | None
+    closed: Literal["end", "start"]
+    every: str | None
+    zone: str
+    gap: EventDuration | None
+    partition_by: Callable[[T], Hashable] | Expr | None
+    trigger: Route[Any] | None
+    full_only: bool
+    flush: bool
+    event_time: Callable[[T], Instant] | Expr | None
+    watermark: Route[Any] | None
+    out_of_orderness: EventDuration
+    grace: EventDuration
+    ahead_max: EventDuration | None
+    late: Route[T] | None
+    idle: Duration | None
+    items_max: int
+    keys_max: int | None
+
+
+def split_aggregate(aggregate: Any) -> tuple[Any, Callable[[Any], Any] | None]:
+    """Return what the engine computes, and the function that makes the result from that."""
+    if isinstance(aggregate, Aggregate):
+        return aggregate.form, None
+    if aggregate is None or callable(aggregate):
+        return None, aggregate
+    several: Any = aggregate.values() if isinstance(aggregate, Mapping) else aggregate
+    if not isinstance(aggregate, Mapping | tuple) or not all(isinstance(part, Aggregate) for part in several):
+        raise WiringError(
+            f"a window cannot compute {aggregate!r:.80}",
+            fix="give an aggregate such as mean(), a tuple or a dict of aggregates, or one function",
+            item="aggregate",
+        )
+    forms = [part.form for part in several]
+    return forms, None if isinstance(aggregate, tuple) else _named(tuple(aggregate))
+
+
+def _named(names: tuple[Any, ...]) -> Callable[[Any], Any]:
+    def named(results: tuple[Any, ...]) -> dict[str, Any]:
+        return dict(zip(names, results, strict=True))
+
+    return named
+
+
+def result_stages(function: Callable[[Any], Any] | None, *, bounds: bool) -> tuple[Stage, ...]:
+    """Return the stage that makes the results of a window, if the engine does not."""
+    if function is None:
+        return (computed("spread", WindowResult, "window"),) if bounds else ()
+    if not bounds:
+        return (computed("map", function, "map"),)
+    refuse_async(function)
+
+    def result(start: int, end: int, key: str | None, value: Any) -> WindowResult[Any]:
+        return WindowResult(start, end, key, function(value))
+
+    result.__qualname__ = getattr(function, "__qualname__", type(function).__name__)
+    return (computed("spread", result, "window"),)
