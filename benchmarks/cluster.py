@@ -7,7 +7,7 @@ import socket
 from collections.abc import Generator
 
 from meshfold_mesh.member.enrolment import AuthorityFolder
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.transport.broker.server import EmbeddedServer
 
 __all__ = ("clustered",)

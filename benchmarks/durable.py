@@ -28,7 +28,7 @@ from meshfold.core import Schema, route
 from meshfold_mesh.live import Publisher
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.transport.broker import Permissions
 
 __all__ = ("DURABLE_MEASUREMENTS", "durable_cases")

@@ -19,7 +19,7 @@ from benchmarks.edge import say
 from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
 from meshfold_core.concurrency.scope import Scope
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 __all__ = ("run_failover",)
 

@@ -25,7 +25,7 @@ from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
 from meshfold.core import SystemClock
 from meshfold_core.concurrency.scope import Scope
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.links import (
     LINK_INVITE,
     LINK_JOIN,

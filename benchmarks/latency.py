@@ -24,7 +24,7 @@ from benchmarks.reference import ROOT, Result
 from meshfold.security import Capability
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.enrolment.local_enrolment import grant_locally
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 __all__ = ("run_latency",)
 

@@ -24,7 +24,7 @@ import meshfold as mf
 from benchmarks.reference import ROOT, SYNC_INTERVAL, Result
 from benchmarks.shaped_link import Direction, Shape, ip, open_tun
 from meshfold.mesh import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.transport.broker.server import find_server, guarded

@@ -30,7 +30,7 @@ from meshfold.security import Capability
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.store import DURABLE_STORE
 from meshfold_mesh.transport.broker.server import EmbeddedServer
@@ -66,7 +66,7 @@ def _freeze(node: Node, stack: ExitStack) -> float:
     node._running().scope.loop.call_soon_threadsafe(frozen.set)
     node._running().scope.loop.call_soon_threadsafe(thawed.wait)
     frozen.wait()
-    held = (runner.checkpoints for runner in node._running().failover.runners())
+    held = (runner.checkpoints for runner in node._running().consumer_runtime.runners())
     return time.monotonic() + max(
         checkpoints.lease.remaining_s for checkpoints in held if isinstance(checkpoints, BrokerCheckpoints)
     )

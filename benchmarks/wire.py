@@ -21,7 +21,7 @@ from benchmarks.edge import records
 from benchmarks.reference import ROOT, Case
 from meshfold.core import Tap
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 __all__ = ("WIRE_CASES",)
 

@@ -29,7 +29,7 @@ from meshfold.core.ports import Message
 from meshfold.mesh import Node
 from meshfold_mesh import sites
 from meshfold_mesh.base.files import write_private
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
 from meshfold_mesh.protocol.route_rows import ROWS, AskRows

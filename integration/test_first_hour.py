@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 MESHFOLD = (sys.executable, "-m", "meshfold")
 NOTEBOOK = Path(__file__).parent.parent / "examples/notebook.ipynb"

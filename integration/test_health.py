@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 RUN_S = 100.0
 

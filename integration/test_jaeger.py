@@ -12,7 +12,7 @@ import pytest
 
 from integration.jaeger import JaegerServer, JaegerSpan
 from integration.machines import Machine
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 pytestmark = [pytest.mark.deploy, pytest.mark.timeout(300)]
 

@@ -25,7 +25,7 @@ from playwright.async_api import Page
 
 from meshfold.core import Schema, route
 from meshfold_core.concurrency.tasks import end_jobs
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_ops.console.survey import WATCH_S
 from tools.screenshots import WAIT_MS, chromium, visit
 

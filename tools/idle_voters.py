@@ -21,7 +21,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final, Self
 
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 VOTERS: Final = ("hub", "hub-2", "hub-3")
 MESHFOLD: Final = Path(sys.executable).parent / "meshfold"

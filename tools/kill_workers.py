@@ -29,7 +29,7 @@ from meshfold.core import Event, Graph, Retry, Schema, field, mean, route, value
 from meshfold.mesh import Node, QueueConsumer
 from meshfold.security import Capability
 from meshfold_core.model.registry import Action
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 __all__ = ("main", "run")
 
@@ -103,7 +103,7 @@ class Workers:
     def _start(self, name: str) -> None:
         processes = multiprocessing.get_context("forkserver")
         processes.set_forkserver_preload(
-            ["meshfold_mesh.node.local", "meshfold_mesh.consumers.queues.queues"]
+            ["meshfold_mesh.node.local_mesh", "meshfold_mesh.consumers.queues.queues"]
         )
         self._running[name] = processes.Process(target=work, args=(self._mode, name, self._context))
         self._running[name].start()

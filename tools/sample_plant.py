@@ -22,7 +22,7 @@ from meshfold.core.actors import Network, Stop, actor, template
 from meshfold.core.errors import GrantDenied, NotLeader
 from meshfold.mesh import Node
 from meshfold_core.concurrency.tasks import end_jobs
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.telemetry import TelemetrySettings

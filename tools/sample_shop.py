@@ -9,7 +9,7 @@ from typing import Any
 
 import meshfold as mf
 from meshfold_core.ports.connectors import Setup
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 
 @dataclass

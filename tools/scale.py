@@ -21,7 +21,7 @@ import time
 from pathlib import Path
 
 from meshfold.testing import SimulatedMesh, simulate
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 NODE = """
 import sys

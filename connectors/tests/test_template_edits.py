@@ -160,7 +160,7 @@ def write(file: Path, edits: dict[str, Edit], edited: Sequence[str]) -> None:
 
 
 def actors_graph(node: Node) -> Graph:
-    return node._running().failover.graph("all/main")
+    return node._running().consumer_runtime.graph("all/main")
 
 
 def gauges(node: Node) -> set[tuple[str, str, int]]:
@@ -189,7 +189,7 @@ async def until_it_runs(gateway: Gateway, nodes: list[Node], file: Path) -> None
         actor.name: actor.member.spec.config for actor in installed_actors(actors_graph(nodes[-1]))
     } == wanted
     # The consumer delivers the initial events after it has started.
-    (runner,) = nodes[-1]._running().failover.consumers.runners()
+    (runner,) = nodes[-1]._running().consumer_runtime.consumers.runners()
     assert isinstance(runner, GraphRunner)
     await until(lambda: not runner.task.has_work())
     await until(lambda: not nodes[-1].graph.problems.open())

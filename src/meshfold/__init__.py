@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
     from meshfold_mesh.live import Bridge, Publisher
     from meshfold_mesh.node import Node
-    from meshfold_mesh.node.local import LocalMesh
+    from meshfold_mesh.node.local_mesh import LocalMesh
     from meshfold_mesh.rpc.call_route import call
 
     __version__: str

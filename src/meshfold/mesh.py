@@ -31,10 +31,10 @@ if TYPE_CHECKING:
     from meshfold_mesh.node import WriteResponse as WriteResponse
     from meshfold_mesh.node.admin import NodeAdmin as NodeAdmin
     from meshfold_mesh.node.diagnostics import NodeDiagnostics as NodeDiagnostics
-    from meshfold_mesh.node.handler import Handler as Handler
     from meshfold_mesh.node.history import Exported as Exported
-    from meshfold_mesh.node.local import LocalMesh
+    from meshfold_mesh.node.local_mesh import LocalMesh
     from meshfold_mesh.node.placement import NodePlacement
+    from meshfold_mesh.node.processing.handler import Handler as Handler
     from meshfold_mesh.protocol.event_search import Effect as Effect
     from meshfold_mesh.protocol.event_search import FoundLineage as FoundLineage
     from meshfold_mesh.protocol.flow_totals import FlowAudit as FlowAudit
@@ -72,9 +72,9 @@ _HOMES = {
     "Exported": "meshfold_mesh.node.history",
     "FlowAudit": "meshfold_mesh.protocol.flow_totals",
     "FoundLineage": "meshfold_mesh.protocol.event_search",
-    "Handler": "meshfold_mesh.node.handler",
+    "Handler": "meshfold_mesh.node.processing.handler",
     "Job": "meshfold_mesh.consumers.queues.job",
-    "LocalMesh": "meshfold_mesh.node.local",
+    "LocalMesh": "meshfold_mesh.node.local_mesh",
     "Member": "meshfold_mesh.node",
     "MeshJoinPlan": "meshfold_mesh.consumers.pipelines.join",
     "Node": "meshfold_mesh.node",

@@ -123,7 +123,7 @@ async def test_an_app_that_raises_ends_its_node(mesh: SimulatedMesh) -> None:
 
 def test_an_unexplained_event_fails_the_test(monkeypatch: pytest.MonkeyPatch) -> None:
     """No healthy node has one, so the test makes a reader miscount."""
-    from meshfold_mesh.node.reporter import Reporter
+    from meshfold_mesh.node.introspection.reporter import Reporter
 
     own = Reporter.own
 

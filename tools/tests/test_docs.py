@@ -30,7 +30,7 @@ from typing import Any, get_origin, is_typeddict
 
 import pytest
 
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 FENCE = re.compile(

@@ -10,7 +10,7 @@ import pytest
 import meshfold as mf
 from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, doubling
 from meshfold.core.errors import WiringError
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 
 async def test_they_are_consumers_and_have_their_names(mesh: LocalMesh) -> None:

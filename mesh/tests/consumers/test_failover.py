@@ -30,7 +30,7 @@ from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.consumers.failover import candidacy
 from meshfold_mesh.consumers.failover.journal import CHANGES_MAX
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.elections import CONSUMER_ROSTER, GROUP_LEADER, CandidateReport, GroupName
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
@@ -93,7 +93,7 @@ async def test_a_deposed_node_that_believes_in_its_lease_changes_nothing(
             lambda graph: graph.pipe(NUMBERS).flat_map(lambda one: [-1] * 9).into(TOTALS)
         )
         await runner_of(await first.ready(WAIT_S)).commit()
-        await parts_of(a).failover.electorate.resign(checkpoints_of(first).lease.token)
+        await parts_of(a).consumer_runtime.electorate.resign(checkpoints_of(first).lease.token)
         second = b.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
         totals = collect(hub, TOTALS)
         await until(lambda: second.running)
@@ -280,8 +280,8 @@ async def test_a_trace_continues_through_work(
         else:
             a.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
         await until(lambda: totals)
-        spans = [span for node in (hub, a) for span in parts_of(node).records.recorder.kept()]
-        (made,) = [span for span in parts_of(a).records.recorder.kept() if span.event == totals[0].id]
+        spans = [span for node in (hub, a) for span in parts_of(node).diagnostics.recorder.kept()]
+        (made,) = [span for span in parts_of(a).diagnostics.recorder.kept() if span.event == totals[0].id]
         assert made.trace == cause.trace and made.parent in {one.span for one in spans}
         assert cause.time <= made.start <= time.time_ns()
 
@@ -458,7 +458,7 @@ async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMes
             lambda graph: graph.pipe(NUMBERS).filter(bool).into(TOTALS)
         )
         await consumer.ready(WAIT_S)
-        await until(lambda: parts_of(a).failover.runners())
+        await until(lambda: parts_of(a).consumer_runtime.runners())
         assert (await a.admin.query(REPORT, AskReport(), node="a")).leads == ["work/copy/main"]
 
 
@@ -522,7 +522,9 @@ async def test_work_continues_with_a_full_disk_and_moves_when_its_grant_is_revok
             monkeypatch.setattr(parts_of(a).store.routes.committer.store, "write", full)
             totals = collect(hub, TOTALS)
             hub.graph.publish(NUMBERS, 1)
-            await eventually(lambda: totals and "disk is full" in str(parts_of(a).records.problems.lines()))
+            await eventually(
+                lambda: totals and "disk is full" in str(parts_of(a).diagnostics.problems.lines())
+            )
             await operator.admin.query(
                 GRANT_REVOKE, RevokeGrant(owning.hash.hex()), node="hub", timeout=WAIT_S
             )

@@ -16,7 +16,7 @@ from meshfold.core.errors import GrantDenied, LeaseExpired, SchemaMismatch, Wiri
 from meshfold.security import Capability, Caveat, CaveatKind
 from meshfold_core.model.registry import Action
 from meshfold_core.payloads.lazy import LazyPayloadSource
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.consumers import CONSUMER_SHOW, ShowTasks
 from meshfold_mesh.protocol.queues import QUEUE_LEASE, LeaseQuery
 from meshfold_mesh.telemetry.metrics import render
@@ -132,7 +132,7 @@ async def test_the_host_refuses_consumers_that_do_not_fit(mesh: LocalMesh) -> No
             await a.queue("jobs", JOBS).consumer("unknown").areceive()
         with pytest.raises(SchemaMismatch):
             await b.queue("jobs", JOBS, results=DONE, host=False).consumer().areceive()
-        host = parts_of(outsider).failover.queues.host_of("jobs")
+        host = parts_of(outsider).consumer_runtime.queues.host_of("jobs")
         with pytest.raises(GrantDenied):
             await host.ask(QUEUE_LEASE, LeaseQuery("jobs", "consumers", "thief", 1, b""), WAIT_S)
         with pytest.raises(GrantDenied):
@@ -169,7 +169,7 @@ async def test_a_snapshot_shows_no_more_than_the_grant_allows(mesh: LocalMesh) -
         job = await a.queue("jobs", JOBS, lease=LEASE_S).consumer().areceive()
         await job.nack(retryable=False, reason="secret")
         for node, reason in ((hub, "consumers, attempt 1: secret"), (late, "")):
-            snapshot = await parts_of(node).failover.queues.host_of("jobs").snapshot(WAIT_S)
+            snapshot = await parts_of(node).consumer_runtime.queues.host_of("jobs").snapshot(WAIT_S)
             assert [letter.reason for letter in snapshot.dead_letters] == [reason]
         for name in ("jobs", "unknown"):
             with pytest.raises(GrantDenied, match="may not see consumers"):

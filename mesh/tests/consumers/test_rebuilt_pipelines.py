@@ -16,7 +16,7 @@ from mesh.tests.support.working import LEASE_S, collect, worker
 from meshfold.core import Action, Graph, Schema, route
 from meshfold.security import Capability
 from meshfold_mesh.member.enrolment import RootLock
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.voter.rebuild import rebuild
 
 pytestmark = pytest.mark.slow

@@ -26,7 +26,7 @@ from meshfold_core.model.registry import Action, FrameKind
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.local_enrolment import local_identity
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_security import Keyring, NodeKeys, Opener, PolicyRecord, Sealer, voters_hash
 
 WAIT_S = 60.0
@@ -319,7 +319,7 @@ def delivered(hub: Node) -> int:
 
 def refused(*nodes: Node) -> int:
     """Everything these nodes refused."""
-    return sum(sum(parts_of(node).records.refusals.rejected.values()) for node in nodes)
+    return sum(sum(parts_of(node).diagnostics.refusals.rejected.values()) for node in nodes)
 
 
 def state_of(node: Node) -> tuple[object, ...]:

@@ -11,7 +11,7 @@ import pytest
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import POLL_S, WAIT_S, until
 from meshfold.core import Schema, route
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.live import FRAMES, FramesQuery
 from meshfold_mesh.transport.client import HardenedClient
 
@@ -71,7 +71,7 @@ async def test_neither_the_backlog_nor_the_frames_under_way_are_lost(
         assert seen == {"hub": wanted, "panel": wanted}
         assert [bridge.counters["dropped"] for bridge in bridges] == [{}, {}]
         assert shared.counters["repeated"] > 0
-        assert not any(parts_of(node).records.refusals.rejected["replay"] for node in (hub, panel))
+        assert not any(parts_of(node).diagnostics.refusals.rejected["replay"] for node in (hub, panel))
 
 
 @pytest.mark.slow
@@ -111,7 +111,7 @@ async def test_a_reader_that_was_cut_off_alone_fetches_what_it_missed(
             await asyncio.sleep(0)
         await until(lambda: seen[-1:] == [299])
         assert (seen, bridge.counters["dropped"]) == (list(range(300)), {})
-        assert not parts_of(panel).records.refusals.rejected["replay"]
+        assert not parts_of(panel).diagnostics.refusals.rejected["replay"]
         # Who did not read the route then does not get its past.
         asked = FramesQuery(edge.graph.incarnation, {f"d {LEVEL.address}": 0})
         answer = await parts_of(hub).requester.ask(parts_of(edge).me.identity, FRAMES, asked, WAIT_S)

@@ -19,7 +19,7 @@ from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.transport import Login
 
 WAIT_S = 20.0
@@ -54,14 +54,14 @@ async def test_a_client_with_wide_permissions_reads_only_ciphertext_and_its_fram
             assert frames, "the tap saw no frame, so it proves nothing"
             assert all(CANARY.encode() not in message.data for message in seen)
             frame = frames[0]
-            before = dict(parts_of(hub).records.refusals.rejected)
+            before = dict(parts_of(hub).diagnostics.refusals.rejected)
             await hostile.publish(frame.subject, frame.data)
             altered = bytearray(frame.data)
             altered[rng.randrange(len(altered))] ^= 1 << rng.randrange(8)
             await hostile.publish(frame.subject, bytes(altered))
             await hostile.publish(frame.subject.replace(SECRET.address, OTHER.address), frame.data)
             await until(
-                lambda: sum(parts_of(hub).records.refusals.rejected.values()) >= sum(before.values()) + 3
+                lambda: sum(parts_of(hub).diagnostics.refusals.rejected.values()) >= sum(before.values()) + 3
             )
             edge.graph.publish(SECRET, "still flowing")
             await until(

@@ -18,7 +18,7 @@ from mesh.tests.support.open_broker import wide_open
 from meshfold.core import Schema, route
 from meshfold.core.errors import TooLarge, WiringError
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.transport import NatsTransport
 from meshfold_mesh.transport.validation import HEADERS_BYTES_MAX, check_headers
 
@@ -63,17 +63,17 @@ class Victim:
         """Each is counted once for that reason, nothing else moves, and traffic flows."""
         given = list(evils)
         assert len(given) >= VARIANTS
-        before = dict(parts_of(self.hub).records.refusals.rejected)
+        before = dict(parts_of(self.hub).diagnostics.refusals.rejected)
         delivered = self.hub.read(SECRET).counters["delivered"]
         for evil in given:
             await self.write(evil)
         await self.hostile.barrier()
         wanted = before.get(reason, 0) + len(given)
         async with asyncio.timeout(WAIT_S):
-            while parts_of(self.hub).records.refusals.rejected[reason] < wanted:  # noqa: ASYNC110 - the reader's own count
+            while parts_of(self.hub).diagnostics.refusals.rejected[reason] < wanted:  # noqa: ASYNC110 - the reader's own count
                 await asyncio.sleep(0)
         await self.flows()
-        after = dict(parts_of(self.hub).records.refusals.rejected)
+        after = dict(parts_of(self.hub).diagnostics.refusals.rejected)
         assert after.pop(reason) == wanted, f"seed {self.seed}"
         before.pop(reason, None)
         assert after == before, f"another counter moved, seed {self.seed}"

@@ -11,7 +11,7 @@ from mesh.tests.support.sealed_routes import WAIT_S, delivered, lost
 from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 IMAGE = route("edge", "camera", "image", schema=Schema.bytes("image"))
 
@@ -36,13 +36,13 @@ async def test_an_event_of_several_mib_arrives_whole_between_small_ones(mesh: Lo
         assert delivered(hub, IMAGE) == 3
         assert max(len(message.data) for message in heard) < 1024 * 1024
         # Sent again by whoever recorded them, the chunks bring nothing.
-        before = parts_of(hub).records.refusals.rejected["replay"]
+        before = parts_of(hub).diagnostics.refusals.rejected["replay"]
         for message in heard:
             await parts_of(hub).connection.transport.publish(message.subject, message.data)
             break
         flow = await operator.diagnostics.audit_flow()
         assert flow.unexplained == 0
-        assert parts_of(hub).records.refusals.rejected["replay"] >= before
+        assert parts_of(hub).diagnostics.refusals.rejected["replay"] >= before
 
 
 async def test_one_beyond_all_chunks_is_counted_and_the_next_arrives(mesh: LocalMesh) -> None:

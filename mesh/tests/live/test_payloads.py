@@ -32,7 +32,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.payloads.chunks import CHUNK_BYTES, INDEX
 from meshfold_core.payloads.lazy import LazyPayloadSource, PayloadPolicy
 from meshfold_core.payloads.sources import chunk_of
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.keys import KEY_SHRED, ShredKey
 from meshfold_mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
@@ -266,7 +266,7 @@ async def test_a_stored_payload_opens_by_range_while_its_owner_is_offline(
             async with mesh.node("reader") as reader:
                 event = await from_store(reader)
                 assert await asyncio.to_thread(read, reader, event, len(DATA) - 9, 9) == DATA[-9:]
-                assert meter.moved < CHUNK_BYTES and parts_of(reader).records.refusals.rejected["short"]
+                assert meter.moved < CHUNK_BYTES and parts_of(reader).diagnostics.refusals.rejected["short"]
                 assert (await reader.graph.payloads.aopen(event)).value == DATA
             await until(lambda: not meter.open)
 

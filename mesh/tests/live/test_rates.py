@@ -6,7 +6,7 @@ import pytest
 
 from meshfold.core import Graph, Schema, route
 from meshfold_mesh.live.rate import FRAMES_MAX, RateMeter
-from meshfold_mesh.node.short_values import CHARS_MAX, short_event, short_value
+from meshfold_mesh.node.introspection.value_preview import CHARS_MAX, preview_event, preview_value
 
 SECOND_NS = 1_000_000_000
 
@@ -59,12 +59,12 @@ def test_latencies_are_told_to_the_microsecond_and_never_negative() -> None:
     ],
 )
 def test_a_value_is_told_in_a_few_characters(value: object, text: str) -> None:
-    assert short_value(value) == text
+    assert preview_value(value) == text
 
 
 def test_a_large_value_is_cut_and_no_event_is_nothing() -> None:
-    assert len(short_value("x" * 10_000)) == CHARS_MAX
-    assert len(short_value({f"field-{number}": number for number in range(10_000)})) <= CHARS_MAX
-    assert short_event(None) == ""
+    assert len(preview_value("x" * 10_000)) == CHARS_MAX
+    assert len(preview_value({f"field-{number}": number for number in range(10_000)})) <= CHARS_MAX
+    assert preview_event(None) == ""
     graph = Graph()
-    assert short_event(graph.publish(route("a", "b", "c", schema=Schema.int()), 7)) == "7"
+    assert preview_event(graph.publish(route("a", "b", "c", schema=Schema.int()), 7)) == "7"

@@ -17,7 +17,7 @@ from meshfold.security import Capability, Caveat, CaveatKind
 from meshfold_mesh.live.catch_up import INCARNATIONS_MAX, Producer
 from meshfold_mesh.live.retained_client import Retained, RetainedClient
 from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.contacts import CONTACTS
 from meshfold_mesh.protocol.flow_totals import refetched_text, totals_of
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant

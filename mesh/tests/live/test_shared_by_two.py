@@ -10,7 +10,7 @@ from meshfold.core import Action, Schema, route
 from meshfold.mesh import Node
 from meshfold.security import Capability
 from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold_mesh.protocol.route_rows import ROWS, AskRows

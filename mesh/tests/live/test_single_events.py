@@ -6,7 +6,7 @@ import asyncio
 
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 FLOW = route("edge", "line", "flow", schema=Schema.int())
 

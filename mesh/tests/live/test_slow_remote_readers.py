@@ -19,7 +19,7 @@ from meshfold.core.ports import Message
 from meshfold.mesh import Node
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_mesh.live.send_queue import TAP_EVENTS_MAX
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.records import Credit
 from meshfold_mesh.protocol.route_rows import ROWS, AskRows, FlowRow
@@ -97,7 +97,7 @@ async def test_a_slow_reader_at_the_hub_loses_nothing_and_keeps_no_more_than_its
         assert most <= 16
         assert out(edge)["dropped"] == {}
         row = await accounts(hub)
-        assert parts_of(hub).records.refusals.rejected["limit"] == 0
+        assert parts_of(hub).diagnostics.refusals.rejected["limit"] == 0
     assert (row.offered, row.delivered, row.pending) == (5000, 5000, 0)
     assert (row.dropped, row.unexplained) == ({}, 0)
 
@@ -236,7 +236,7 @@ async def test_whoever_may_not_read_a_route_cannot_hold_it_up(
         await until(lambda: out(edge)["credit"]["readers"] == {"hub": 7})
         monkeypatch.setattr(receiver, "_may_read", lambda tag: False)
         await send(Credit(me, life, 0, 0))
-        await until(lambda: parts_of(edge).records.refusals.rejected["grant"] == 1)
+        await until(lambda: parts_of(edge).diagnostics.refusals.rejected["grant"] == 1)
         assert out(edge)["credit"]["readers"] == {"hub": 7}
 
 
@@ -373,4 +373,4 @@ async def test_the_broker_cannot_move_credit_to_another_route(mesh: LocalMesh) -
         other._on_message(seen[0])
         meant._on_message(seen[0])
         assert (other.credit.received, meant.credit.received) == (0, 1)
-        assert parts.records.refusals.rejected["route"] == 1
+        assert parts.diagnostics.refusals.rejected["route"] == 1

@@ -22,8 +22,8 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.member.enrolment import attenuate_from
 from meshfold_mesh.member.route_claims import RouteUse
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.granted_sight import GrantedSight
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.introspection.grant_filter import GrantFilter
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.node_queries import AUDIT, EXPLAIN, AskAudit, AskExplain
 from meshfold_mesh.protocol.report import REPORT, AskReport
@@ -99,7 +99,7 @@ async def test_claims_and_lists_are_not_logged_as_refusals(mesh: LocalMesh) -> N
             mock.patch.object(parts.trust.book, "_decisions", {}),
         ):
             assert not list(parts.trust.claims._granted(stranger, [RouteUse("w", unknown.text)]))
-            assert not GrantedSight(parts.me, parts.trust, stranger).sees(Action.META_READ, unknown)
+            assert not GrantFilter(parts.me, parts.trust, stranger).sees(Action.META_READ, unknown)
         audit_page = await edge.admin.query(AUDIT, AskAudit(count=500), node="edge")
     entries = read_audit(
         [line.encode() for line in audit_page.lines], bytes.fromhex(audit_page.node_pub)
@@ -131,7 +131,7 @@ async def test_a_log_that_was_altered_is_put_aside_and_said_so(mesh: LocalMesh) 
     path.write_bytes(path.read_bytes().replace(b'"start"', b'"stare"', 1))
     async with mesh.node("hub") as hub:
         assert list(path.parent.glob("audit.broken-*"))
-        await parts_of(hub).records.audit.flush()
+        await parts_of(hub).diagnostics.audit.flush()
         entries = [json.loads(line) for line in path.read_bytes().splitlines() if b'"head"' not in line]
         assert any("does not hold" in entry["because"] for entry in entries)
 

@@ -23,7 +23,7 @@ from meshfold.core.errors import ConfigError
 from meshfold.mesh import Node
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.files import FileWriter
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
 from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
@@ -122,7 +122,7 @@ async def test_an_idle_node_writes_nothing(mesh: LocalMesh, monkeypatch: pytest.
         tags = {parts_of(node).me.identity.tag: parts_of(node) for node in (hub, edge)}
         await until(lambda: bool(parts_of(edge).presence.clock_check.offsets))
         for session in tags.values():
-            await session.records.audit.flush()
+            await session.diagnostics.audit.flush()
         monkeypatch.setattr(os, "fsync", lambda file: written.append(traceback.format_stack(limit=5)[0]))
 
         def heartbeats() -> int:
@@ -135,7 +135,7 @@ async def test_an_idle_node_writes_nothing(mesh: LocalMesh, monkeypatch: pytest.
             written.clear()
             enough = heartbeats() + 5
             await until(lambda enough=enough: heartbeats() >= enough)
-            await parts_of(edge).records.audit.flush()
+            await parts_of(edge).diagnostics.audit.flush()
             if not written:
                 break
         assert written == []

@@ -15,7 +15,7 @@ from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied
 from meshfold.mesh import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence import credentials
 from meshfold_mesh.protocol.credentials import KEYS_OF, KeysOf
 from meshfold_mesh.protocol.report import REPORT, AskReport
@@ -46,7 +46,9 @@ async def test_a_route_works_after_both_nodes_restarted_without_a_voter(
         await machines.start("edge", "panel")
         await flows()
         await until(
-            lambda: "grace period ends" in "".join(parts_of(machines.nodes["edge"]).records.problems.lines())
+            lambda: (
+                "grace period ends" in "".join(parts_of(machines.nodes["edge"]).diagnostics.problems.lines())
+            )
         )
         async with Node("panel", machines.context("panel"), quiet=True) as command:
             answers = (await command.admin.query_all(REPORT, AskReport())).answers
@@ -72,7 +74,7 @@ async def test_restarts_and_a_clock_that_is_set_back_do_not_extend_the_period(
     async with mesh.node("edge") as edge:
         await until(parts_of(edge).policy_sync.may_send)
     assert abs(int.from_bytes(path.read_bytes()[:8], "big") - at_ms) < 10_000
-    monkeypatch.setattr("meshfold_mesh.node.arrival.ALONE_S", 0.3)
+    monkeypatch.setattr("meshfold_mesh.node.startup.ALONE_S", 0.3)
     for minutes_ago in (61, -5):
         last_heard(minutes_ago)
         async with mesh.node("edge") as edge:
@@ -157,8 +159,8 @@ async def test_credentials_that_met_a_full_disk_are_saved_later(
         with monkeypatch.context() as full:
             full.setattr(type(edge.me.store), "save", Mock(side_effect=OSError("No space left on device")))
             await parts_of(operator).voter_client.ask(VOTER_GRACE, SetGrace(30 * 86_400), WAIT_S)
-            await until(lambda: "cannot be saved" in str(edge.records.problems.lines()))
+            await until(lambda: "cannot be saved" in str(edge.diagnostics.problems.lines()))
         edge.presence.credentials.refresh_soon()
-        await until(lambda: "cannot be saved" not in str(edge.records.problems.lines()))
+        await until(lambda: "cannot be saved" not in str(edge.diagnostics.problems.lines()))
         saved = {bytes.fromhex(path.stem) for path in (tmp_path / "edge").glob("*.grant")}
         assert saved == set(edge.me.grants) != first_grants

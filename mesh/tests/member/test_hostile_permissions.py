@@ -21,7 +21,7 @@ from meshfold.core.errors import GrantDenied, KeyMissing, TransportClosed
 from meshfold.core.ports import Message
 from meshfold_core.model.registry import Action
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.transport import Login, NatsTransport
 from meshfold_mesh.transport.broker import Permissions
@@ -79,13 +79,13 @@ async def test_a_writer_cannot_publish_as_the_owner(mesh: LocalMesh) -> None:
         edge.graph.publish(SECRET, "honest")
         await until(lambda: hub.graph.latest(SECRET) is not None and len(heard) > 0)
         assert all(message.data != b"forged" for message in heard)
-        assert any(row.action == "broker" for row in parts_of(holder).records.refusals.recent)
+        assert any(row.action == "broker" for row in parts_of(holder).diagnostics.refusals.recent)
 
 
 @pytest.mark.covers("HG22")
 async def test_no_stream_or_consumer_can_be_made_or_read_around(mesh: LocalMesh) -> None:
     async with holding(mesh, Action.META_READ) as (_, _, holder):
-        before = len(parts_of(holder).records.refusals.recent)
+        before = len(parts_of(holder).diagnostics.refusals.recent)
         wanted = (
             "$JS.API.STREAM.CREATE.MF",
             "$JS.API.CONSUMER.CREATE.MF.stolen",
@@ -97,7 +97,7 @@ async def test_no_stream_or_consumer_can_be_made_or_read_around(mesh: LocalMesh)
         for subject in wanted:
             await parts_of(holder).connection.transport.publish(subject, b"{}")
         await parts_of(holder).connection.transport.barrier()
-        await until(lambda: len(parts_of(holder).records.refusals.recent) >= before + len(wanted))
+        await until(lambda: len(parts_of(holder).diagnostics.refusals.recent) >= before + len(wanted))
 
 
 @pytest.mark.covers("HG24")

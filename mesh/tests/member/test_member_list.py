@@ -11,7 +11,7 @@ from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import until
 from meshfold.core.errors import FrameRejected, GrantDenied, GrantRevoked
 from meshfold_mesh.member.member_list import Changes, ListedMember, MemberList
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence.member_subscriber import MemberSubscriber
 from meshfold_mesh.protocol.discovery import ALIVE, ListPosition, MemberChanges
 from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember

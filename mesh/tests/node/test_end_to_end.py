@@ -17,7 +17,7 @@ from meshfold.core.errors import ConfigError, GrantDenied, SchemaMismatch, Wirin
 from meshfold.mesh import Node
 from meshfold.security import Capability, Grant
 from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.report import REPORT, AskReport

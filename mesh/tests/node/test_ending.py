@@ -14,7 +14,7 @@ from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold.mesh import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 
 async def heard(hub: Node, node: Node) -> None:

@@ -21,7 +21,7 @@ from meshfold.core import Graph, Route, Schema, route
 from meshfold.core.errors import WiringError
 from meshfold.mesh import Bridge, Consumer, Node
 from meshfold_mesh.node.cancel_scope import CancelScope
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.report import REPORT, AskReport
 
 #: The name of the node in whose context a task was started.
@@ -147,7 +147,7 @@ async def break_each_task(
                 parts = await app(node)
             session = parts_of(node)
             # The next success of a short task would clear its problem before it is seen.
-            monkeypatch.setattr(type(session.records.problems), "clear", lambda *args: None)
+            monkeypatch.setattr(type(session.diagnostics.problems), "clear", lambda *args: None)
             for task, trap in tasks_of(node.name).items():
                 kind = kind_of(task, trap)
                 if task.done() or task.cancelling() or kind in broken or kind.endswith(EXEMPT):

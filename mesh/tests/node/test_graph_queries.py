@@ -14,7 +14,7 @@ from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError, WiringError
 from meshfold.core.query import COMMANDS, Answer, EventRow
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.node_queries import GRAPH, AskGraph
 from meshfold_mesh.protocol.report import REPORT, AskReport, Report
 from meshfold_security import Identity
@@ -94,13 +94,13 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
             return {}
 
         parts_of(hub).responder.serve(raw_call("stand"), stand)
-        before = parts_of(hub).records.refusals.rejected["limit"]
+        before = parts_of(hub).diagnostics.refusals.rejected["limit"]
         asking = [
             asyncio.ensure_future(edge.admin.query(raw_call("stand"), {}, node="hub", timeout=WAIT_S))
             for _ in range(20)
         ]
         async with asyncio.timeout(WAIT_S):
-            while parts_of(hub).records.refusals.rejected["limit"] < before + 16 or begun < 4:  # noqa: ASYNC110 - another party's
+            while parts_of(hub).diagnostics.refusals.rejected["limit"] < before + 16 or begun < 4:  # noqa: ASYNC110 - another party's
                 await asyncio.sleep(0)
         assert begun == 4
         assert (await operator.admin.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)).name == "hub"

@@ -28,7 +28,7 @@ from meshfold.mesh import Consumer, Node, NodePlacement
 from meshfold_core.actors.spec import Crossing
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_mesh.consumers.pipelines import reader_window
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 pytestmark = pytest.mark.slow
 

@@ -26,7 +26,7 @@ from meshfold_mesh.member.context import Context, contexts_dir
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.member.enrolment.join_client import join
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence import credentials
 from meshfold_mesh.protocol.credentials import KEYS, FetchKeys
 from meshfold_mesh.protocol.report import REPORT, AskReport

@@ -8,7 +8,7 @@ import pytest
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold.core.errors import TooLarge, WiringError
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
 from meshfold_mesh.protocol.problem import ProblemKind
 from meshfold_mesh.protocol.report import REPORT, AskReport
@@ -22,7 +22,7 @@ FRAMES = route("hub", "door", "frames", schema=Schema.bytes())
 async def test_a_report_has_exact_totals_and_the_rows_come_in_pages(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_mesh.node.route_tables.PAGE_BYTES", 16 * 1024)
+    monkeypatch.setattr("meshfold_mesh.node.introspection.route_tables.PAGE_BYTES", 16 * 1024)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         streams = [hub.graph.stream(r) for r in ROUTES]
         for r in ROUTES:
@@ -71,7 +71,7 @@ async def test_a_large_value_is_shown_by_its_size(mesh: LocalMesh) -> None:
 async def test_the_sums_of_many_routes_are_used_again_but_reported_problems_are_not(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_mesh.node.reporter.MANY_ROWS", 1)
+    monkeypatch.setattr("meshfold_mesh.node.introspection.reporter.MANY_ROWS", 1)
     async with mesh.node("hub") as hub:
         streams = [hub.graph.stream(r) for r in ROUTES]
         assert (await hub.diagnostics.report()).totals.pending == 0

@@ -15,7 +15,7 @@ from meshfold.core.errors import ConfigError, GrantDenied
 from meshfold_mesh.live.catch_up import Producer
 from meshfold_mesh.live.incoming import QUIET_BEATS
 from meshfold_mesh.member.route_claims import RouteUse
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence.contacts import RECIPIENTS_MAX
 from meshfold_mesh.protocol.report import REPORT, AskReport
 

@@ -17,7 +17,7 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import FrameRejected
 from meshfold.core.ports import Message
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence.heartbeat_stream import (
     NAMES_MAX,
     PULSE,

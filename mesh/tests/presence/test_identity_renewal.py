@@ -25,7 +25,7 @@ from meshfold_mesh.member.enrolment.grant_files import read_identity
 from meshfold_mesh.member.enrolment.local_enrolment import IDENTITY_MS
 from meshfold_mesh.member.introduced import Introduced
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from meshfold_mesh.transport.login import jwt_expiry_s

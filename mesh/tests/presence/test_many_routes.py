@@ -20,7 +20,7 @@ from meshfold.core.errors import WiringError
 from meshfold.mesh import Node
 from meshfold_core.model.registry import DROP_REASONS
 from meshfold_mesh.live.outgoing import OutgoingBridge
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence.heartbeats import Heartbeats
 from meshfold_mesh.protocol import paging
 from meshfold_mesh.protocol.call import Call

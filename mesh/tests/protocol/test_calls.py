@@ -14,7 +14,7 @@ from msgspec import inspect, structs
 from mesh.tests.support.node_parts import parts_of
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold_mesh import protocol
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING, Call, ChangeRequest, Nothing, Record
 from meshfold_mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE
 
@@ -96,8 +96,8 @@ async def test_each_call_is_served_by_the_nodes_that_it_names(mesh: LocalMesh) -
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         for node in (hub, edge):
             # These parts are made when they are first used.
-            assert parts_of(node).store.routes and parts_of(node).failover.queues
-            assert parts_of(node).failover.consumers
+            assert parts_of(node).store.routes and parts_of(node).consumer_runtime.queues
+            assert parts_of(node).consumer_runtime.consumers
         at_voter = {served.call for served in parts_of(hub).responder._served.values()}
         at_member = {served.call for served in parts_of(edge).responder._served.values()}
     expected = {call for call in CALLS if call.name not in OF_LINKS}
@@ -131,7 +131,7 @@ async def test_a_node_of_a_later_version_is_understood_unless_it_changes_the_mes
         assert await operator.admin.query(newer(GRANT_LIST.name), NewerRequest()) == NOTHING
         with pytest.raises(FrameRejected, match="unknown field `only_if`"):
             await operator.admin.query(newer(GRANT_REVOKE.name), NewerRequest())
-        assert parts_of(hub).records.refusals.rejected["format"] == 1
+        assert parts_of(hub).diagnostics.refusals.rejected["format"] == 1
         with pytest.raises(ConfigError, match="unknown query 'later'") as unknown:
             await operator.admin.query(newer("later"), NewerRequest())
         assert unknown.value.item == "query"

@@ -17,7 +17,7 @@ from meshfold.core.errors import TransportTimeout
 from meshfold.core.ports import Message, MessageHandler, Subscribed
 from meshfold.security import Capability
 from meshfold_core.model.registry import Action
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.rpc.write_server import QUICK_MIN
 from meshfold_security.channel import REQUEST
 from meshfold_security.channel_table import ChannelTable
@@ -111,7 +111,7 @@ async def test_a_broker_cannot_deliver_a_write_request_to_another_route(
                 assert not edge.graph.flow.published(heater)
             return await request(subject, data, timeout_s=timeout_s)
 
-        rejected = parts_of(edge).records.refusals.rejected
+        rejected = parts_of(edge).diagnostics.refusals.rejected
         monkeypatch.setattr(edge.diagnostics.transport, "subscribe", noting)
         await edge.share(heater).ready(WAIT_S)
         monkeypatch.setattr(panel.diagnostics.transport, "request", broker)

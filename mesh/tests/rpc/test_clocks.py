@@ -21,7 +21,7 @@ from meshfold.core import ManualClock
 from meshfold.mesh import Node
 from meshfold_mesh.base.clock_offset import ahead_ms, offset_text
 from meshfold_mesh.base.clocks import LEAD_MS_MAX, HybridClock
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.report import REPORT, AskReport
 from meshfold_mesh.voter.policy_rules import ENDED_MS
@@ -55,13 +55,13 @@ async def test_a_clock_that_was_wrong_while_a_node_ran_has_no_effect_once_it_is_
         await hub.read(LEVEL).ready(WAIT_S)
         for wrong in (edge, hub):
             await arrives(edge, hub, 1)
-            refused = sum(parts_of(hub).records.refusals.rejected[reason] for reason in ("clock", "age"))
+            refused = sum(parts_of(hub).diagnostics.refusals.rejected[reason] for reason in ("clock", "age"))
             set_clock(wrong, off_s)
 
             def lost(before: int = refused) -> bool:
                 edge.graph.publish(LEVEL, 2)
                 return (
-                    sum(parts_of(hub).records.refusals.rejected[reason] for reason in ("clock", "age"))
+                    sum(parts_of(hub).diagnostics.refusals.rejected[reason] for reason in ("clock", "age"))
                     > before
                 )
 
@@ -115,8 +115,8 @@ async def test_members_go_on_while_the_clock_of_their_voter_is_wrong(
     async with mesh.node("hub"), mesh.node("edge") as edge:
         # What it tells everyone is refused; asked, it says that the policy is still the same.
         keeper = parts_of(edge).trust.policy
-        before = parts_of(edge).records.refusals.rejected["clock"]
-        await until(lambda: parts_of(edge).records.refusals.rejected["clock"] > before + 3)
+        before = parts_of(edge).diagnostics.refusals.rejected["clock"]
+        await until(lambda: parts_of(edge).diagnostics.refusals.rejected["clock"] > before + 3)
         heard_ms = keeper._heard_ms
         assert heard_ms is not None
         await until(lambda: (keeper._heard_ms or 0) > heard_ms)

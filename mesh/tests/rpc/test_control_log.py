@@ -11,7 +11,7 @@ import pytest
 from mesh.tests.support.node_parts import control_of, parts_of
 from meshfold.core.errors import GrantDenied, TooLarge, TransportTimeout, WiringError
 from meshfold.core.ports import Change
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, RequestT
 from meshfold_mesh.protocol.control_log import LOG_USAGE, OwnerUsage, WatchLog
 from meshfold_mesh.protocol.records import VALUE_BYTES_MAX

@@ -22,7 +22,7 @@ from meshfold.mesh import Node
 from meshfold.security import Capability
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.elections import ELECTION_KEEP, GROUP_STEP_DOWN, HeldLease, StepDown
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 

@@ -15,7 +15,7 @@ from mesh.tests.support.waiting import until
 from meshfold.core.errors import GrantRevoked, WiringError
 from meshfold_core.model.registry import FrameKind
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.discovery import CLOCK
 from meshfold_mesh.protocol.records import Query, encode
@@ -40,7 +40,7 @@ async def test_a_question_nested_without_end_is_refused_and_leaves_no_traceback(
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         with caplog.at_level(logging.ERROR):
             await put(intruder, hub, DEEP, "")
-            await until(lambda: parts_of(hub).records.refusals.rejected["decode"] == 1)
+            await until(lambda: parts_of(hub).diagnostics.refusals.rejected["decode"] == 1)
         assert not caplog.records
         assert (await intruder.admin.query(REPORT, AskReport(), node="hub")).name == "hub"
 
@@ -58,7 +58,7 @@ async def test_nobody_has_a_node_speak_where_it_may_not_speak_itself(mesh: Local
                 await listener.subscribe(subject, lambda message: heard.append(message.subject))
             for subject in elsewhere:
                 await put(intruder, hub, encode(Query("status")), subject)
-            await until(lambda: parts_of(hub).records.refusals.rejected["address"] == len(elsewhere))
+            await until(lambda: parts_of(hub).diagnostics.refusals.rejected["address"] == len(elsewhere))
             await parts_of(hub).connection.transport.barrier()
             await listener.barrier()
             assert heard == []
@@ -82,10 +82,10 @@ async def test_a_retired_node_is_answered_nothing_where_its_login_still_lives(me
             for question in ("clock", "challenge", "status", "contacts"):
                 with pytest.raises(GrantRevoked, match="was retired"):
                     await parts_of(leaver).requester.ask(identity, raw_call(question), {}, WAIT_S)
-            before = parts_of(hub).records.refusals.rejected["revoked"]
+            before = parts_of(hub).diagnostics.refusals.rejected["revoked"]
             await parts_of(leaver).presence.heartbeats.beat()
             async with asyncio.timeout(WAIT_S):
-                await until(lambda: parts_of(hub).records.refusals.rejected["revoked"] > before)
+                await until(lambda: parts_of(hub).diagnostics.refusals.rejected["revoked"] > before)
         finally:
             parts.connection.transport = own
             await other.close()
@@ -105,10 +105,10 @@ async def test_large_heartbeats_are_read_up_to_an_allowance(mesh: LocalMesh) -> 
         liar = Liar(intruder)
         size = 800_000
         parts_of(hub).presence.receiver._read_bytes = Allowance(5 * size // 2, 1)
-        before = parts_of(hub).records.refusals.rejected["limit"]
+        before = parts_of(hub).diagnostics.refusals.rejected["limit"]
         for _ in range(4):
             await liar.says(groups=[{"group": "x" * size}])
-        await until(lambda: parts_of(hub).records.refusals.rejected["limit"] > before)
+        await until(lambda: parts_of(hub).diagnostics.refusals.rejected["limit"] > before)
         # What is small is heard still.
         await liar.says(groups=[], pid=7)
         tag = parts_of(intruder).me.identity.tag

@@ -21,7 +21,7 @@ from meshfold.mesh import Node
 from meshfold.security import Capability
 from meshfold_core.model.registry import Action
 from meshfold_mesh.node.apps.runner import reader
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING, Call
 from meshfold_mesh.protocol.lineage import NESTING_MAX, WHY, AskWhy, unknown_event
 from meshfold_mesh.protocol.node_queries import (
@@ -129,7 +129,7 @@ async def test_pages_without_end_are_refused(mesh: LocalMesh, monkeypatch: pytes
     async def endless(sender: object, asked: AskRows) -> Rows:
         return Rows(next=asked.after + "a")
 
-    monkeypatch.setattr("meshfold_mesh.node.inspector.PAGES_MAX", 3)
+    monkeypatch.setattr("meshfold_mesh.node.introspection.inspector.PAGES_MAX", 3)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         parts_of(hub).responder.serve(ROWS, endless)
         assert "more than 3 pages" in (await operator.diagnostics.audit_flow()).silent[0]
@@ -146,7 +146,7 @@ async def test_slow_pages_without_rows_run_out_of_time(
     def a_second_a_page(now_s: object, page_s: float) -> ListingDeadline:
         return ListingDeadline(itertools.count().__next__, page_s)
 
-    monkeypatch.setattr("meshfold_mesh.node.inspector.ListingDeadline", a_second_a_page)
+    monkeypatch.setattr("meshfold_mesh.node.introspection.inspector.ListingDeadline", a_second_a_page)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         parts_of(hub).responder.serve(ROWS, endless)
         assert "0 rows in 10 s" in (await operator.diagnostics.audit_flow()).silent[0]
@@ -164,7 +164,7 @@ async def test_who_may_not_read_all_routes_learns_of_problems_but_not_their_text
     mesh.grant("outsider", Capability(Action.OWN | Action.VALIDATE, OWN.address))
     async with mesh.node("hub") as hub, mesh.node("outsider") as outsider, mesh.node("operator") as operator:
         hub.graph.problems.report("door", "door code 4711", fix="forget 4711")
-        parts_of(hub).records.problems.report("reader", "door code 4711", severity="warning")
+        parts_of(hub).diagnostics.problems.report("reader", "door code 4711", severity="warning")
         code = route("hub", "door", "code", schema=Schema.str())
         hub.graph.observe(code, lambda event: float(event.value))
         hub.graph.publish(code, "door code 4711")

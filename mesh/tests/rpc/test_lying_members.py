@@ -20,7 +20,7 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError
 from meshfold.mesh import Node
 from meshfold_mesh.member.enrolment.member_folder import MemberFolder
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.grants import GRANT_LIST, GrantRevocation
@@ -40,7 +40,7 @@ async def test_a_grant_goes_to_the_key_that_joined_under_the_name_and_not_to_who
     assert mesh.context is not None
     async with mesh.node("hub") as hub, mesh.node("gate") as gate, mesh.node("intruder") as intruder:
         await Liar(intruder).says(name="gate")
-        await until(lambda: parts_of(hub).records.refusals.rejected["member"])
+        await until(lambda: parts_of(hub).diagnostics.refusals.rejected["member"])
         assert parts_of(hub).trust.directory.by_name("gate", frozenset()) == parts_of(
             hub
         ).trust.directory.lookup(parts_of(gate).me.identity.tag)
@@ -161,9 +161,9 @@ async def test_a_heartbeat_with_impossible_claims_is_refused_and_counted(
     mesh: LocalMesh, claim: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
-        before = sum(parts_of(hub).records.refusals.rejected.values())
+        before = sum(parts_of(hub).diagnostics.refusals.rejected.values())
         await Liar(intruder).says(routes=[structs.replace(tally(PRESSURE), **claim)])
-        await until(lambda: sum(parts_of(hub).records.refusals.rejected.values()) > before)
+        await until(lambda: sum(parts_of(hub).diagnostics.refusals.rejected.values()) > before)
         assert not caplog.records
 
 
@@ -233,5 +233,5 @@ async def test_a_question_with_fields_of_wrong_kinds_is_refused_and_counted(
                 await parts_of(operator).requester.ask(
                     parts_of(hub).me.identity, raw_call(query), args, WAIT_S
                 )
-        assert parts_of(hub).records.refusals.rejected["format"] >= 4
+        assert parts_of(hub).diagnostics.refusals.rejected["format"] >= 4
         assert not [record for record in caplog.records if record.levelname != "DEBUG"]

@@ -33,7 +33,7 @@ from meshfold.mesh import Node
 from meshfold.security import Capability, Caveat, CaveatKind
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold_mesh.protocol.records import Write
 from meshfold_mesh.protocol.report import REPORT, AskReport
@@ -128,7 +128,7 @@ async def test_without_a_grant_neither_side_lets_it_through(mesh: LocalMesh) -> 
             "taken": 0,
             "refused": {"security.grant_denied": 1},
         }
-        assert parts_of(edge).records.refusals.denials == 1
+        assert parts_of(edge).diagnostics.refusals.denials == 1
 
 
 async def test_a_budget_is_kept_by_the_owner(mesh: LocalMesh) -> None:
@@ -152,7 +152,7 @@ async def test_a_replayed_altered_or_misplaced_request_writes_nothing(mesh: Loca
             await panel.request(LAMP.request, 0.25, timeout=WAIT_S)
             await until(lambda: seen)
             (frame,) = seen
-            before = sum(parts_of(edge).records.refusals.rejected.values())
+            before = sum(parts_of(edge).diagnostics.refusals.rejected.values())
             await hostile.publish(frame.subject, frame.data)
             altered = bytearray(frame.data)
             altered[-70] ^= 1
@@ -162,8 +162,8 @@ async def test_a_replayed_altered_or_misplaced_request_writes_nothing(mesh: Loca
                 parts_of(edge).connection.subjects.node("q", parts_of(edge).me.identity.tag), frame.data
             )
             await hostile.publish(frame.subject, b"\x00")
-            await until(lambda: sum(parts_of(edge).records.refusals.rejected.values()) == before + 5)
-            assert parts_of(edge).records.refusals.rejected["replay"] >= 1
+            await until(lambda: sum(parts_of(edge).diagnostics.refusals.rejected.values()) == before + 5)
+            assert parts_of(edge).diagnostics.refusals.rejected["replay"] >= 1
             assert edge.graph.flow.published(LAMP.request) == 1
             assert edge.graph.flow.published(OPEN) == 0
             assert (await panel.request(LAMP.request, 0.5, timeout=WAIT_S)).state == "reported"
@@ -208,11 +208,11 @@ async def test_a_time_beyond_64_bits_is_refused_on_both_sides_and_nothing_is_tak
         # One that skips its own check, as only an attacker does.
         monkeypatch.setattr("meshfold_mesh.rpc.write_client.TIME_NS_MAX", 2**70)
         monkeypatch.setattr("meshfold_mesh.rpc.write_client.TIME_NS_MIN", -(2**70))
-        before = parts_of(edge).records.refusals.rejected["decode"]
+        before = parts_of(edge).diagnostics.refusals.rejected["decode"]
         with pytest.raises(TransportTimeout):
             await panel.request(LAMP.request, 0.5, time=time_ns, timeout=1.0)
-        await until(lambda: parts_of(edge).records.refusals.rejected["decode"] > before)
-        assert parts_of(edge).records.refusals.rejected["decode"] == before + 1
+        await until(lambda: parts_of(edge).diagnostics.refusals.rejected["decode"] > before)
+        assert parts_of(edge).diagnostics.refusals.rejected["decode"] == before + 1
         assert edge.share(LAMP.request).counters["writes"] == {"taken": 0, "refused": {}}
         with edge.graph.observe(LAMP.request, lambda event: shadow.acknowledge(event, accepted=True)):
             assert (
@@ -345,7 +345,7 @@ async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -
         answer = await hub.request(shared, True, timeout=WAIT_S, node="right")
         assert answer.owner == "right"
         assert [owner.graph.flow.published(shared) for owner in owners] == [0, 1]
-        assert sum(parts_of(owners[0]).records.refusals.rejected.values()) == 0
+        assert sum(parts_of(owners[0]).diagnostics.refusals.rejected.values()) == 0
 
 
 def test_the_command_asks_the_owner_and_prints_what_became_of_it(

@@ -168,7 +168,7 @@ async def test_after_a_revocation_has_crossed_no_end_can_add_events_of_that_prod
 
     await link._reply(store_again())
     await centre.until(
-        lambda: all(parts_of(node).records.refusals.rejected.get("revoked") for node in (office, late))
+        lambda: all(parts_of(node).diagnostics.refusals.rejected.get("revoked") for node in (office, late))
     )
 
 
@@ -182,9 +182,9 @@ async def test_the_revocations_of_a_site_hide_nothing_that_the_link_does(
     invented = [FormerProducer(STROKES.address, number.to_bytes(8), (1,)) for number in range(200)]
     statement = Revocations.write(control_of(their_voter).authority.issuer, invented)
     await link.admin.query(LINK_REVOKED, TellRevocations("edge", statement))
-    parts_of(voter).records.audit.note("link-1", "link", "thief", True, "fingerprint")
+    parts_of(voter).diagnostics.audit.note("link-1", "link", "thief", True, "fingerprint")
     await centre.advance(11)
-    assert any('"thief"' in line for line in parts_of(voter).records.audit.tail(1000)[0])
+    assert any('"thief"' in line for line in parts_of(voter).diagnostics.audit.tail(1000)[0])
 
 
 async def test_the_spans_of_a_site_that_was_offline_arrive_later_with_their_own_times(

@@ -37,7 +37,7 @@ from mesh.tests.support.waiting import WAIT_S
 from meshfold.core.ports import Message
 from meshfold.mesh import Node
 from meshfold_mesh import sites
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.protocol.store import Checked
@@ -365,7 +365,7 @@ async def test_the_relay_and_both_brokers_read_and_alter_nothing_in_10000_attemp
         for published, arrived in zip(sent, got, strict=True):
             for field in ("producer", "incarnation", "seq", "value", "time", "key"):
                 assert [getattr(one, field) for one in arrived] == [getattr(one, field) for one in published]
-        assert all(parts_of(reader).records.refusals.rejected for reader in readers)
+        assert all(parts_of(reader).diagnostics.refusals.rejected for reader in readers)
         assert sites.status(folder_of(*meshes)).rejected
         files = [path.read_bytes() for mesh in meshes for path in mesh.state_dir.glob("server/**/*.blk")]
         known = b"".join((*files, *(one.data for some in seen for one in some)))

@@ -29,7 +29,7 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import Fenced, SchemaMismatch, TransportTimeout, WiringError
 from meshfold.security import Capability
 from meshfold_core.model.registry import Action
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.route_rows import ROWS, AskRows
 from meshfold_mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge

@@ -47,7 +47,7 @@ from meshfold.core.errors import ConfigError, GrantDenied, QueueFull, StoreUnava
 from meshfold.core.ports import Message, MessageHandler
 from meshfold.mesh import Node
 from meshfold_core.model.registry import Action
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
@@ -321,7 +321,9 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
         async with mesh.node("reader") as reader:
             seen = collect(reader)
             reader.read(COUNTS, since="first")
-            await eventually(lambda: parts_of(reader).records.refusals.rejected["role"] and len(seen) >= 2)
+            await eventually(
+                lambda: parts_of(reader).diagnostics.refusals.rejected["role"] and len(seen) >= 2
+            )
             assert values(seen) == [1, 2]
 
 
@@ -381,7 +383,7 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
             await broker.request(victim, data, timeout_s=WAIT_S, headers=original.headers)
         await broker.close()
         assert values(await read_all(mesh, since="last")) == [1]
-        await eventually(lambda: parts_of(hub).records.refusals.rejected["header"] >= 12)
+        await eventually(lambda: parts_of(hub).diagnostics.refusals.rejected["header"] >= 12)
         await stream_shrinks(hub, "messages", info["state"]["messages"])
         await store(edge, shared, [2])
         assert values(await read_all(mesh)) == [1, 2]
@@ -600,7 +602,7 @@ async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> 
             block = f"NATS/1.0\r\n{LABEL_HEADER}: {label}\r\nNats-Msg-Size: 1\r\n{end}\r\n"
             command = f"HPUB {subject} {len(block)} {len(block) + 900_000}\r\n{block}{'x' * 900_000}\r\n"
             transport._checked(subject, b"", "", None).client._transport.write(command.encode())
-        rejected = parts_of(hub).records.refusals.rejected
+        rejected = parts_of(hub).diagnostics.refusals.rejected
         counted = 0
         async with asyncio.timeout(WAIT_S):
             while counted + rejected["header"] < len(ends):

@@ -23,7 +23,7 @@ from mesh.tests.support.voting import NAMES, Voters
 from mesh.tests.support.waiting import WAIT_S
 from meshfold.mesh import Node
 from meshfold_core.model.registry import Action
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold_mesh.protocol.store import DURABLE_STORE
@@ -122,7 +122,7 @@ async def test_a_burst_that_filled_the_store_is_removed_without_reading_all_of_i
     await send_burst(mesh, lambda number: f"{prefix}{number}", 20_000)
     async with mesh.node("hub") as hub:
         await stream_shrinks(hub, "messages", 0)
-        assert parts_of(hub).records.refusals.rejected["header"] <= 4 * WINDOW_MESSAGES
+        assert parts_of(hub).diagnostics.refusals.rejected["header"] <= 4 * WINDOW_MESSAGES
         async with mesh.node("edge") as edge:
             shared = edge.share(COUNTS)
             await store(edge, shared, [1])

@@ -13,7 +13,7 @@ from mesh.tests.support.storing import COUNTS, LATEST_COUNTS, eventually, store,
 from mesh.tests.support.waiting import WAIT_S
 from meshfold.core import Event, Schema, route, value
 from meshfold.mesh import Bridge, Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.store import graph_reader
 
 DERIVED = route("reader", "line", "derived", schema=Schema.int())
@@ -34,7 +34,7 @@ async def stored(edge: Node, numbers: range) -> Bridge:
 
 
 def problems(node: Node) -> str:
-    return "\n".join(parts_of(node).records.problems.lines())
+    return "\n".join(parts_of(node).diagnostics.problems.lines())
 
 
 def attach(node: Node, how: str, handle: Callable[[int], None]) -> None:

@@ -16,7 +16,7 @@ from mesh.tests.support.store_faults import MIB, confirmed
 from mesh.tests.support.storing import BLOBS, COUNTS, collect, store, values
 from meshfold.core import Route, Schema, route
 from meshfold.core.errors import GrantDenied, StoreUnavailable, WiringError, WouldBlock
-from meshfold.mesh import Bridge, Node
+from meshfold.mesh import Node, Publisher
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.protocol.store import (
@@ -66,7 +66,7 @@ async def stored(mesh: SimulatedMesh, node: Node, r: Route[Any]) -> list[Any]:
     return values(events)
 
 
-async def fill_quota(node: Node, shared: Bridge, size_bytes: int = MIB // 2) -> list[bytes]:
+async def fill_quota(node: Node, shared: Publisher, size_bytes: int = MIB // 2) -> list[bytes]:
     """Publish until an event has to wait, and return all of them."""
     blobs: list[bytes] = []
     with pytest.raises(StoreUnavailable, match="quota"):

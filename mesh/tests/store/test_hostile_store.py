@@ -25,7 +25,7 @@ from mesh.tests.support.waiting import POLL_S, until
 from meshfold.core import Schema, route
 from meshfold.core.ports import Message
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.report import REPORT, AskReport
 
 WAIT_S = 30.0
@@ -51,7 +51,7 @@ class Store:
 
     def rejected(self) -> dict[str, int]:
         """Refusals by reason."""
-        return dict(parts_of(self.hub).records.refusals.rejected)
+        return dict(parts_of(self.hub).diagnostics.refusals.rejected)
 
     async def api(self, subject: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
         """Ask the store; raises what it answers as an error."""

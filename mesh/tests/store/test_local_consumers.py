@@ -33,7 +33,7 @@ def handle(node: Node, values: list[Any], of: Route[Any] = READINGS, name: str =
 
 
 def passed_and_missed(node: Node) -> list[tuple[int | None, int]]:
-    tasks = [runner.progress(runner.position()) for runner in parts_of(node).failover.runners()]
+    tasks = [runner.progress(runner.position()) for runner in parts_of(node).consumer_runtime.runners()]
     return [(progress.inputs[0].events, progress.missed) for progress in tasks]
 
 
@@ -312,7 +312,7 @@ async def test_a_second_writer_and_a_backward_seek(simulated_mesh: SimulatedMesh
     await spare.publish(READINGS, 4, until="broker")
     await edge.publish(READINGS, 3)
     await mesh.advance(10)
-    (runner,) = parts_of(edge).failover.runners()
+    (runner,) = parts_of(edge).consumer_runtime.runners()
     assert handled == [1, 2, 3]
     assert isinstance(runner, HandlerRunner) and (follower := runner._inputs.follower) is not None
     assert (follower.read_until_s or 0) < parts_of(edge).store.routes._scope.loop.time() - 9

@@ -82,7 +82,7 @@ async def test_a_position_forgets_earlier_runs_and_still_knows_their_events(
     for number in range(runs):
         shared = await run_producer(mesh, [number])
     await shared.reached("processed")
-    (runner,) = parts_of(office).failover.runners()
+    (runner,) = parts_of(office).consumer_runtime.runners()
     note = runner.saved_position().encode()
     assert sum(event.incarnation in note for event in events) == RUNS_MAX
 

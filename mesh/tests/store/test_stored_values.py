@@ -15,7 +15,7 @@ from mesh.tests.support.waiting import WAIT_S
 from mesh.tests.support.working import LEASE_S, worker
 from meshfold.core import Graph, Route, Schema, route, value
 from meshfold.mesh import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.store import Origin, Retention
 from meshfold_ops.cli import routes
 from meshfold_ops.lookup.routes import describe_route

@@ -7,7 +7,7 @@ from mesh.tests.support.waiting import until
 from meshfold.mesh import Node
 from meshfold.security import Grant
 from meshfold_mesh.member.enrolment import MemberFolder, identity_of
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.voter.grant_expiry import ENDED
 
 

@@ -21,7 +21,7 @@ from mesh.tests.support.waiting import WAIT_S
 from meshfold.core import Route
 from meshfold.mesh import Node
 from meshfold_mesh.member.enrolment import AuthorityFolder
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.links import (
     LINK_ADMIT,

@@ -12,7 +12,7 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder
 from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.member.enrolment.join_client import join
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.transport import Login, NatsTransport
 
 WAIT_S = 30.0

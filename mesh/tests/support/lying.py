@@ -14,7 +14,7 @@ from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.raw_calls import raw_call
 from meshfold.core import Route
 from meshfold.mesh import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.records import Heartbeat, Tally
 
 __all__ = ("WAIT_S", "Done", "Liar", "command", "tally")

@@ -13,7 +13,7 @@ import pytest
 
 from mesh.tests.support.voting import NAMES
 from mesh.tests.support.waiting import WAIT_S
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 
 def _running(request: pytest.FixtureRequest, voters: Sequence[str]) -> Iterator[LocalMesh]:
@@ -33,7 +33,7 @@ def patient_starts(request: pytest.FixtureRequest) -> Iterator[None]:
     """In real time, a busy machine must not make a node start without its mesh."""
     with pytest.MonkeyPatch.context() as patch:
         if "simulated_mesh" not in request.fixturenames and not request.node.get_closest_marker("simulated"):
-            patch.setattr("meshfold_mesh.node.arrival.ALONE_S", WAIT_S)
+            patch.setattr("meshfold_mesh.node.startup.ALONE_S", WAIT_S)
         yield
 
 

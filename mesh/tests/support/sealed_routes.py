@@ -10,7 +10,7 @@ from meshfold.mesh import Node
 from meshfold.security import Capability, Grant
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 WAIT_S = 30.0
 FLOW = route("edge", "line", "flow", schema=Schema.int())

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_testing.programs import PORT, BrokerProgram
 from meshfold_testing.simulation import Simulation
 

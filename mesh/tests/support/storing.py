@@ -16,7 +16,7 @@ from meshfold.mesh import Handler, Node, Publisher
 from meshfold.security import Capability, Grant
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 
 POLL_S = 0.02

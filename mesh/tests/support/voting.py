@@ -13,7 +13,7 @@ from mesh.tests.support.waiting import POLL_S
 from meshfold.core.errors import MeshfoldError, NoQuorum, NotLeader
 from meshfold.mesh import Node
 from meshfold_mesh.member.enrolment import identity_of
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.raft_transport import raft_id
 

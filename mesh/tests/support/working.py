@@ -11,7 +11,7 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.consumers.task_consumer import TaskConsumer
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 T = TypeVar("T")
 #: Leases do not end by themselves, however busy the machine is.

@@ -41,7 +41,7 @@ async def place_an_order(mesh: mf.LocalMesh, tracer: trace.Tracer, settings: Tel
             await shop.publish(ORDERS, await shop.call(QUOTE, 1))
         await until(lambda: save.counters["handled"])
         trace_id = request.get_span_context().trace_id.to_bytes(16)
-        return [span.kind for span in parts_of(office).records.recorder.kept() if span.trace == trace_id]
+        return [span.kind for span in parts_of(office).diagnostics.recorder.kept() if span.trace == trace_id]
 
 
 @pytest.mark.parametrize("recorder", ["application", "node"])

@@ -22,7 +22,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from mesh.tests.support.healthy_node import BRIDGE, WELL, well, with_bridges
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.findings import bridge_problem
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.protocol.report import Report

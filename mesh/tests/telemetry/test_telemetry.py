@@ -14,7 +14,7 @@ from mesh.tests.support.otlp_sink import OtlpSink, Seen
 from meshfold.core import Event, Graph, Schema, Tracing, event_span, route
 from meshfold.core.errors import ConfigError, GrantDenied
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, AskTrace
 from meshfold_mesh.telemetry import Recorder, TelemetrySettings
 
@@ -191,7 +191,7 @@ async def test_the_trace_of_an_event_can_be_asked_for_without_a_receiver(
 async def test_without_a_variable_nothing_is_sampled(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         assert not hub.graph.publish(MEAN, 1.0).sampled
-        assert parts_of(hub).records.recorder.counters() == {
+        assert parts_of(hub).diagnostics.recorder.counters() == {
             "recorded": 0,
             "exported": 0,
             "failed": 0,

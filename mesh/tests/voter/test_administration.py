@@ -28,7 +28,7 @@ from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.route_claims import CHECKED_MAX, CHECKED_PER_S, REFUSED_MAX, RouteClaims
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.control_log import LOG_GET, LOG_USAGE, LogKey
 from meshfold_mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
@@ -212,8 +212,8 @@ async def test_a_command_that_is_none_leaves_a_short_trace(mesh: LocalMesh, tmp_
                 await parts_of(gate).requester.ask(
                     parts_of(hub).me.identity, raw_call("x" * 100_000), {}, WAIT_S
                 )
-        await parts_of(hub).records.audit.flush()
-        lines, _, _ = parts_of(hub).records.audit.tail(100)
+        await parts_of(hub).diagnostics.audit.flush()
+        lines, _, _ = parts_of(hub).diagnostics.audit.tail(100)
         assert any('"ask ?"' in line for line in lines) and max(map(len, lines)) < 2000
 
 

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 WAIT_S = 100.0
 COMMON = """

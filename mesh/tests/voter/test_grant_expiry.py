@@ -29,7 +29,7 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.member.enrolment import MemberFolder
 from meshfold_mesh.member.enrolment.authority_folder import AuthorityFolder
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence import credentials
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.store import DURABLE_FOLLOW, Anchor, FollowRoutes

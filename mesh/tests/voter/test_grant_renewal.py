@@ -18,7 +18,7 @@ from mesh.tests.support.waiting import WAIT_S
 from mesh.tests.support.wrong_clocks import DAY_S, set_clock, start_with
 from meshfold.mesh import Node
 from meshfold.security import Grant
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold_mesh.voter.credential_renewal import logged_grants, renew_grants
 from meshfold_mesh.voter.renewal_terms import FOR_EVER

@@ -27,7 +27,7 @@ from meshfold.security import Grant
 from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder
 from meshfold_mesh.member.enrolment.authority_folder import LOGIN_S_MAX, RETIRED_KEPT
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence import credentials
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.credentials import MemberKeys
@@ -292,7 +292,9 @@ async def test_a_spared_login_is_refused_after_its_moment_even_where_no_server_t
             broken.setattr(revoker, "_push", nobody)
             await operator.admin.query(GRANT_REVOKE, RevokeGrant(first), node="hub")
             await until(
-                lambda: any("logins not revoked" in line for line in parts_of(hub).records.problems.lines())
+                lambda: any(
+                    "logins not revoked" in line for line in parts_of(hub).diagnostics.problems.lines()
+                )
             )
         assert refused_by(authority_of(mesh), folder.keys.login_pub) > 0
         # When a server is back it is told.

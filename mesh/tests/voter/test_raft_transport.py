@@ -17,7 +17,7 @@ from meshfold.core.ports import Message
 from meshfold.mesh import Node
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.model.registry import FrameKind
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.transport import NatsTransport
 from meshfold_mesh.voter.raft_transport import RaftTransport, raft_id
@@ -38,7 +38,7 @@ class Attack:
         self.member = member
         self.hostile = hostile
         session = parts_of(voters.nodes[victim])
-        self.rejected = session.records.refusals.rejected
+        self.rejected = session.diagnostics.refusals.rejected
         self.told = session.me.identity
         self.subject = session.connection.subjects.raft(GROUP, session.me.identity.tag)
 
@@ -151,7 +151,7 @@ async def test_the_server_lets_only_voters_speak_there_and_only_the_voter_listen
             with pytest.raises(GrantDenied):
                 await parts_of(node).connection.transport.subscribe(subject, lambda message: None)
     before = dict(attack.rejected)
-    refusals = parts_of(attack.member).records.refusals.recent
+    refusals = parts_of(attack.member).diagnostics.refusals.recent
     count = len(refusals)
     await parts_of(attack.member).connection.transport.publish(attack.subject, attack.seal(attack.member))
     await parts_of(attack.member).connection.transport.barrier()
@@ -169,7 +169,7 @@ async def test_what_waits_to_be_sent_is_bounded_and_the_oldest_goes(attack: Atta
         parts.trust,
         parts.sealing,
         parts.connection,
-        parts.records.refusals,
+        parts.diagnostics.refusals,
         Scope("wire"),
         parts.requester,
     )

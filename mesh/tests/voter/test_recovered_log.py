@@ -5,7 +5,7 @@ from __future__ import annotations
 from mesh.tests.support.node_parts import control_of, parts_of
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold_consensus.repair import discard_damage
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
 
 

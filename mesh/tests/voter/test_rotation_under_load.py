@@ -26,7 +26,7 @@ from meshfold.core.ports import Message
 from meshfold.mesh import Node
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.policy_sync import WRAP_OVERLAP_S
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_LIST, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.keys import (
@@ -116,9 +116,9 @@ async def test_a_route_continues_when_its_keys_arrive_after_the_policy(
                 lambda: any(parts.sealing.keyring.epochs.vector(FLOW.addr.tokens, parts.me.clock.now_ms()))
             )
             edge.graph.publish(FLOW, 1)
-            await until(lambda: "waits for keys" in str(parts.records.problems.lines()))
+            await until(lambda: "waits for keys" in str(parts.diagnostics.problems.lines()))
         await until(
-            lambda: delivered(hub) == 1 and "waits for keys" not in str(parts.records.problems.lines())
+            lambda: delivered(hub) == 1 and "waits for keys" not in str(parts.diagnostics.problems.lines())
         )
 
 
@@ -372,7 +372,7 @@ async def test_who_was_away_when_a_voter_replaced_its_wrapping_key_is_told_the_n
             voter = parts_of(edge).trust.directory.lookup(parts_of(hub).me.identity.tag)
             assert voter is not None and voter.wrap_pub == parts_of(hub).me.keys.wrap_pub
             assert parts_of(edge).sealing.keyring.key_for("d", VAULT.addr, parts_of(edge).me.clock.now_ms())
-        assert parts_of(hub).records.refusals.rejected["unwrap"] == 1
+        assert parts_of(hub).diagnostics.refusals.rejected["unwrap"] == 1
 
 
 async def test_a_node_that_opens_nothing_and_tells_no_newer_key_is_asked_once(
@@ -393,7 +393,7 @@ async def test_a_node_that_opens_nothing_and_tells_no_newer_key_is_asked_once(
         with pytest.raises(FrameRejected) as caught:
             await parts_of(edge).requester.ask(voter, REPORT, AskReport(), WAIT_S)
         assert caught.value.reason == "unwrap"
-        assert parts_of(hub).records.refusals.rejected["unwrap"] == 1
+        assert parts_of(hub).diagnostics.refusals.rejected["unwrap"] == 1
 
 
 def mesh_store(hub: Node) -> Any:

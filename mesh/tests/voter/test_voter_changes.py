@@ -22,7 +22,7 @@ from meshfold_consensus import Command, Granted
 from meshfold_core.concurrency.tasks import end_jobs
 from meshfold_mesh.member.enrolment import AuthorityFolder, RootLock, local_identity
 from meshfold_mesh.member.enrolment.voter_state import VoterState
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
 from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
@@ -282,13 +282,13 @@ async def test_a_node_of_a_local_mesh_takes_over_and_the_lease_of_the_removed_vo
     root = AuthorityFolder.open(mesh.state_dir / "authority").root(RootLock.file(mesh.state_dir / "root.key"))
     async with mesh.node("hub"), mesh.node("edge"), mesh.node("operator") as operator:
         session = parts_of(operator)
-        granted = await session.failover.electorate.campaign("line-7", "0" * 16, 60.0)
+        granted = await session.consumer_runtime.electorate.campaign("line-7", "0" * 16, 60.0)
         assert isinstance(granted, Granted)
         admin = operator.admin.voters(root)
         await admin.add("edge")
         await admin.remove("hub")
         with pytest.raises(Fenced):
-            await session.failover.electorate.keep_alive(granted.token, WAIT_S)
+            await session.consumer_runtime.electorate.keep_alive(granted.token, WAIT_S)
     async with mesh.node("edge"), mesh.node("panel") as panel:
         assert await panel.control_log.put("app/panel/x", b"") > granted.token.number
         assert not parts_of(panel).trust.known_voters.former_issuers()
@@ -321,7 +321,7 @@ async def test_nodes_follow_a_second_rebuild_from_the_same_copy_and_it_keeps_the
             assert edge.trust.policy.record.revoked > before.revoked
             await flows(machines, "hub")
             await machines.stop("hub")
-        assert "ALARM" not in "".join(edge.records.problems.lines())
+        assert "ALARM" not in "".join(edge.diagnostics.problems.lines())
 
 
 @pytest.mark.simulated

@@ -21,7 +21,7 @@ from meshfold.consensus import Fence
 from meshfold.core import Schema, route
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 

@@ -19,7 +19,7 @@ from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder
 from meshfold_mesh.member.enrolment.init_mesh import init_mesh
 from meshfold_mesh.member.enrolment.invites import Invites
 from meshfold_mesh.member.enrolment.join_client import join
-from meshfold_mesh.node.arrival import ALONE_S
+from meshfold_mesh.node.startup import ALONE_S
 from meshfold_mesh.protocol.members import INVITE_PUT, MEMBER_RETIRE, PutInvite, WhichMember
 from meshfold_mesh.transport.broker import EmbeddedServer
 
@@ -80,7 +80,7 @@ async def test_revoked_logins_reach_a_restarted_server_from_another_voter(
         await machines.start("hub", "hub-3")
         # A guest that is disconnected while it waits for keys gets no answer.
         # It must start alone, as outside tests.
-        monkeypatch.setattr("meshfold_mesh.node.arrival.ALONE_S", ALONE_S)
+        monkeypatch.setattr("meshfold_mesh.node.startup.ALONE_S", ALONE_S)
         async with asyncio.timeout(WAIT_S):
             while True:
                 try:

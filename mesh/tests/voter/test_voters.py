@@ -20,7 +20,7 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, FrameRejected, GrantDenied, MeshfoldError, NoQuorum, NotLeader
 from meshfold.mesh import Node
 from meshfold_mesh.member.enrolment.voter_state import VoterState
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence import credentials
 from meshfold_mesh.protocol.call import Call, Nothing
 from meshfold_mesh.protocol.credentials import CHALLENGE

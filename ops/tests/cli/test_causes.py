@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import TransportTimeout
-from meshfold_mesh.node.lineage_walk import ASKS_MAX, LineageWalk
+from meshfold_mesh.node.introspection.lineage_walk import ASKS_MAX, LineageWalk
 from meshfold_mesh.protocol.lineage import EVENTS_MAX, Cause, filter_causes
 from meshfold_ops.cli.why import cause_lines, silent_in
 

@@ -17,7 +17,7 @@ from mesh.tests.support.working import LEASE_S, worker
 from meshfold.core import Action, Schema, route
 from meshfold.core.errors import StoreUnavailable
 from meshfold.security import Capability
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.problem import ProblemKind
 from meshfold_mesh.protocol.report import REPORT, AskReport
 from meshfold_mesh.store.entry_reader import EntryReader
@@ -55,7 +55,7 @@ async def test_a_singleton_is_found_by_its_name_and_its_failures_outlast_a_takeo
         ]
         assert (await command(mesh, "leader", "ratio")).out.startswith("a leads ratio")
         await store(edge, shared, [0, 1])
-        await eventually(lambda: parts_of(a).failover.task_rows()[0].counters["failed"])
+        await eventually(lambda: parts_of(a).consumer_runtime.task_rows()[0].counters["failed"])
         await first.close()
         await eventually(lambda: second.running)
         await eventually(lambda: second.counters["failed"] >= 4)
@@ -76,7 +76,7 @@ async def test_a_reader_that_waits_for_the_store_is_a_problem_during_each_attemp
     seen: list[list[str]] = []
 
     async def fail(_: Any) -> None:
-        seen.append(parts_of(hub).records.problems.lines())
+        seen.append(parts_of(hub).diagnostics.problems.lines())
         raise StoreUnavailable("no leader")
 
     async with mesh.node("hub") as hub:

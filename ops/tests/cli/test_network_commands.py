@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from core.tests.reflow_exports import KILN
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_ops.cli.app import run
 from ops.tests.support.packing import network_source
 

@@ -19,7 +19,7 @@ from meshfold.core.errors import TransportTimeout
 from meshfold.mesh import Node
 from meshfold_core.model.problems import PROBLEMS_MAX
 from meshfold_mesh.node.apps.runner import run_node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from meshfold_mesh.protocol.problem import LISTED_MAX, ProblemKind
 from meshfold_ops.cli.node_run import _with_traceback
@@ -30,18 +30,18 @@ async def test_a_disk_that_was_full_is_no_problem_once_there_is_room(
 ) -> None:
     monkeypatch.setattr("meshfold_mesh.member.audit_log.WRITE_S", 0.01)
     async with mesh.node("hub") as hub:
-        audit = parts_of(hub).records.audit
-        write = parts_of(hub).records.audit._append
+        audit = parts_of(hub).diagnostics.audit
+        write = parts_of(hub).diagnostics.audit._append
 
         def full(data: bytes) -> None:
             raise OSError(errno.ENOSPC, "No space left on device")
 
         monkeypatch.setattr(audit, "_append", full)
         audit.note("", "test", "", True, "")
-        await until(lambda: bool(parts_of(hub).records.problems.lines()))
+        await until(lambda: bool(parts_of(hub).diagnostics.problems.lines()))
         assert await told_by(hub) == ["hub: the audit log cannot be written: No space left on device"]
         monkeypatch.setattr(audit, "_append", write)
-        await until(lambda: not parts_of(hub).records.problems.lines())
+        await until(lambda: not parts_of(hub).diagnostics.problems.lines())
         assert await told_by(hub) == []
 
 
@@ -60,11 +60,11 @@ async def test_voters_that_did_not_answer_are_one_problem_and_none_once_they_do(
         monkeypatch.setattr(credentials, "_ask_keys", nobody)
         for times in (1, 2, 3):
             credentials.refresh_soon()
-            await until(lambda: len(asked) >= times and bool(parts_of(edge).records.problems.lines()))  # noqa: B023
+            await until(lambda: len(asked) >= times and bool(parts_of(edge).diagnostics.problems.lines()))  # noqa: B023
         assert len(await told_by(edge)) == 1
         monkeypatch.setattr(credentials, "_ask_keys", ask)
         credentials.refresh_soon()
-        await until(lambda: not parts_of(edge).records.problems.lines())
+        await until(lambda: not parts_of(edge).diagnostics.problems.lines())
 
 
 async def test_a_node_that_nobody_hears_is_missing_in_every_answer_and_leaves_nothing_unknown_when_it_is_back(
@@ -115,22 +115,22 @@ async def test_status_ends_with_1_while_there_is_a_problem_and_sends_nobody_to_i
         assert (await command(mesh, "status")).code == 0
         await hub.__aexit__(None, None, None)
         parts_of(edge).presence.credentials.refresh_soon()
-        await until(lambda: bool(parts_of(edge).records.problems.lines()))
+        await until(lambda: bool(parts_of(edge).diagnostics.problems.lines()))
         assert not any("meshfold status" in one for one in await told_by(edge))
         async with mesh.node("hub") as again:
             parts_of(edge).presence.credentials.refresh_soon()
-            await until(lambda: not parts_of(edge).records.problems.lines())
-            parts_of(again).records.problems.report("test", "somebody has to act")
+            await until(lambda: not parts_of(edge).diagnostics.problems.lines())
+            parts_of(again).diagnostics.problems.report("test", "somebody has to act")
             done = await command(mesh, "status")
             assert done.code == 1 and "problem: hub: somebody has to act" in done.out
-            parts_of(again).records.problems.clear("test")
+            parts_of(again).diagnostics.problems.clear("test")
             assert (await command(mesh, "status")).code == 0
 
 
 async def test_problems_are_bounded(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         for number in range(PROBLEMS_MAX + 5):
-            parts_of(hub).records.problems.report(str(number), f"problem {number}")
+            parts_of(hub).diagnostics.problems.report(str(number), f"problem {number}")
         told = await told_by(hub)
         assert (len(told), told[0]) == (LISTED_MAX + 2, "hub: problem 5")
         assert told[-2] == f"hub: {PROBLEMS_MAX - LISTED_MAX} more problems of the kind `node` are not listed"

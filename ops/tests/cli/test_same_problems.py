@@ -11,7 +11,7 @@ from mesh.tests.support.waiting import until
 from meshfold.core import Schema, route
 from meshfold.core.actors import Network, Stop, actor
 from meshfold_core.concurrency.scope import Scope
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.report import DiskSpace
 from meshfold_mesh.telemetry.metrics import render
 from meshfold_mesh.telemetry.readiness import page_of, readiness_checks
@@ -50,7 +50,7 @@ async def test_everything_names_the_same_problems(mesh: LocalMesh, monkeypatch: 
         await until(lambda: parts_of(hub).trust.directory.alive(bytes.fromhex(edge.id)))
         assert not named(*(await status_of(operator)).problems)
         edge.graph.problems.report("database", "the database refuses the login", fix="renew the password")
-        parts_of(edge).records.problems.report("test", "the audit log is lost")
+        parts_of(edge).diagnostics.problems.report("test", "the audit log is lost")
         monkeypatch.setattr(parts_of(edge).reporter, "_disk", lambda: DiskSpace(2**20, 2**30))
         with edge.graph.stream(LEVEL), Network(edge.graph, "plant") as net:
             edge.graph.publish_many(LEVEL, range(500))

@@ -6,7 +6,7 @@ from mesh.tests.support.lying import command
 from mesh.tests.support.waiting import WAIT_S
 from mesh.tests.support.working import worker
 from meshfold.core import Schema, route
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 
 ALARM = route("line", "press", "alarm", schema=Schema.int())
 

@@ -11,7 +11,7 @@ from mesh.tests.support.healthy_node import FLOW
 from mesh.tests.support.lying import command
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.findings import backlog_problems, findings
 from meshfold_mesh.protocol.report import REPORT, AskReport
 from meshfold_mesh.protocol.route_rows import Rows

@@ -16,7 +16,7 @@ from mesh.tests.support.storing import COUNTS, eventually, store
 from mesh.tests.support.waiting import WAIT_S, until
 from mesh.tests.support.working import collect, worker
 from meshfold.core import Schema, route, sum_
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.problem import ProblemKind
 from meshfold_mesh.store.entry_reader import EntryReader
 from meshfold_mesh.store.row_log import Row

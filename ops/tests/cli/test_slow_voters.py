@@ -11,7 +11,7 @@ from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import until
 from meshfold.core.errors import NoQuorum, TransportTimeout
 from meshfold_core.concurrency.tasks import end_jobs
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.elections import ELECTION_CAMPAIGN, ELECTION_RESIGN, Campaign
 from meshfold_mesh.protocol.leaders import GroupState
 from meshfold_ops.cli.status import Status, screen_of, status_of
@@ -31,7 +31,7 @@ async def test_status_names_the_candidates_and_a_timeout_names_the_node(
                 ELECTION_CAMPAIGN, Campaign("line", "0" * 16, 1.0), node="hub", timeout=0.0999649
             )
         campaign = asyncio.ensure_future(edge.election("line").campaign())
-        await until(parts_of(edge).failover.electorate.campaigns)
+        await until(parts_of(edge).consumer_runtime.electorate.campaigns)
         screen = "\n".join(screen_of(await status_of(operator), 200, 50))
         await end_jobs((campaign,))
         assert "line: leader unknown, waiting to lead: edge" in screen

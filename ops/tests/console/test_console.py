@@ -17,7 +17,7 @@ from mesh.tests.support.storing import COUNTS
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.flow_totals import Traffic, totals_of
 from meshfold_mesh.protocol.grants import GRANT_LIST

@@ -16,7 +16,7 @@ from mesh.tests.support.storing import READING
 from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Action, Graph
 from meshfold.security import Capability
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_ops.console.envelope import ALL_KEYS, LINES_MAX, SPANS_MAX, Envelope
 from meshfold_ops.console.event_rows import point_of

@@ -12,7 +12,7 @@ import httpx
 
 from mesh.tests.support.waiting import WAIT_S
 from meshfold.mesh import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_ops.console.listener import listen_on
 from meshfold_ops.console.server import serve
 

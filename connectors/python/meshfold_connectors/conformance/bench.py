@@ -18,7 +18,7 @@ from meshfold_core.ports.connectors import Sink, Source
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.findings import findings
 from meshfold_mesh.protocol.problem import ProblemKind
 

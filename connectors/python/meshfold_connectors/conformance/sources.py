@@ -8,7 +8,7 @@ from typing import Any
 
 from meshfold_connectors.conformance.bench import NUMBERS, SLOW_S, WAIT_S, Bench, run_trial, until
 from meshfold_connectors.conformance.peers import SourcePeer
-from meshfold_mesh.connecting.side_routes import quality_route, refused_route
+from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 
 __all__ = ("SourceConformance",)
 

@@ -15,7 +15,7 @@ from meshfold_core.actors.spec import NetworkSpec
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.model.route import Route, route
 from meshfold_core.schema import Schema
-from meshfold_mesh.connecting.side_routes import Quality, RefusedRecord
+from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord
 
 __all__ = (
     "GatewayDocument",

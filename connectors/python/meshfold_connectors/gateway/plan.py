@@ -31,8 +31,8 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route, path_parts, require_same_schema
 from meshfold_core.writes.binding import WriteBinding
-from meshfold_mesh.connecting.options import SinkOptions, SourceOptions, election_of
-from meshfold_mesh.connecting.side_routes import quality_route, refused_route
+from meshfold_mesh.connectors.options import SinkOptions, SourceOptions, election_of
+from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.member.consumer_names import default_name
 
 __all__ = ("Plan", "Planned", "Surroundings")

@@ -52,7 +52,7 @@ class ConsumerAdmin:
     ) -> None:
         self._node = host.me.name
         self._book = host.trust.book
-        self._audit = host.records.audit
+        self._audit = host.diagnostics.audit
         self._find = find
         responder.serve(CONSUMER_SHOW, self._show)
         responder.serve(CONSUMER_SYNC, self._sync)

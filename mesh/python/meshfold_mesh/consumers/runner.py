@@ -26,7 +26,7 @@ from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold_mesh.consumers.partitions.totals import Totals
 from meshfold_mesh.consumers.turns import Turns
 from meshfold_mesh.member.consumer_names import TaskName
-from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.consumers import ConsumerCommand, ConsumerKind, QueueDetails, TaskProgress
 from meshfold_mesh.protocol.node_queries import OffsetQuery, ReadOffset
@@ -44,7 +44,7 @@ class RunContext(NamedTuple):
     """The parts of a node that the tasks of one consumer use."""
 
     me: ThisNode
-    records: Records
+    diagnostics: Diagnostics
     log: DurableLog
     durable: DurableRoutes
     voters: VoterClient
@@ -248,7 +248,7 @@ class TaskRunner(ABC):
 
 def report_missed(context: RunContext, name: TaskName) -> None:
     """Warn that a task has missed further events."""
-    context.records.problems.report(
+    context.diagnostics.problems.report(
         f"missed {name.consumer}",
         (
             f"events expired or were lost before {name.consumer} had read them (this is shown until the"

@@ -21,7 +21,7 @@ from meshfold_mesh.consumers.registration import Registration
 from meshfold_mesh.consumers.runner import AskReader, RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.supervisor import TaskSupervisor
 from meshfold_mesh.consumers.turns import Turns
-from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.rpc.election import MeshElectorate
@@ -38,7 +38,7 @@ class ConsumerHost(NamedTuple):
     me: ThisNode
     trust: MeshTrust
     keyring: Keyring
-    records: Records
+    diagnostics: Diagnostics
     durable: DurableRoutes
     voters: VoterClient
     electorate: MeshElectorate
@@ -74,11 +74,11 @@ class TaskConsumer(Supervised, Consumer):
         running = self._scope.child("tasks")
         partitions = None
         if (partitioner := tasks[0].partitioner) is not None:
-            reject = host.records.refusals.reject
+            reject = host.diagnostics.refusals.reject
             partitions = LocalPartitions(running, host.durable.log, partitioner, reject, host.me.clock.now_ms)
         self._context = RunContext(
             host.me,
-            host.records,
+            host.diagnostics,
             host.durable.log,
             host.durable,
             host.voters,
@@ -159,7 +159,7 @@ class TaskConsumer(Supervised, Consumer):
         await all_of([supervisor.registration.finish() for supervisor in self._supervisors.values()])
 
     def _why_not_ready(self) -> str:
-        return "; ".join(self._host.records.problems.lines()) or super()._why_not_ready()
+        return "; ".join(self._host.diagnostics.problems.lines()) or super()._why_not_ready()
 
     def _halt(self) -> None:
         """Stop the tasks. The outputs that they have committed are still sent."""

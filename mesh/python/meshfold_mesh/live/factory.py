@@ -20,9 +20,9 @@ from meshfold_mesh.live.retained_client import RetainedClient
 from meshfold_mesh.live.sealing_rule import SealingRule
 from meshfold_mesh.live.shared_schemas import SharedSchemas
 from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.pattern_uses import PATTERNS_MAX
 from meshfold_mesh.member.policy_sync import PolicySync
-from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -47,7 +47,7 @@ class BridgeFactory:
         trust: MeshTrust,
         sealing: Sealing,
         connection: BrokerConnection,
-        records: Records,
+        diagnostics: Diagnostics,
         scope: Scope,
         bridges: Bridges,
         policy_sync: PolicySync,
@@ -60,7 +60,7 @@ class BridgeFactory:
         self._trust = trust
         self._sealing = sealing
         self._connection = connection
-        self._records = records
+        self._diagnostics = diagnostics
         self._scope = scope
         self._bridges = bridges
         self._policy_sync = policy_sync
@@ -124,7 +124,7 @@ class BridgeFactory:
             self._trust,
             self._sealing,
             self._connection,
-            self._records,
+            self._diagnostics,
             self._scope,
             route,
             rule=self.rule,
@@ -151,7 +151,7 @@ class BridgeFactory:
             self._trust,
             self._sealing,
             self._connection,
-            self._records.refusals,
+            self._diagnostics.refusals,
             self._scope,
             route,
             fence,
@@ -216,7 +216,7 @@ class BridgeFactory:
             self._trust,
             self._sealing,
             self._connection,
-            self._records,
+            self._diagnostics,
             scope,
             route,
             form=form,

@@ -13,7 +13,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.live.audience import Audience
 from meshfold_mesh.live.sent_frames import SentFrame, SentFrames
 from meshfold_mesh.member.connection import BrokerConnection
-from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -41,13 +41,13 @@ class FrameWriter:
         trust: MeshTrust,
         sealing: Sealing,
         connection: BrokerConnection,
-        records: Records,
+        diagnostics: Diagnostics,
         route: Route[Any],
         audience: Audience,
         sent: SentFrames,
     ) -> None:
         self._trust = trust
-        self._hops = records.recorder.hops
+        self._hops = diagnostics.recorder.hops
         self._transport = connection.transport
         self._sealer = sealing.sealer
         self._clock = me.clock

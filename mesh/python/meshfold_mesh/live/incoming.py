@@ -31,8 +31,8 @@ from meshfold_mesh.live.pause import Pause
 from meshfold_mesh.live.rate import RateMeter
 from meshfold_mesh.live.retained_client import Retained, RetainedClient
 from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.policy_sync import PolicySync
-from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.route_claims import RouteUse
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
@@ -62,7 +62,7 @@ class IncomingBridge(Bridge):
         trust: MeshTrust,
         sealing: Sealing,
         connection: BrokerConnection,
-        records: Records,
+        diagnostics: Diagnostics,
         scope: Scope,
         route: Route[Any],
         *,
@@ -99,7 +99,7 @@ class IncomingBridge(Bridge):
             me,
             sealing.opener,
             connection.subjects,
-            records.refusals,
+            diagnostics.refusals,
             policy_sync,
             route,
             form,
@@ -107,7 +107,7 @@ class IncomingBridge(Bridge):
         )
         self.inlet = graph.links.inlet(route, name="bridge")
         self._accounts = LiveAccounts(graph, self._clock, route, self.inlet)
-        reject = records.refusals.reject
+        reject = diagnostics.refusals.reject
         self._feed = Feed(
             graph, self._clock, route, self.inlet, self._accounts, reject, with_payloads=form == "d"
         )

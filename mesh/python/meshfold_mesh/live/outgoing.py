@@ -27,7 +27,7 @@ from meshfold_mesh.live.sealing_rule import SealingRule
 from meshfold_mesh.live.send_queue import SendQueue
 from meshfold_mesh.live.sent_frames import SentFrame, SentFrames
 from meshfold_mesh.member.connection import BrokerConnection
-from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -61,7 +61,7 @@ class OutgoingBridge(Publisher):
         trust: MeshTrust,
         sealing: Sealing,
         connection: BrokerConnection,
-        records: Records,
+        diagnostics: Diagnostics,
         scope: Scope,
         route: Route[Any],
         *,
@@ -99,13 +99,13 @@ class OutgoingBridge(Publisher):
         self._held = False
         self._closing = False
         self._credit = (
-            CreditReceiver(me, trust.book, sealing.opener, connection, records.refusals, route)
+            CreditReceiver(me, trust.book, sealing.opener, connection, diagnostics.refusals, route)
             if flow.backpressure == "propagate"
             else None
         )
         #: whether any reader sends credit
         self._credited = False
-        self._writer = FrameWriter(me, trust, sealing, connection, records, route, audience, sent)
+        self._writer = FrameWriter(me, trust, sealing, connection, diagnostics, route, audience, sent)
         # A publisher that can wait for the tap must not also be its reader.
         # On the write plane, the answer to a request comes first.
         sends_in_publish = flow.overflow not in ("block", "reject") and route.addr.plane != "write"

@@ -1,5 +1,5 @@
 """What the parts of a running node share: `ThisNode`, `MeshTrust`, `Sealing`,
-`BrokerConnection` and `Records`.
+`BrokerConnection` and `Diagnostics`.
 """
 
 __all__ = ()

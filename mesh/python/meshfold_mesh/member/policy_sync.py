@@ -20,9 +20,9 @@ from meshfold_core.model.registry import FrameKind
 from meshfold_core.ports.transport import Message, Subscribed
 from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.grace import SavedKeys
 from meshfold_mesh.member.pending_frames import PendingFrames
-from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -57,20 +57,20 @@ class PolicySync:
         trust: MeshTrust,
         sealing: Sealing,
         connection: BrokerConnection,
-        records: Records,
+        diagnostics: Diagnostics,
         scope: Scope,
     ) -> None:
         self._me = me
         self._trust = trust
         self._sealing = sealing
         self._connection = connection
-        self._records = records
+        self._diagnostics = diagnostics
         self._scope = scope
         # Shielded, so that the folder is also released if the event loop ends before the thread begins.
         scope.defer(lambda: asyncio.shield(scope.loop.run_in_executor(None, me.store.restart_state.close)))
         scope.defer(self._save)
         self.voter_list = VoterListSync(
-            me, trust.known_voters, connection, records.refusals, scope.child("voter list")
+            me, trust.known_voters, connection, diagnostics.refusals, scope.child("voter list")
         )
         self.saved_keys = SavedKeys(me, trust.known_voters, trust.policy, sealing.keyring)
         #: the policy for which this voter last saved a packet to itself
@@ -146,9 +146,9 @@ class PolicySync:
 
     def _on_file_done(self, path: Path, error: OSError | None) -> None:
         if error is None:
-            self._records.problems.clear(f"file {path}")
+            self._diagnostics.problems.clear(f"file {path}")
         else:
-            self._records.problems.report(f"file {path}", f"{path} cannot be written: {error.strerror}")
+            self._diagnostics.problems.report(f"file {path}", f"{path} cannot be written: {error.strerror}")
 
     async def start(self) -> None:
         """Subscribe to key packets and policy. It may be called again after an error."""
@@ -186,7 +186,7 @@ class PolicySync:
         try:
             self.install(message.data)
         except FrameRejected as error:
-            self._records.refusals.reject(error.reason, message.subject)
+            self._diagnostics.refusals.reject(error.reason, message.subject)
         if len(self.pending):
             self.request_keys()
 
@@ -204,7 +204,7 @@ class PolicySync:
         self.pending.release()
 
     def _on_policy(self, message: Message) -> None:
-        refusals = self._records.refusals
+        refusals = self._diagnostics.refusals
         try:
             opened = self._sealing.opener.open_members(message.data, message.subject)
             if (
@@ -249,14 +249,14 @@ class PolicySync:
         except FrameRejected as error:
             # The signed policy and a key from one of the voters contradict each other.
             # No key is used until this is resolved.
-            self._records.problems.report("keys of voters", f"ALARM: {error}")
-            self._records.refusals.reject(error.reason, "policy")
+            self._diagnostics.problems.report("keys of voters", f"ALARM: {error}")
+            self._diagnostics.refusals.reject(error.reason, "policy")
             sealing.keyring.erase()
         self._trust.directory.revoke_issuers(record.revoked)
         sealing.opener.starts.decide(record.decided)
         own = self._me.identity.tag
         if any(tag == own for tag, _ in record.decided) and own not in self._trust.starts.fenced:
-            self._records.problems.clear(OTHER_LIFE)
+            self._diagnostics.problems.clear(OTHER_LIFE)
         self._erase_shredded(record)
         self._notify(record)
         self.pending.release()

@@ -8,10 +8,10 @@ from typing import Any, Final
 from meshfold_core.errors import FrameRejected, GrantDenied, MeshfoldError
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.enrolment import Enrolment
 from meshfold_mesh.member.known_voters import KnownVoters
-from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.route_claims import RouteClaims
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.wildcard_routes import WildcardRoutes
@@ -41,10 +41,12 @@ class MeshTrust:
     An own grant that does not hold is reported as a problem.
     """
 
-    def __init__(self, me: ThisNode, enrolment: Enrolment, directory: Directory, records: Records) -> None:
+    def __init__(
+        self, me: ThisNode, enrolment: Enrolment, directory: Directory, diagnostics: Diagnostics
+    ) -> None:
         cluster = me.context.cluster
         self._me = me
-        self._refusals = records.refusals
+        self._refusals = diagnostics.refusals
         self.directory = directory
         self.known_voters = KnownVoters(directory, enrolment.voters)
         self.known_voters.load(me.context)
@@ -54,7 +56,7 @@ class MeshTrust:
             frozenset({enrolment.trust.grant_root}),
             clock=me.clock.physical,
             directory=directory.lookup,
-            decided=records.refusals.on_decision,
+            decided=diagnostics.refusals.on_decision,
             advice=advice,
         )
         self.book.set_terms(directory.terms)
@@ -74,7 +76,7 @@ class MeshTrust:
                 self.book.add(grant, me.clock.now_ms())
             except FrameRejected as error:
                 short = grant.hash.hex()[:12]
-                records.problems.report(f"grant {short}", f"grant {short} does not hold: {error}")
+                diagnostics.problems.report(f"grant {short}", f"grant {short} does not hold: {error}")
 
     @property
     def policy_epoch(self) -> int:

@@ -160,7 +160,7 @@ class NodeAdmin:
         """Record in the audit log that this node uses an unsigned pack. This method is thread-safe."""
         session = self._session
         session.scope.call_soon_threadsafe(
-            lambda: session.records.audit.note(session.me.name, "pack_use", pack, True, "unsigned")
+            lambda: session.diagnostics.audit.note(session.me.name, "pack_use", pack, True, "unsigned")
         )
 
     def require_any_grant(self) -> None:
@@ -218,11 +218,11 @@ class NodeAdmin:
 
     def queue(self, name: str) -> HostClient:
         """Return a client that inspects, cancels and purges the jobs of a queue without declaring it."""
-        return self._session.failover.queues.host_of(name)
+        return self._session.consumer_runtime.queues.host_of(name)
 
     def task(self, consumer: str, task: str) -> TaskClient:
         """Return a client for a task with failover, which sends requests to the node that runs the task."""
-        return self._session.failover.task_client(TaskName(consumer, task))
+        return self._session.consumer_runtime.task_client(TaskName(consumer, task))
 
     async def list_voters(self) -> VoterListing:
         """Query every voter and learner for its state. This works without a quorum."""

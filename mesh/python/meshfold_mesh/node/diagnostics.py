@@ -8,7 +8,7 @@ from meshfold_core.model.arguments import check_choice
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.member.directory import Member
-from meshfold_mesh.node.inspector import Inspector
+from meshfold_mesh.node.introspection.inspector import Inspector
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.protocol.event_search import Effect, FoundLineage
 from meshfold_mesh.protocol.flow_totals import FlowAudit
@@ -67,7 +67,7 @@ class NodeDiagnostics:
 
         :raises WiringError: if `event_id` is not a valid event id
         """
-        from meshfold_mesh.node.mesh_search import MeshSearch
+        from meshfold_mesh.node.introspection.mesh_search import MeshSearch
 
         return self._lifecycle.reply(MeshSearch(self.inspector).effects(event_id))
 
@@ -89,7 +89,7 @@ class NodeDiagnostics:
         :raises WiringError: if no filter is passed, or if the route, the trace id or the limit is invalid
         """
         from meshfold_core.kernel.lineage_search import EventFilter
-        from meshfold_mesh.node.mesh_search import MeshSearch
+        from meshfold_mesh.node.introspection.mesh_search import MeshSearch
 
         wanted = EventFilter.of(route, trace, correlation)
         return self._lifecycle.reply(MeshSearch(self.inspector).lineage(wanted, limit))

@@ -35,9 +35,9 @@ from meshfold_native import end_in_child
 
 if TYPE_CHECKING:
     from meshfold_mesh.node.replica import ReplicaProcess
-    from meshfold_mesh.node.shared_handlers import NodeBeside
+    from meshfold_mesh.node.replica_consumers import CompanionNode
 
-    RunCompanion = Callable[..., AbstractAsyncContextManager[NodeBeside]]
+    RunCompanion = Callable[..., AbstractAsyncContextManager[CompanionNode]]
 
 __all__ = ("NodeLifecycle",)
 
@@ -155,7 +155,7 @@ class NodeLifecycle:
 
     def election(self, name: str) -> Election:
         """Return an election, which looks up the session whenever it is used. See `Node.election`."""
-        return Election(name, lambda: self.running().failover.electorate, SystemClock(), self.reply)
+        return Election(name, lambda: self.running().consumer_runtime.electorate, SystemClock(), self.reply)
 
     def declare(self, what: str, start: Callable[[Session], T], *, consumer: str | None = None) -> T:
         """Call `start` and return its result. Before the node is entered, defer the call and return a proxy.

@@ -42,12 +42,18 @@ from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold_mesh.node.diagnostics import NodeDiagnostics
-from meshfold_mesh.node.handler import Handler, OnDecorator, OnOptions, ServeDecorator, handler_name
 from meshfold_mesh.node.history import EVENTS_MAX, Exported, export_history, read_history, time_span
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.node_consumers import NodeConsumers
 from meshfold_mesh.node.node_routes import NodeRoutes
-from meshfold_mesh.node.running import run_node
+from meshfold_mesh.node.processing.handler import (
+    Handler,
+    OnDecorator,
+    OnOptions,
+    ServeDecorator,
+    handler_name,
+)
+from meshfold_mesh.node.run_node import run_node
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX
 from meshfold_mesh.rpc.call_route import CallRoute
 from meshfold_mesh.rpc.call_values import time_left_s, typed_value
@@ -70,8 +76,8 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.pipelines.operators_task import Build
     from meshfold_mesh.consumers.queues.work_queue import WorkQueue
     from meshfold_mesh.node.admin import NodeAdmin
+    from meshfold_mesh.node.replica_consumers import CompanionNode
     from meshfold_mesh.node.session import Session
-    from meshfold_mesh.node.shared_handlers import NodeBeside
 
 __all__ = ("Node",)
 
@@ -917,7 +923,7 @@ class Node:
             temporary state directory, reads the route, or shares it with different options
         :raises GrantDenied: if this node does not own the route and its two companion routes
         """
-        from meshfold_mesh.connecting.options import SourceOptions
+        from meshfold_mesh.connectors.options import SourceOptions
 
         options = SourceOptions.of(
             name,
@@ -978,7 +984,7 @@ class Node:
             or this node is a replica
         :raises GrantDenied: in the same cases as `on`
         """
-        from meshfold_mesh.connecting.options import SinkOptions
+        from meshfold_mesh.connectors.options import SinkOptions
 
         options = SinkOptions.of(
             name,
@@ -1098,12 +1104,12 @@ class Node:
 
     @staticmethod
     @contextlib.asynccontextmanager
-    async def _run_companion(name: str, context: Context, **options: Any) -> AsyncGenerator[NodeBeside]:
+    async def _run_companion(name: str, context: Context, **options: Any) -> AsyncGenerator[CompanionNode]:
         """Run an additional node in this event loop. A replica uses it to act as its member."""
-        from meshfold_mesh.node.shared_handlers import NodeBeside
+        from meshfold_mesh.node.replica_consumers import CompanionNode
 
         async with Node(name, context, **options) as node:
-            yield NodeBeside(node._running(), node._consumers.pipes(node._running()))
+            yield CompanionNode(node._running(), node._consumers.pipes(node._running()))
 
 
 def _path_text(path: str | Path | None) -> str | None:

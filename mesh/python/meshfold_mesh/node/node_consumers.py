@@ -1,7 +1,7 @@
 """`NodeConsumers`: declares the handlers, pipelines, queues and connectors of a node.
 
 It decides where each one runs. On an ordinary node, that is the node's own session. If the node has replicas,
-handlers and unpartitioned pipelines must run only once, so they are passed to `SharedHandlers`.
+handlers and unpartitioned pipelines must run only once, so they are passed to `ReplicaConsumers`.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.node_routes import NodeRoutes
-from meshfold_mesh.node.pipeline_ends import NodeEnds
-from meshfold_mesh.node.pipes import Pipes
+from meshfold_mesh.node.processing.node_pipeline import NodePipeline
+from meshfold_mesh.node.processing.pipeline_ends import NodePipelineEnds
+from meshfold_mesh.node.processing.pipeline_runner import PipelineRunner
 from meshfold_mesh.node.session import Session
-from meshfold_mesh.node.silence import NodePipeline
 
 if TYPE_CHECKING:
     from meshfold_core.ports.connectors import Sink, Source
-    from meshfold_mesh.connecting.options import SinkOptions, SourceOptions
-    from meshfold_mesh.connecting.runs import ConnectorRuns
+    from meshfold_mesh.connectors.options import SinkOptions, SourceOptions
+    from meshfold_mesh.connectors.runs import ConnectorRuns
     from meshfold_mesh.consumers.options import ConsumerOptions
     from meshfold_mesh.consumers.pipelines.graph_definition import GraphDefinition
     from meshfold_mesh.consumers.queues.settings import QueueSettings
@@ -46,7 +46,7 @@ class NodeConsumers:
         self._routes = routes
         #: guards the parts that are created on first use, which can happen in any thread
         self._lock = threading.Lock()
-        self._pipes: Pipes | None = None
+        self._pipes: PipelineRunner | None = None
 
     def handler(self, r: Route[Any], spec: HandlerSpec, options: ConsumerOptions | None) -> Bridge | Consumer:
         """Declare a handler. See `Node.on`.
@@ -66,7 +66,9 @@ class NodeConsumers:
         """See `Node.pipe`."""
         graph = self._lifecycle.graph
         is_replica = self._lifecycle.replica is not None
-        return NodePipeline(graph, r, ends=NodeEnds(graph, self._declare, self._declare_once, is_replica))
+        return NodePipeline(
+            graph, r, ends=NodePipelineEnds(graph, self._declare, self._declare_once, is_replica)
+        )
 
     def pipeline(self, options: ConsumerOptions, tasks: Sequence[GraphDefinition]) -> Consumer:
         """Declare a consumer that runs a graph for each of its tasks. See `Node.pipeline`."""
@@ -81,7 +83,7 @@ class NodeConsumers:
 
         def declare(session: Session) -> WorkQueue[Any]:
             start = partial(self.pipes(session).start_consumer, options) if host else None
-            return session.failover.queues.declare(settings, start)
+            return session.consumer_runtime.queues.declare(settings, start)
 
         return self._lifecycle.declare(f"the queue {options.name}", declare, consumer=options.name)
 
@@ -99,10 +101,10 @@ class NodeConsumers:
             consumer=name,
         )
 
-    def pipes(self, session: Session) -> Pipes:
+    def pipes(self, session: Session) -> PipelineRunner:
         """Return the runner of this node's pipelines."""
         with self._lock:
-            self._pipes = self._pipes or Pipes(
+            self._pipes = self._pipes or PipelineRunner(
                 session.me,
                 session.trust,
                 session.scope,
@@ -110,15 +112,18 @@ class NodeConsumers:
                 partial(self._routes.ensure_read, session=session),
                 partial(session.check_durability, "reads"),
                 session.store,
-                session.failover,
+                session.consumer_runtime,
             )
             return self._pipes
 
-    def _declare(self, what: str, start: Callable[[Pipes], T]) -> T:
+    def _declare(self, what: str, start: Callable[[PipelineRunner], T]) -> T:
         return self._lifecycle.declare(what, lambda session: start(self.pipes(session)))
 
     def _declare_once(
-        self, what: str, start: Callable[[Pipes], Consumer], is_once: Callable[[Pipes], bool]
+        self,
+        what: str,
+        start: Callable[[PipelineRunner], Consumer],
+        is_once: Callable[[PipelineRunner], bool],
     ) -> Consumer:
         """Declare a pipeline. If `is_once` returns true, only one replica at a time runs it."""
 
@@ -132,7 +137,7 @@ class NodeConsumers:
         return self._lifecycle.declare(what, declare, consumer=what.removeprefix("the consumer "))
 
     def _connectors(self, session: Session) -> ConnectorRuns:
-        from meshfold_mesh.connecting.runs import ConnectorRuns
+        from meshfold_mesh.connectors.runs import ConnectorRuns
 
         if self._lifecycle.replica is not None:
             raise WiringError(

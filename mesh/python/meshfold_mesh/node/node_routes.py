@@ -27,7 +27,7 @@ from meshfold_core.model.route import Route, check_route
 from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.live.base import LEVELS, Bridge, Level, Publisher
 from meshfold_mesh.node.lifecycle import NodeLifecycle
-from meshfold_mesh.node.pipes import is_private
+from meshfold_mesh.node.processing.pipeline_runner import is_private
 from meshfold_mesh.node.session import Session
 from meshfold_mesh.telemetry.app_spans import active_traceparent
 

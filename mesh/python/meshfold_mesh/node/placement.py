@@ -19,7 +19,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.node.node import Node
-from meshfold_mesh.node.pipes import withhold_retained
+from meshfold_mesh.node.processing.pipeline_runner import withhold_retained
 from meshfold_mesh.node.session import Session
 
 if TYPE_CHECKING:

@@ -1,8 +1,8 @@
 """`ReplicaProcess`: what a node does beyond the usual if it is one of several processes under one name.
 
 It `prepare`s its folder before the node starts. While the node runs, one of the replicas also runs the
-handlers (`shared_handlers.py`), and one **visits** the replicas that are gone: it starts each as a node for a
-moment, until its outbox is sent.
+handlers (`replica_consumers.py`), and one **visits** the replicas that are gone:
+it starts each as a node for a moment, until its outbox is sent.
 
 Invariant: a folder is used by one process at a time, because every node locks its folder while it runs.
 """
@@ -37,7 +37,7 @@ from meshfold_mesh.member.enrolment.replica_folder import (
     try_lock,
 )
 from meshfold_mesh.member.enrolment.restart_state import RestartState
-from meshfold_mesh.node.shared_handlers import NodeBeside, SharedHandlers
+from meshfold_mesh.node.replica_consumers import CompanionNode, ReplicaConsumers
 from meshfold_mesh.protocol.replicas import REPLICA_ADMIT, AdmitReplica, replica_name
 from meshfold_security.replica import ReplicaKeys
 
@@ -66,7 +66,7 @@ class ReplicaProcess:
         self,
         member: Enrolment,
         context: Context,
-        run_node: Callable[..., AbstractAsyncContextManager[NodeBeside]],
+        run_node: Callable[..., AbstractAsyncContextManager[CompanionNode]],
     ) -> None:
         self.member = member.identity.name
         self._member_pub = member.identity.node_pub
@@ -78,7 +78,7 @@ class ReplicaProcess:
         self.folder = ReplicaFolder.claim_first(self._replicas)
         self.name = replica_name(self.member, self.folder.keys.tag)
         self.context = context_in(self.folder.path, self.name, context)
-        self.handlers = SharedHandlers(self._replicas, lambda: run_node(self.member, context))
+        self.handlers = ReplicaConsumers(self._replicas, lambda: run_node(self.member, context))
         self._sweeping = replica_lock(self._replicas, "sweeping")
         #: whether the member may have an outbox from when it ran without replicas
         self._member_is_unvisited = member.store.restart_state.outboxes_path.exists()

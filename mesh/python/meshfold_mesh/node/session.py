@@ -1,7 +1,7 @@
 """`Session`: the parts of a node between connect and close. It creates them, and orders their start and end.
 
 Start: restore the state on disk, connect, open the control log of a voter, answer queries, get keys, send
-heartbeats. A node that has joined once does not wait for what needs the mesh (`arrival.py`). End: flush the
+heartbeats. A node that has joined once does not wait for what needs the mesh (`startup.py`). End: flush the
 bridges, send a last heartbeat, drain the transport, save the state, close the control log.
 """
 
@@ -31,27 +31,27 @@ from meshfold_mesh.live.retained_server import RetainedServer
 from meshfold_mesh.live.sealing_rule import SealingRule
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.enrolment import Enrolment
 from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
 from meshfold_mesh.member.policy_sync import PolicySync
-from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.node.arrival import Step, arrive, arrive_within
 from meshfold_mesh.node.durability_check import DurabilityCheck
-from meshfold_mesh.node.failover import Failover
 from meshfold_mesh.node.failure_log import FailureLog
-from meshfold_mesh.node.graph_queries import answer_graph_queries
-from meshfold_mesh.node.handlers import NodeHandlers
 from meshfold_mesh.node.hints import Hints
-from meshfold_mesh.node.inspector import Inspector
-from meshfold_mesh.node.producers import Producers
-from meshfold_mesh.node.reporter import Reporter
-from meshfold_mesh.node.retained_search import answer_event_search
-from meshfold_mesh.node.route_tables import RouteTables
-from meshfold_mesh.node.span_attributes import span_attributes
+from meshfold_mesh.node.introspection.event_search import answer_event_search
+from meshfold_mesh.node.introspection.graph_queries import answer_graph_queries
+from meshfold_mesh.node.introspection.inspector import Inspector
+from meshfold_mesh.node.introspection.lineage_resolver import LineageResolver
+from meshfold_mesh.node.introspection.queries import NodeQueries
+from meshfold_mesh.node.introspection.reporter import Reporter
+from meshfold_mesh.node.introspection.route_tables import RouteTables
+from meshfold_mesh.node.introspection.span_attributes import span_attributes
+from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
+from meshfold_mesh.node.startup import Step, start_in_background, start_within
 from meshfold_mesh.presence.contacts import Contacts
 from meshfold_mesh.presence.credentials import Credentials
 from meshfold_mesh.presence.discovery import Discovery
@@ -83,7 +83,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.handlers.handler_runner import HandlerDefinition
     from meshfold_mesh.consumers.options import ConsumerOptions
     from meshfold_mesh.live.handler_spec import HandlerSpec
-    from meshfold_mesh.node.calls import Calls
+    from meshfold_mesh.node.processing.calls import Calls
     from meshfold_mesh.sites.parts import Parts
     from meshfold_mesh.store.options import ReadOptions
 
@@ -156,28 +156,33 @@ class Session:
     ) -> None:
         me = self.me = ThisNode(name, context, enrolment, graph, quiet=quiet)
         directory = Directory(enrolment.trust, me.clock)
-        records = self.records = Records(me, directory, telemetry)
-        trust = self.trust = MeshTrust(me, enrolment, directory, records)
+        diagnostics = self.diagnostics = Diagnostics(me, directory, telemetry)
+        trust = self.trust = MeshTrust(me, enrolment, directory, diagnostics)
         sealing = self.sealing = Sealing(me, trust)
         connection = self.connection = BrokerConnection(me, trust.known_voters)
-        connection.transport.on_event(records.refusals.on_transport_event)
+        connection.transport.on_event(diagnostics.refusals.on_transport_event)
 
         #: owns all tasks and cleanups of the node
         self.scope = Scope(
-            name, records.problems, exceptions=records.exceptions, on_failure=partial(self._on_failure, fail)
+            name,
+            diagnostics.problems,
+            exceptions=diagnostics.exceptions,
+            on_failure=partial(self._on_failure, fail),
         )
-        self.scope.defer(lambda: asyncio.to_thread(records.recorder.close))
+        self.scope.defer(lambda: asyncio.to_thread(diagnostics.recorder.close))
         stages = self._stages = _Stages(*map(self.scope.child, _Stages._fields))
         bridges = self.bridges = Bridges()
-        records.recorder.attributes = span_attributes(
+        diagnostics.recorder.attributes = span_attributes(
             context, directory, trust.book, connection.subjects, bridges
         )
 
         requester = self.requester = Requester(me, trust, sealing, connection)
         responder = self.responder = Responder(
-            me, trust, sealing, connection, records.refusals, stages.presence.child("queries")
+            me, trust, sealing, connection, diagnostics.refusals, stages.presence.child("queries")
         )
-        self.policy_sync = PolicySync(me, trust, sealing, connection, records, stages.state.child("policy"))
+        self.policy_sync = PolicySync(
+            me, trust, sealing, connection, diagnostics, stages.state.child("policy")
+        )
         self.voter_client = VoterClient(
             me, trust.known_voters, directory, requester, responder, self.policy_sync.voter_list
         )
@@ -196,9 +201,9 @@ class Session:
         )
         stages.work.defer(payloads.close)
         self.clients = _Clients(writes, payloads)
-        self.failover = self._create_failover()
-        stages.handlers.defer(self.failover.close_handlers)
-        bridges.on_producer_ended(self.failover.producer_ended)
+        self.consumer_runtime = self._create_consumer_runtime()
+        stages.handlers.defer(self.consumer_runtime.close_handlers)
+        bridges.on_producer_ended(self.consumer_runtime.producer_ended)
         self._answer_queries()
 
     def _create_voter_role(self, clock_check: ClockCheck) -> VoterRole:
@@ -207,7 +212,7 @@ class Session:
             self.trust,
             self.sealing,
             self.connection,
-            self.records,
+            self.diagnostics,
             self.requester,
             self.responder,
             self.voter_client,
@@ -221,7 +226,7 @@ class Session:
         me = self.me
         trust = self.trust
         connection = self.connection
-        refusals = self.records.refusals
+        refusals = self.diagnostics.refusals
         responder = self.responder
         voters = self.voter_client
         bridges = self.bridges
@@ -231,7 +236,7 @@ class Session:
             trust,
             self.sealing.keyring,
             connection,
-            self.records.problems,
+            self.diagnostics.problems,
             stages.services.child("credentials"),
             responder,
             voters,
@@ -251,7 +256,7 @@ class Session:
             trust,
             self.sealing.opener,
             connection,
-            self.records,
+            self.diagnostics,
             stages.presence.child("receiver"),
             bridges,
             clock_check,
@@ -298,7 +303,7 @@ class Session:
             trust,
             self.sealing,
             connection,
-            self.records,
+            self.diagnostics,
             bridge_scope,
             bridges,
             self.policy_sync,
@@ -315,7 +320,7 @@ class Session:
             self.trust,
             self.sealing,
             self.connection,
-            self.records,
+            self.diagnostics,
             self.requester,
             self.responder,
             self.voter_client,
@@ -325,12 +330,12 @@ class Session:
             self._stages.durable,
         )
 
-    def _create_failover(self) -> Failover:
-        return Failover(
+    def _create_consumer_runtime(self) -> ConsumerRuntime:
+        return ConsumerRuntime(
             self.me,
             self.trust,
             self.sealing.keyring,
-            self.records,
+            self.diagnostics,
             self._stages.work,
             self.requester,
             self.responder,
@@ -342,32 +347,34 @@ class Session:
     def _answer_queries(self) -> None:
         me = self.me
         trust = self.trust
-        records = self.records
+        diagnostics = self.diagnostics
         responder = self.responder
         bridges = self.bridges
         receiver = self.presence.receiver
         tables = RouteTables(
-            me, trust, records.recorder, bridges, receiver, self.failover, self.store.outbox_rows
+            me, trust, diagnostics.recorder, bridges, receiver, self.consumer_runtime, self.store.outbox_rows
         )
         self.reporter = Reporter(
             me,
             trust,
             self.sealing.opener,
             self.connection,
-            records,
+            diagnostics,
             tables,
             bridges,
             self.presence.heartbeats,
             receiver,
             self.presence.clock_check,
             self.voter,
-            self.failover,
+            self.consumer_runtime,
         )
         responder.serve(REPORT, self.reporter.report)
         responder.serve(ROWS, tables.page)
         responder.serve(INVOKE, lambda caller, invocation: self.calls.answer(caller, invocation))
-        producers = Producers(me, trust.directory, self.requester, self.presence.discovery, self.failover)
-        NodeHandlers(me, trust, records, responder, self.failover, producers)
+        lineage = LineageResolver(
+            me, trust.directory, self.requester, self.presence.discovery, self.consumer_runtime
+        )
+        NodeQueries(me, trust, diagnostics, responder, self.consumer_runtime, lineage)
         self.inspector = Inspector(
             me,
             trust,
@@ -376,15 +383,15 @@ class Session:
             responder,
             self.presence.discovery,
             self.presence.clock_check,
-            producers,
+            lineage,
             self.store,
         )
-        answer_graph_queries(me, trust, responder, self.failover.graph)
-        answer_event_search(me, trust, responder, self.failover)
+        answer_graph_queries(me, trust, responder, self.consumer_runtime.graph)
+        answer_event_search(me, trust, responder, self.consumer_runtime)
         PayloadServer(
             me,
             trust,
-            records.audit,
+            diagnostics.audit,
             responder,
             self.policy_sync,
             bridges,
@@ -399,10 +406,10 @@ class Session:
     @cached_property
     def calls(self) -> Calls:
         """The calls that this node serves and makes."""
-        from meshfold_mesh.node.calls import Calls
+        from meshfold_mesh.node.processing.calls import Calls
         from meshfold_mesh.rpc.call_client import CallClient
 
-        recorder = self.records.recorder
+        recorder = self.diagnostics.recorder
         make_client = partial(
             CallClient,
             self.me,
@@ -469,7 +476,7 @@ class Session:
 
             return self.start_handler(*handler_tasks(options, route, spec))
 
-        from meshfold_mesh.node.live_handler import LiveHandler
+        from meshfold_mesh.node.processing.live_handler import LiveHandler
         from meshfold_mesh.store.options import ReadOptions
 
         def read() -> Bridge | None:
@@ -478,11 +485,11 @@ class Session:
 
         self.presence.hints.look_soon()
         self.trust.require(Action.META_READ, route)
-        return LiveHandler(self.me.graph, self.records.recorder, self._stages.handlers, route, spec, read)
+        return LiveHandler(self.me.graph, self.diagnostics.recorder, self._stages.handlers, route, spec, read)
 
     def start_handler(self, task: HandlerDefinition, *others: HandlerDefinition) -> Consumer:
         """Start a handler of a durable route, or a sink. Raises as `Node.on`."""
-        consumer = self.failover.consumers.start(task.options, [task, *others])
+        consumer = self.consumer_runtime.consumers.start(task.options, [task, *others])
         self.presence.hints.consuming(task.route)
         self.check_durability("reads", task.route, lambda: consumer.state == "closed")
         return consumer
@@ -495,7 +502,7 @@ class Session:
             self.me,
             self.trust,
             self.sealing,
-            self.records,
+            self.diagnostics,
             self.policy_sync,
             self.voter_client,
             self.responder,
@@ -518,23 +525,23 @@ class Session:
         :raises MeshfoldError: as the parts raise
         """
         me = self.me
-        records = self.records
+        diagnostics = self.diagnostics
         stages = self._stages
         persistent = self._is_persistent()
         await self.policy_sync.restore(persistent=persistent)
         if persistent:
-            await asyncio.to_thread(records.audit.open, me.store.restart_state.folder)
-            records.audit.note(me.name, "start", "", True, f"life {me.graph.incarnation.hex()}")
-            records.audit.start(stages.state.child("audit log"))
-        records.recorder.start()
+            await asyncio.to_thread(diagnostics.audit.open, me.store.restart_state.folder)
+            diagnostics.audit.note(me.name, "start", "", True, f"life {me.graph.incarnation.hex()}")
+            diagnostics.audit.start(stages.state.child("audit log"))
+        diagnostics.recorder.start()
         if not me.quiet:
             FailureLog(me.name, me.graph).start(stages.services)
         if not is_command and self._can_start_alone():
-            await arrive(me.name, stages.arrival, self._steps(0.0, needs_keys))
+            await start_in_background(me.name, stages.arrival, self._steps(0.0, needs_keys))
         else:
             if wait_s is None:
                 wait_s = math.inf if self.trust.is_voter else 0.0
-            await arrive_within(me.name, self._steps(wait_s, needs_keys), wait_s)
+            await start_within(me.name, self._steps(wait_s, needs_keys), wait_s)
         if persistent:
             self.store.resume()
 
@@ -563,7 +570,7 @@ class Session:
 
     async def _trace_hops(self) -> None:
         connection = self.connection
-        recorder = self.records.recorder
+        recorder = self.diagnostics.recorder
         if recorder.settings.endpoint is not None:
             await recorder.hops.start(connection.transport, connection.subjects.inbox(self.me.identity.tag))
 
@@ -578,7 +585,7 @@ class Session:
         self.presence.credentials.start()
         if not me.quiet:
             self.presence.clock_check.start(services)
-            VoterWatch(me, self.trust, self.connection.transport, self.records.problems).start(services)
+            VoterWatch(me, self.trust, self.connection.transport, self.diagnostics.problems).start(services)
             self.presence.key_relay.start(services)
 
     async def _start_voter(self) -> None:

@@ -22,10 +22,10 @@ from meshfold_core.ports.transport import Message, Subscribed, TransportEvent
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.catch_up import Producer
 from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.introduced import Introduced
 from meshfold_mesh.member.pattern_uses import uses_among
 from meshfold_mesh.member.policy_sync import OTHER_LIFE
-from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.route_claims import RouteUse, parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -74,7 +74,7 @@ class HeartbeatReceiver:
         trust: MeshTrust,
         opener: Opener,
         connection: BrokerConnection,
-        records: Records,
+        diagnostics: Diagnostics,
         scope: Scope,
         bridges: Bridges,
         clock_check: ClockCheck,
@@ -86,7 +86,7 @@ class HeartbeatReceiver:
         self._trust = trust
         self._opener = opener
         self._connection = connection
-        self._records = records
+        self._diagnostics = diagnostics
         self._bridges = bridges
         self._clock_check = clock_check
         self._heartbeats = heartbeats
@@ -149,9 +149,9 @@ class HeartbeatReceiver:
             else:
                 self._on_signed(message)
         except FrameRejected as error:
-            self._records.refusals.reject(error.reason, message.subject)
+            self._diagnostics.refusals.reject(error.reason, message.subject)
         except KeyMissing:
-            self._records.refusals.reject("epoch", message.subject)
+            self._diagnostics.refusals.reject("epoch", message.subject)
             self._keys_wanted.set()
 
     def _on_pulse(self, message: Message) -> None:
@@ -286,7 +286,7 @@ class HeartbeatReceiver:
             entitled = self._entitled(sender, heartbeat)
             self._apply_security(sender, incarnation, entitled)
         except FrameRejected as error:
-            self._records.refusals.reject(error.reason, f"heartbeat of {sender.name}")
+            self._diagnostics.refusals.reject(error.reason, f"heartbeat of {sender.name}")
             return False
         if self._me.is_ours(sender) and not self._me.quiet:
             return False
@@ -349,7 +349,7 @@ class HeartbeatReceiver:
             is_twin = me.is_ours(sender) and me.start_record is not None
             if is_twin and not opener.starts.is_refused(sender.tag, incarnation):
                 alarm = f"ALARM: another process is this node, in its life {incarnation.hex()}"
-                self._records.problems.report(OTHER_LIFE, alarm)
+                self._diagnostics.problems.report(OTHER_LIFE, alarm)
         if sender.tag in self._trust.voters_by_tag:
             self._trust.sees_us_twice[sender.tag] = me.identity.tag in heartbeat.clones
         if heartbeat.wrap:

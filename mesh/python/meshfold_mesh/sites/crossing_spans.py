@@ -118,7 +118,7 @@ class CrossingSpans:
         self._kept.extend(
             traced for traced in spans if (traced.span.service, traced.span.span_id) not in known
         )
-        if not await asyncio.to_thread(self._parts.records.recorder.export_foreign, spans):
+        if not await asyncio.to_thread(self._parts.diagnostics.recorder.export_foreign, spans):
             raise TransportClosed(
                 "the receiver of traces does not take the spans", address="", because="refused"
             )

@@ -165,7 +165,7 @@ class Door:
         try:
             application = read_application(self._key, hello)
         except FrameRejected as error:
-            self._parts.records.refusals.reject(error.reason, f"the link {self._plan.link}")
+            self._parts.diagnostics.refusals.reject(error.reason, f"the link {self._plan.link}")
             return
         if caller(application.card) == name:
             self._admitting.add(name)

@@ -16,7 +16,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.member.audit_log import PENDING_EACH_MAX
-from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -111,7 +111,7 @@ class Merge(Bridge):
         self,
         me: ThisNode,
         trust: MeshTrust,
-        records: Records,
+        diagnostics: Diagnostics,
         scope: Scope,
         log: DurableLog,
         route: Route[Any],
@@ -120,7 +120,7 @@ class Merge(Bridge):
     ) -> None:
         self._node_name = me.name
         self._graph = me.graph
-        self._records = records
+        self._diagnostics = diagnostics
         if isinstance(sites, str) or "*" in sites or not 0 < len(set(sites)) == len(sites):
             raise WiringError(
                 "a merge needs a list of different sites", fix='write [None, "oslo"]', item="sites"
@@ -139,7 +139,7 @@ class Merge(Bridge):
         self._sites = [
             _SiteValues(
                 me,
-                records.refusals,
+                diagnostics.refusals,
                 self._scope.child(of_site.text),
                 log,
                 of_site,
@@ -187,7 +187,7 @@ class Merge(Bridge):
             await self._publish(key, merged)
 
     async def _audit(self, loser: str, winner: str) -> None:
-        audit = self._records.audit
+        audit = self._diagnostics.audit
         rule = self._input.schema.merge or "owner"
         audit.note(self._node_name, "merge", self._input.text, False, f"{loser} lost to {winner} ({rule})")
         self._conflicts += 1
@@ -209,7 +209,7 @@ class Merge(Bridge):
                 )
                 self._delivered += 1
             except EncodeError:
-                self._records.refusals.reject("schema", self.route.text)
+                self._diagnostics.refusals.reject("schema", self.route.text)
             except (QueueFull, WouldBlock):
                 await asyncio.sleep(FULL_S)
                 continue

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.model.route import Route
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.policy_sync import PolicySync
-from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -89,7 +89,7 @@ class Parts:
     me: ThisNode
     trust: MeshTrust
     sealing: Sealing
-    records: Records
+    diagnostics: Diagnostics
     #: says whether the node would hear of a revocation
     policy_sync: PolicySync
     voter_client: VoterClient
@@ -103,7 +103,7 @@ class Parts:
 
     def merge(self, scope: Scope, route: Route[Any], sites: Sequence[str | None], into: Route[Any]) -> Merge:
         """Begin a merge; see `Node.merge`."""
-        return Merge(self.me, self.trust, self.records, scope, self.durable.log, route, sites, into)
+        return Merge(self.me, self.trust, self.diagnostics, scope, self.durable.log, route, sites, into)
 
     def exporter(
         self, journal: LinkJournal, lane: Lane, route: Route[Any], settings: LinkSettings
@@ -114,7 +114,7 @@ class Parts:
             Collector,
             self.trust,
             self.sealing,
-            self.records.refusals,
+            self.diagnostics.refusals,
             self.voter_client,
             log,
         )

@@ -48,8 +48,8 @@ async def run_links(parts: Parts, node: LinkNode, access: RelayAccess | None) ->
     failures = asyncio.Queue[BaseException]()
     async with Scope(
         "links",
-        parts.records.problems,
-        exceptions=parts.records.exceptions,
+        parts.diagnostics.problems,
+        exceptions=parts.diagnostics.exceptions,
         on_failure=lambda _, error: failures.put_nowait(error),
     ) as scope:
         LinkServer(parts, node, scope, access)

@@ -14,8 +14,8 @@ from meshfold_core.model.event import Event
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.factory import BridgeFactory
 from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.policy_sync import PolicySync
-from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -42,7 +42,7 @@ class LazyStore:
         trust: MeshTrust,
         sealing: Sealing,
         connection: BrokerConnection,
-        records: Records,
+        diagnostics: Diagnostics,
         requester: Requester,
         responder: Responder,
         voter_client: VoterClient,
@@ -55,7 +55,7 @@ class LazyStore:
         self._trust = trust
         self._sealing = sealing
         self._connection = connection
-        self._records = records
+        self._diagnostics = diagnostics
         self._requester = requester
         self._responder = responder
         self._voter_client = voter_client
@@ -87,7 +87,7 @@ class LazyStore:
             self._trust,
             self._sealing,
             self._connection,
-            self._records,
+            self._diagnostics,
             self._requester,
             self._voter_client,
             self._policy_sync,
@@ -95,13 +95,13 @@ class LazyStore:
             self._scope.child("followers"),
         )
         payloads = StoredPayloads(
-            self._me.graph, self._connection.subjects, self._records.refusals, self._voter_client, log
+            self._me.graph, self._connection.subjects, self._diagnostics.refusals, self._voter_client, log
         )
         return DurableRoutes(
             self._me,
             self._trust,
             self._sealing.keyring,
-            self._records,
+            self._diagnostics,
             self._scope,
             self._responder,
             self._bridges,

@@ -27,8 +27,8 @@ from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.sealing_rule import SealingRule
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.consumer_names import JOURNALS
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.policy_sync import PolicySync
-from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
@@ -127,7 +127,7 @@ class DurableLog:
         trust: MeshTrust,
         sealing: Sealing,
         connection: BrokerConnection,
-        records: Records,
+        diagnostics: Diagnostics,
         requester: Requester,
         voters: VoterClient,
         policy_sync: PolicySync,
@@ -138,7 +138,7 @@ class DurableLog:
         self._trust = trust
         self._sealing = sealing
         self._connection = connection
-        self._records = records
+        self._diagnostics = diagnostics
         self._requester = requester
         self._voters = voters
         self.policy_sync = policy_sync
@@ -156,7 +156,7 @@ class DurableLog:
             sealing,
             policy_sync,
             self.proofs,
-            records.problems,
+            diagnostics.problems,
             StoredSchemas(voters),
             earlier_keys,
         )
@@ -416,7 +416,7 @@ class DurableLog:
         reader = EntryReader(
             self._me,
             self._connection,
-            self._records.problems,
+            self._diagnostics.problems,
             self.jetstream,
             create,
             start.anchor,
@@ -453,7 +453,7 @@ class DurableLog:
             self.opener,
             self._sites,
             self.proofs,
-            self._records.refusals,
+            self._diagnostics.refusals,
             self.entries(routes, start),
             routes,
             start,

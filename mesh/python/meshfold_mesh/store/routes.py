@@ -23,8 +23,8 @@ from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.live import Bridge, Publisher
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.live.factory import BridgeFactory
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.enrolment.link_grants import carries
-from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.route_rows import OutboxRow
@@ -63,7 +63,7 @@ class DurableRoutes:
         me: ThisNode,
         trust: MeshTrust,
         keyring: Keyring,
-        records: Records,
+        diagnostics: Diagnostics,
         scope: Scope,
         handlers: Handlers,
         bridges: Bridges,
@@ -74,7 +74,7 @@ class DurableRoutes:
         self._me = me
         self._trust = trust
         self._keyring = keyring
-        self._records = records
+        self._diagnostics = diagnostics
         self._bridges = bridges
         self._live = live
         self.log = log
@@ -121,7 +121,7 @@ class DurableRoutes:
         bridge = DurableShare(
             self._me,
             self._keyring,
-            self._records.refusals,
+            self._diagnostics.refusals,
             self._scope,
             self.log,
             self.committer,
@@ -149,7 +149,7 @@ class DurableRoutes:
         if not self._scope.closing and (not isinstance(known, StreamReader) or known.is_closing):
             options = ReadOptions("at_least_once", since)
             bridge = self._bridges.stored[key] = StreamReader(
-                graph, self._me.clock, self._records.refusals, self._scope, self.log, route, options
+                graph, self._me.clock, self._diagnostics.refusals, self._scope, self.log, route, options
             )
             bridge.start()
             return bridge
@@ -163,7 +163,7 @@ class DurableRoutes:
         key = f"{route.address} for pipeline {next(self._replays)}"
         scope.defer(partial(self._bridges.stored.pop, key, None))
         bridge = self._bridges.stored[key] = StreamReader(
-            graph, self._me.clock, self._records.refusals, self._scope, self.log, route, options
+            graph, self._me.clock, self._diagnostics.refusals, self._scope, self.log, route, options
         )
         scope.defer(bridge.close)
         bridge.start()
@@ -173,7 +173,9 @@ class DurableRoutes:
         """Read the latest values of a route into a graph of one pipeline, until the scope closes."""
         options = ReadOptions("latest", None)
         options.check_fit(route)
-        bridge = LatestRead(graph, self._me.clock, self._records.refusals, scope, self.log, route, options)
+        bridge = LatestRead(
+            graph, self._me.clock, self._diagnostics.refusals, scope, self.log, route, options
+        )
         bridge.start()
         return bridge
 
@@ -193,10 +195,10 @@ class DurableRoutes:
         self._bridges.require_apart(route, from_store=True)
         self._trust.require(Action.META_READ, route)
         bridge = self._bridges.stored[key] = self._reads[key] = (
-            LatestRead(me.graph, me.clock, self._records.refusals, self._scope, self.log, route, options)
+            LatestRead(me.graph, me.clock, self._diagnostics.refusals, self._scope, self.log, route, options)
             if options.delivery == "latest"
             else GraphReader(
-                me.graph, me.clock, self._records.refusals, self._scope, self.log, route, options
+                me.graph, me.clock, self._diagnostics.refusals, self._scope, self.log, route, options
             )
         )
         if route.placeholders:
@@ -216,7 +218,7 @@ class DurableRoutes:
             if share.state != "closed" and route.addr.covers(share.route.addr):
                 # So a node finds what it has just published.
                 await share.reached("broker", timeout_s)
-        return await PastRead(self.log, self._records.refusals.reject, route, span).run(take, timeout_s)
+        return await PastRead(self.log, self._diagnostics.refusals.reject, route, span).run(take, timeout_s)
 
     def attributions(self) -> list[RouteAttribution]:
         """Return those of the shared routes. Any thread may call it."""

@@ -115,7 +115,7 @@ class VoterRole:
                 parts.trust,
                 parts.sealing,
                 parts.connection,
-                parts.records.refusals,
+                parts.diagnostics.refusals,
                 log_scope,
                 parts.requester,
                 parts.responder,

@@ -11,8 +11,8 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.policy_sync import PolicySync
-from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -66,7 +66,7 @@ class VoterParts(NamedTuple):
     trust: MeshTrust
     sealing: Sealing
     connection: BrokerConnection
-    records: Records
+    diagnostics: Diagnostics
     requester: Requester
     responder: Responder
     voter_client: VoterClient
@@ -88,7 +88,7 @@ class VoterServices:
         trust = parts.trust
         sealing = parts.sealing
         connection = parts.connection
-        records = parts.records
+        diagnostics = parts.diagnostics
         requester = parts.requester
         responder = parts.responder
         policy_sync = parts.policy_sync
@@ -102,10 +102,10 @@ class VoterServices:
         self._runs_tasks = False
         #: when the term of the issuers ends, and when the first fleet is left without a token; ms since 1970
         self.expires_ms: dict[str, int] = {}
-        self.store = StoreHandlers(me, trust, connection, records, responder, control.log, control.rules)
+        self.store = StoreHandlers(me, trust, connection, diagnostics, responder, control.log, control.rules)
         leader = LeaderHandlers(responder, control)
         self.expected = ExpectedMembers(me, trust, control)
-        self.restores = Restores(me, trust, sealing.opener.starts, records.audit, control)
+        self.restores = Restores(me, trust, sealing.opener.starts, diagnostics.audit, control)
         self.contacts = ContactHandlers(
             me, trust, sealing.opener, responder, parts.bridges, control.members, self.expected, clock_check
         )
@@ -119,9 +119,9 @@ class VoterServices:
         self.keys = KeyHandlers(
             me, trust, sealing.opener, requester, leader, control, policy_sync, clock_check
         )
-        EarlierKeyHandlers(me, trust.book, records.audit, scope, leader, control)
+        EarlierKeyHandlers(me, trust.book, diagnostics.audit, scope, leader, control)
         self.admissions = Admissions(
-            me, trust, connection, records.refusals, parts.voter_client, leader, control, grants
+            me, trust, connection, diagnostics.refusals, parts.voter_client, leader, control, grants
         )
         self._issuers = FormerIssuers(me.clock, trust.known_voters, control, grants.revoking)
         self._changes = VoterChanges(
@@ -206,7 +206,7 @@ class VoterServices:
         from meshfold_mesh.voter.link_handlers import LinkHandlers
         from meshfold_mesh.voter.site_handlers import SiteHandlers
 
-        parts = (self._parts.me.clock, self._parts.trust.book, self._parts.records.audit, self.control)
+        parts = (self._parts.me.clock, self._parts.trust.book, self._parts.diagnostics.audit, self.control)
         sites = SiteHandlers(*parts)
         leader.serve(SITE_VOUCH, sites.vouch)
         leader.serve(SITE_OPEN, sites.open)

@@ -33,7 +33,7 @@ from meshfold_ops.terminal import Column, Screen, reasons
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
-    from meshfold_mesh.node.inspector import Peer
+    from meshfold_mesh.node.introspection.inspector import Peer
 
 __all__ = ("NetworkWatch", "screen", "watch_mesh")
 

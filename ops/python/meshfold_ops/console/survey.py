@@ -21,7 +21,7 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_mesh.base.clock_offset import ahead_ms
 from meshfold_mesh.node import Node
-from meshfold_mesh.node.inspector import Peer
+from meshfold_mesh.node.introspection.inspector import Peer
 from meshfold_mesh.protocol.call import Answers
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, backlogs_of, readings_of
 from meshfold_mesh.protocol.leaders import groups_of

@@ -21,7 +21,7 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.base.folders import state_folder
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.node.apps.host_sampler import routes_of
-from meshfold_mesh.node.local import LocalMesh
+from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_ops.demo.members import UpMembers
 from meshfold_ops.demo.node_process import NodeProcess
 from meshfold_ops.demo.stale_state import PREFIX, remove_stale

@@ -123,10 +123,10 @@ class _Migration(ABC):
                     self._report(f"{waiting_for}: {error}")
                 await asyncio.sleep(POLL_S)
         finally:
-            self._context.records.problems.clear(f"checkpoint of {self._name}")
+            self._context.diagnostics.problems.clear(f"checkpoint of {self._name}")
 
     def _report(self, why: str, fix: str = "") -> None:
-        problems = self._context.records.problems
+        problems = self._context.diagnostics.problems
         problems.report(f"checkpoint of {self._name}", f"the consumer {self._name} waits {why}", fix=fix)
 
     async def _listed(self) -> list[ListedTask]:

@@ -122,7 +122,7 @@ class Reassignment:
         self._changed()
 
     def _report_waiting(self) -> None:
-        problems = self._context.records.problems
+        problems = self._context.diagnostics.problems
         name = self._options.name
         others = ", ".join(self._roster.active_nodes)
         if self.waits and others and self._context.scope.loop.time() > self._since + WAITING_S:
@@ -140,7 +140,7 @@ class Reassignment:
 
     def close(self) -> None:
         """End its warning. Idempotent."""
-        self._context.records.problems.clear(f"assignment of {self._options.name}")
+        self._context.diagnostics.problems.clear(f"assignment of {self._options.name}")
 
     async def _reassign(self) -> None:
         scope = self._context.scope

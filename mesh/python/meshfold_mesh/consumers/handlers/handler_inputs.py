@@ -86,7 +86,7 @@ class HandlerInputs:
         self._state = state
         self._dropped = dropped
         self._reads_outboxes = reads_outboxes
-        self._intake = Intake(route, context.records.refusals.reject)
+        self._intake = Intake(route, context.diagnostics.refusals.reject)
         self.accounts = Accounts(route, context.me.clock.mono_ns())
         self.follower: Follower | None = None
         start = state.head.offset_in(route, state.offset.position)
@@ -183,7 +183,7 @@ class HandlerInputs:
         try:
             events, unusable = await self._decode(opened)
         except DecodeError as error:
-            self._context.records.refusals.reject("batch", self._route.text)
+            self._context.diagnostics.refusals.reject("batch", self._route.text)
             self._drop(batch, "dead_letter", len(opened.pending))
             self._state.dead.add_undecodable(batch, error.what)
             self._close(opened)

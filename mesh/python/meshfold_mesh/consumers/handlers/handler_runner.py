@@ -207,7 +207,7 @@ class HandlerRunner(TaskRunner):
         retry = task.options.retry or FOR_EVER
         counters = self._state.counters
         return HandlerCalls[Ticket](
-            context.me.graph, context.records.recorder, self._working, spec, retry, self, what, counters
+            context.me.graph, context.diagnostics.recorder, self._working, spec, retry, self, what, counters
         )
 
     # Running

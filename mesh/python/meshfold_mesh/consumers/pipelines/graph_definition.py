@@ -149,7 +149,9 @@ class GraphDefinition(TaskDefinition):
         spec = self._spec
         head = self._head(context, checkpoints)
         clock = context.me.clock.physical
-        graph = await _restore(partial(TaskGraph, spec, head, checkpoints, clock, context.records.problems))
+        graph = await _restore(
+            partial(TaskGraph, spec, head, checkpoints, clock, context.diagnostics.problems)
+        )
         async with (
             _closing(graph),
             contextlib.aclosing(self._follow(context, checkpoints, graph)) as inputs,
@@ -172,7 +174,7 @@ class GraphDefinition(TaskDefinition):
             await _start(graph, steps, scope)
             error = ""
             try:
-                with context.records.recorder.including(graph.graph):
+                with context.diagnostics.recorder.including(graph.graph):
                     yield GraphRunner(context, self, checkpoints, graph, inputs, steps)
             except TooLarge as too_large:
                 error = too_large.what if too_large.fields.get("because") == "step" else ""

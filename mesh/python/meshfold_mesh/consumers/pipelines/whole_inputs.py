@@ -35,7 +35,7 @@ class WholeInputs(TaskInputs):
         self._follower = follower
         self._seeking = seeking
         self._log = context.log
-        self._decoder = BatchDecoder(context.log, graph.spec.inputs, context.records.refusals.reject)
+        self._decoder = BatchDecoder(context.log, graph.spec.inputs, context.diagnostics.refusals.reject)
         self._saved_mark = self._mark()
         #: with live inputs: set while the background task is to poll,
         #: and when it has or a live piece has come

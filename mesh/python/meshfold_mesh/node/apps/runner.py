@@ -17,7 +17,7 @@ from meshfold_mesh.base.user_modules import import_user_module
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.apps.host_sampler import Sampler, routes_of
-from meshfold_mesh.node.running import run_node
+from meshfold_mesh.node.run_node import run_node
 from meshfold_mesh.protocol.route_rows import ONLY_MAX, AskRows
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.protocol.store import DURABLE_STATE, AskState

@@ -22,8 +22,8 @@ from meshfold_mesh.live.payloads.server import authorize
 from meshfold_mesh.member.authorization import grants_about, require_action, require_admin
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.consumer_names import JOURNALS, TaskName
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.enrolment.link_grants import carried, carries
-from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import NOTHING, Nothing
@@ -112,7 +112,7 @@ class StoreHandlers:
         me: ThisNode,
         trust: MeshTrust,
         connection: BrokerConnection,
-        records: Records,
+        diagnostics: Diagnostics,
         handlers: Handlers,
         log: RaftLog,
         rules: RulesLog,
@@ -120,19 +120,19 @@ class StoreHandlers:
         self._me = me
         self._trust = trust
         self._connection = connection
-        self._records = records
+        self._diagnostics = diagnostics
         self._catalog = StoreCatalog(log, rules)
         self._quotas = RecordQuotas(log, rules)
         self._stored = StoredRoutes(self._catalog, self._usage)
         self._stream = StoreStream(me, connection)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
         self._keeper = StreamKeeper(
-            me, trust, connection, records, self._catalog, self._stream, self._revocations
+            me, trust, connection, diagnostics, self._catalog, self._stream, self._revocations
         )
-        self._scrubber = Scrubber(me, connection, records.problems, self._keeper, self._stream)
+        self._scrubber = Scrubber(me, connection, diagnostics.problems, self._keeper, self._stream)
         self.consumer_check = ConsumerCheck(me.clock, trust.book, log, self._catalog, self._stream)
         self._consumers = ConsumerQuotas(self._stream, trust.directory)
-        self._gauge = Gauge(records.problems, self._catalog, self._keeper, self._stream)
+        self._gauge = Gauge(diagnostics.problems, self._catalog, self._keeper, self._stream)
         LimitHandlers(trust.book, handlers, self._catalog, self._keeper, self._gauge, self._require)
         handlers.serve(DURABLE_DECLARE, self.declare)
         handlers.serve(DURABLE_FOLLOW, self.follow)
@@ -148,7 +148,14 @@ class StoreHandlers:
         handlers.serve(DURABLE_PURGE, self.purge)
         handlers.serve(DURABLE_STORE, self.store)
         self._tasks = ConsumerRecords(
-            trust.book, records.audit, handlers, log, rules, self._quotas, self._require, self._stored.state
+            trust.book,
+            diagnostics.audit,
+            handlers,
+            log,
+            rules,
+            self._quotas,
+            self._require,
+            self._stored.state,
         )
 
     def journals(self) -> list[str]:
@@ -339,7 +346,7 @@ class StoreHandlers:
         if head is None or writer is None or decision.limits:
             raise PayloadGone(f"the store has no payload for {sender.name}", event="", route=address.short)
         if chunk.number == INDEX and not chunk.offset:
-            self._records.audit.note(sender.name, "open payload", address.short, True, chunk.reference)
+            self._diagnostics.audit.note(sender.name, "open payload", address.short, True, chunk.reference)
         subject = self._connection.subjects.chunk(chunk_id(query.producer, chunk), address)
         await self._stream.send_message(
             head.stream, subject, query.after, f"{self._connection.subjects.inbox(sender.tag)}.{query.inbox}"

@@ -19,7 +19,7 @@ from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import MeshfoldError, NotLeader, StoreDamaged
 from meshfold_core.logs import get_logger
 from meshfold_mesh.member.connection import BrokerConnection
-from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.store import Anchor, Following
@@ -51,7 +51,7 @@ class StreamKeeper:
         me: ThisNode,
         trust: MeshTrust,
         connection: BrokerConnection,
-        records: Records,
+        diagnostics: Diagnostics,
         catalog: StoreCatalog,
         stream: StoreStream,
         revocations: RevocationTimes,
@@ -59,7 +59,7 @@ class StreamKeeper:
         self._me = me
         self._trust = trust
         self._connection = connection
-        self._records = records
+        self._diagnostics = diagnostics
         self._catalog = catalog
         self._stream = stream
         self._revocations = revocations
@@ -122,7 +122,7 @@ class StreamKeeper:
             self._me,
             self._trust,
             self._connection.subjects,
-            self._records,
+            self._diagnostics,
             self._catalog,
             self._stream,
             self._revocations,
@@ -143,12 +143,12 @@ class StreamKeeper:
         if last is not None:
             what = "the broker has lost stored events; their producers store them again"
             _log.warning("%s: %s", self._me.name, what)
-            self._records.audit.note(self._me.name, "store", name, False, what)
+            self._diagnostics.audit.note(self._me.name, "store", name, False, what)
         return head
 
     async def run(self) -> None:
         """Keep the stream whenever this voter leads, until cancelled."""
-        problems = self._records.problems
+        problems = self._diagnostics.problems
         while True:
             try:
                 if self._catalog.leading_term() is not None and self._catalog.head() is not None:
@@ -162,7 +162,7 @@ class StreamKeeper:
 
     def _report(self, error: MeshfoldError) -> None:
         if not isinstance(error, NotLeader):
-            self._records.problems.report(PROBLEM, f"durable routes are not kept: {error}")
+            self._diagnostics.problems.report(PROBLEM, f"durable routes are not kept: {error}")
 
     async def _follow(self, ledger: Ledger, inbox: str, after: Anchor) -> Following:
         if self.current is ledger:
@@ -183,7 +183,7 @@ class StreamKeeper:
         reader = EntryReader(
             self._me,
             self._connection,
-            self._records.problems,
+            self._diagnostics.problems,
             self._stream.jetstream,
             partial(self._follow, ledger),
             ledger.counted,
@@ -222,7 +222,7 @@ class StreamKeeper:
                 if check or self.is_save_due:
                     self.is_save_due = False
                     await ledger.save()
-            self._records.problems.clear(PROBLEM)
+            self._diagnostics.problems.clear(PROBLEM)
         except MeshfoldError as error:
             # Counting goes on: in a full store it finds what can be removed.
             self._report(error)

@@ -17,7 +17,7 @@ from msgspec import structs
 
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
-from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.replicas import member_of
@@ -62,7 +62,7 @@ class Ledger:
         me: ThisNode,
         trust: MeshTrust,
         subjects: Subjects,
-        records: Records,
+        diagnostics: Diagnostics,
         catalog: StoreCatalog,
         stream: StoreStream,
         revocations: RevocationTimes,
@@ -88,7 +88,7 @@ class Ledger:
         self._mirrored: OrderedDict[int, bytes] = OrderedDict()
         self._addresses: dict[str, Address] = {}
         self._foreign = ForeignMessages(
-            me.name, records.audit, records.refusals, catalog, stream, head.stream, term
+            me.name, diagnostics.audit, diagnostics.refusals, catalog, stream, head.stream, term
         )
         self._held = HeldEntries(self._foreign, asyncio.get_running_loop().time)
         #: the routes that this round of checks has not reached

@@ -15,8 +15,8 @@ from meshfold.core import Event, Retry, Route, Schema, WriteBinding, count, rout
 from meshfold.core.errors import Rejected, StoreUnavailable, TransportTimeout, WiringError
 from meshfold.mesh import LocalMesh, Node
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.connecting.recent_ids import RecentIds
-from meshfold_mesh.connecting.side_routes import quality_route, refused_route
+from meshfold_mesh.connectors.recent_ids import RecentIds
+from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.store.local_store import LocalStore
 from meshfold_mesh.telemetry.metrics import render
 

@@ -11,11 +11,11 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.model.clocks import SystemClock
 from meshfold_core.ports.connectors import Setup, Source, TakesSetpoints
-from meshfold_mesh.connecting.options import SourceOptions
-from meshfold_mesh.connecting.run import OPEN_S, ConnectorRun
-from meshfold_mesh.connecting.setpoints import ServeRequests, Setpoints
-from meshfold_mesh.connecting.side_routes import quality_route, refused_route
-from meshfold_mesh.connecting.source_store import SourceStore
+from meshfold_mesh.connectors.options import SourceOptions
+from meshfold_mesh.connectors.run import OPEN_S, ConnectorRun
+from meshfold_mesh.connectors.setpoints import ServeRequests, Setpoints
+from meshfold_mesh.connectors.side_routes import quality_route, refused_route
+from meshfold_mesh.connectors.source_store import SourceStore
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.rpc.election import Election
 from meshfold_mesh.store.committer import Committer

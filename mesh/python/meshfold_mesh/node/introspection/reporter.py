@@ -16,13 +16,13 @@ from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.consumer_names import TaskName
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.own_files import OwnFile, own_files
-from meshfold_mesh.member.records import Records
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.node.failover import Failover
-from meshfold_mesh.node.granted_sight import GrantedSight
-from meshfold_mesh.node.route_tables import RouteTables
+from meshfold_mesh.node.introspection.grant_filter import GrantFilter
+from meshfold_mesh.node.introspection.route_tables import RouteTables
+from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold_mesh.presence.heartbeats import Heartbeats
 from meshfold_mesh.protocol.field_types import as_version_text
@@ -54,7 +54,7 @@ from meshfold_native import VERSION
 from meshfold_security import Identity, Opener
 
 if TYPE_CHECKING:
-    from meshfold_mesh.connecting.runs import ConnectorRuns
+    from meshfold_mesh.connectors.runs import ConnectorRuns
 
 __all__ = ("Reporter",)
 
@@ -83,27 +83,27 @@ class Reporter:
         trust: MeshTrust,
         opener: Opener,
         connection: BrokerConnection,
-        records: Records,
+        diagnostics: Diagnostics,
         tables: RouteTables,
         bridges: Bridges,
         heartbeats: Heartbeats,
         receiver: HeartbeatReceiver,
         clock_check: ClockCheck,
         voter: VoterRole,
-        failover: Failover,
+        consumer_runtime: ConsumerRuntime,
     ) -> None:
         self._me = me
         self._trust = trust
         self._opener = opener
         self._connection = connection
-        self._records = records
+        self._diagnostics = diagnostics
         self._tables = tables
         self._bridges = bridges
         self._heartbeats = heartbeats
         self._receiver = receiver
         self._clock_check = clock_check
         self._voter = voter
-        self._failover = failover
+        self._consumer_runtime = consumer_runtime
         #: by the asker's tag, and the state of its grants
         self._sums: dict[object, _Sums] = {}
         self._host = socket.gethostname()
@@ -121,7 +121,7 @@ class Reporter:
         It does not wait for other nodes.
         """
         identity = self._me.identity
-        rows = await self._tables.whole(GrantedSight(self._me, self._trust, identity), AskRows(sections))
+        rows = await self._tables.whole(GrantFilter(self._me, self._trust, identity), AskRows(sections))
         report = await self.report(identity, AskReport(elections=False, members=True))
         return structs.replace(report, rows=rows)
 
@@ -132,8 +132,8 @@ class Reporter:
         """
         me = self._me
         connection = self._connection
-        records = self._records
-        sight = GrantedSight(me, self._trust, sender)
+        diagnostics = self._diagnostics
+        sight = GrantFilter(me, self._trust, sender)
         sight.require_member()
         sums = await self._sums_for(sender, sight)
         voter = await self._voter_report(sight, elections=asked.elections)
@@ -168,33 +168,33 @@ class Reporter:
             ),
             # Those of consumers are problems while they are retried, and then dead letters.
             failures=me.graph.failures()[0],
-            exceptions=records.exceptions.count,
-            denials=records.refusals.denials,
-            rejected=dict(records.refusals.rejected),
+            exceptions=diagnostics.exceptions.count,
+            denials=diagnostics.refusals.denials,
+            rejected=dict(diagnostics.refusals.rejected),
             transport=dict(connection.transport.counters()),
-            spans=records.recorder.counters(),
+            spans=diagnostics.recorder.counters(),
             shared=sum(
                 sight.may_read_address(bridge.route.addr) for bridge in self._bridges.outgoing.values()
             ),
             totals=sums.totals,
             tasks=self._task_rows(sender, sight),
             connectors=[row for row in connectors if sight.may_read(row.route)],
-            declares=self._failover.declared(),
-            campaigns=self._failover.electorate.campaigns(),
-            leads=self._failover.electorate.leads(),
+            declares=self._consumer_runtime.declared(),
+            campaigns=self._consumer_runtime.electorate.campaigns(),
+            leads=self._consumer_runtime.electorate.leads(),
             members=list(self._members()) if asked.members else [],
             voter=voter,
             links=self._links(sender),
         )
 
-    def _task_rows(self, sender: Identity, sight: GrantedSight) -> list[TaskRow]:
-        rows = [row for row in self._failover.task_rows() if sight.may_read(row.route)]
+    def _task_rows(self, sender: Identity, sight: GrantFilter) -> list[TaskRow]:
+        rows = [row for row in self._consumer_runtime.task_rows() if sight.may_read(row.route)]
         if len(rows) <= TASKS_MAX or self._me.is_ours(sender):
             return rows
         rows.sort(key=lambda row: (not row.gauges.get("dead_letters"), not row.counters.get("missed")))
         return rows[:TASKS_MAX]
 
-    async def _sums_for(self, sender: Identity, sight: GrantedSight) -> _Sums:
+    async def _sums_for(self, sender: Identity, sight: GrantFilter) -> _Sums:
         me = self._me
         now_ms = me.clock.mono_ms()
         self._sums = {key: sums for key, sums in self._sums.items() if now_ms < sums.until_ms}
@@ -232,7 +232,7 @@ class Reporter:
             return None
         return DiskSpace(usage.free, usage.total)
 
-    async def _voter_report(self, sight: GrantedSight, *, elections: bool) -> VoterReport | None:
+    async def _voter_report(self, sight: GrantFilter, *, elections: bool) -> VoterReport | None:
         control = self._voter.control
         if control is None:
             return None
@@ -256,9 +256,9 @@ class Reporter:
             for unheard in expected.unheard():
                 yield MemberRow(unheard.name, False, expected.listened_s)
 
-    def _problems(self, sight: GrantedSight, further: list[Problem]) -> list[Problem]:
-        graphs = self._failover.graphs()
-        sources = [(ProblemKind.NODE, self._records.problems)]
+    def _problems(self, sight: GrantFilter, further: list[Problem]) -> list[Problem]:
+        graphs = self._consumer_runtime.graphs()
+        sources = [(ProblemKind.NODE, self._diagnostics.problems)]
         sources += ((ProblemKind.APP, graph.problems) for graph in graphs)
         problems = [
             *(problem for kind, source in sources for problem in self._reported(kind, source)),
@@ -309,7 +309,7 @@ class Reporter:
             fix = f"choose the one that goes on: meshfold node decide {name} INCARNATION"
             yield Problem(ProblemKind.CLONE, name, "", text, fix)
 
-    def _bridge_problems(self, sight: GrantedSight) -> Iterator[Problem]:
+    def _bridge_problems(self, sight: GrantFilter) -> Iterator[Problem]:
         name = self._me.name
         bridges = [
             *(

@@ -10,10 +10,10 @@ from meshfold_core.errors import WiringError
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_core.ports.connectors import Sink, Source
-from meshfold_mesh.connecting.options import SinkOptions, SourceOptions, election_of
-from meshfold_mesh.connecting.side_routes import quality_route, refused_route
-from meshfold_mesh.connecting.sink_run import SinkDefinition
-from meshfold_mesh.connecting.source_run import SourceRun
+from meshfold_mesh.connectors.options import SinkOptions, SourceOptions, election_of
+from meshfold_mesh.connectors.side_routes import quality_route, refused_route
+from meshfold_mesh.connectors.sink_run import SinkDefinition
+from meshfold_mesh.connectors.source_run import SourceRun
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.member.this_node import ThisNode

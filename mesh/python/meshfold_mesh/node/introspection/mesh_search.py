@@ -17,7 +17,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.kernel.lineage_search import EventFilter
 from meshfold_core.model.ids import parse_event_id
-from meshfold_mesh.node.inspector import Inspector
+from meshfold_mesh.node.introspection.inspector import Inspector
 from meshfold_mesh.protocol.event_search import (
     FIND_EVENTS,
     Effect,

@@ -21,10 +21,10 @@ from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.route import Route
 from meshfold_core.ports.connectors import REASON_CHARS_MAX, Reading, Readings
 from meshfold_mesh.base.polling import poll_until
-from meshfold_mesh.connecting.options import SourceOptions
-from meshfold_mesh.connecting.qualities import Qualities, QualityChange
-from meshfold_mesh.connecting.recent_ids import RecentIds
-from meshfold_mesh.connecting.side_routes import Quality, RefusedRecord, quality_route, refused_route
+from meshfold_mesh.connectors.options import SourceOptions
+from meshfold_mesh.connectors.qualities import Qualities, QualityChange
+from meshfold_mesh.connectors.recent_ids import RecentIds
+from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord, quality_route, refused_route
 from meshfold_mesh.store.committer import Committer
 from meshfold_mesh.store.outgoing import DurableShare
 

@@ -1,4 +1,4 @@
-"""`NodeEnds`: decides how a finished pipeline of `Node.pipe` runs.
+"""`NodePipelineEnds`: decides how a finished pipeline of `Node.pipe` runs.
 
 It may be used before the node is entered.
 """
@@ -13,19 +13,21 @@ from meshfold_core.graph import Graph
 from meshfold_core.operators.ends import ConsumerArguments, FinishedPipeline
 from meshfold_core.operators.operator import Operator
 from meshfold_mesh.consumers.consumer import Consumer
-from meshfold_mesh.node.pipes import Pipes, is_private
+from meshfold_mesh.node.processing.pipeline_runner import PipelineRunner, is_private
 
-__all__ = ("NodeEnds",)
+__all__ = ("NodePipelineEnds",)
 
 
-class NodeEnds(NamedTuple):
+class NodePipelineEnds(NamedTuple):
     """Implements `PipelineEnds`."""
 
     graph: Graph
     #: calls a function with the pipes of this process, as soon as the node is entered
-    declare: Callable[[str, Callable[[Pipes], Any]], Any]
+    declare: Callable[[str, Callable[[PipelineRunner], Any]], Any]
     #: the same with the pipes of the member. Of several replicas, one at a time has those
-    declare_once: Callable[[str, Callable[[Pipes], Consumer], Callable[[Pipes], bool]], Consumer]
+    declare_once: Callable[
+        [str, Callable[[PipelineRunner], Consumer], Callable[[PipelineRunner], bool]], Consumer
+    ]
     is_replica: bool
 
     def publish(self, pipeline: FinishedPipeline, options: ConsumerArguments) -> Consumer:

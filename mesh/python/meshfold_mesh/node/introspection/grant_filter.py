@@ -1,4 +1,4 @@
-"""`GrantedSight`: what another member may see of this node."""
+"""`GrantFilter`: what another member may see of this node."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_security import Identity
 
-__all__ = ("GrantedSight",)
+__all__ = ("GrantFilter",)
 
 
-class GrantedSight:
+class GrantFilter:
     """What a member of the mesh may see of this node's graph.
 
     The node itself sees everything. Implements `Sight`.

@@ -1,4 +1,4 @@
-"""`Pipes`: runs the pipelines of `Node.pipe` and `Node.pipeline`,
+"""`PipelineRunner`: runs the pipelines of `Node.pipe` and `Node.pipeline`,
 reads their inputs and shares their outputs.
 
 | a pipeline with | runs |
@@ -27,9 +27,9 @@ from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge, OutgoingBridge
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.node.failover import Failover
 from meshfold_mesh.node.failure_log import FailureLog
-from meshfold_mesh.node.live_pipeline import LivePipeline
+from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
+from meshfold_mesh.node.processing.live_pipeline import LivePipeline
 from meshfold_mesh.store.lazy_store import LazyStore
 from meshfold_native import push_events
 
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.task_consumer import TaskConsumer
     from meshfold_mesh.store.graph_reader import GraphReader
 
-__all__ = ("Pipes", "is_private", "withhold_retained")
+__all__ = ("PipelineRunner", "is_private", "withhold_retained")
 
 #: Seconds between two checks whether a stream was closed.
 CLOSED_S: Final = 2.0
@@ -59,7 +59,7 @@ def withhold_retained(share: Bridge) -> None:
         share.withhold_retained()
 
 
-class Pipes:
+class PipelineRunner:
     """The pipelines of one node. Any thread may use it.
 
     :param share: shares a route, unless it is shared
@@ -77,7 +77,7 @@ class Pipes:
         read: Callable[[Route[Any]], object],
         check: Callable[[Route[Any], Callable[[], bool]], None],
         store: LazyStore,
-        failover: Failover,
+        consumer_runtime: ConsumerRuntime,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -86,7 +86,7 @@ class Pipes:
         self._read = read
         self._check = check
         self._store = store
-        self._failover = failover
+        self._consumer_runtime = consumer_runtime
         #: the addresses of the outputs that pipelines publish in the node's graph
         self._written: set[str] = set()
 
@@ -128,7 +128,7 @@ class Pipes:
         for port in tasks[0].remote_ports:
             if port.is_output and not port.route.is_durable:
                 withhold_retained(self._share(port.route))
-        consumer = self._failover.consumers.start(options, tasks)
+        consumer = self._consumer_runtime.consumers.start(options, tasks)
         for route in (*tasks[0].inputs, *(route for route in inputs if route.latest)):
             self._check(route, lambda: consumer.state == "closed")
         return consumer

@@ -21,9 +21,9 @@ from meshfold_mesh.live.bridges import Bridges, RouteReader
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.node.failover import Failover
-from meshfold_mesh.node.granted_sight import GrantedSight
-from meshfold_mesh.node.short_values import short_event
+from meshfold_mesh.node.introspection.grant_filter import GrantFilter
+from meshfold_mesh.node.introspection.value_preview import preview_event
+from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold_mesh.protocol.field_types import clamp
 from meshfold_mesh.protocol.route_rows import (
@@ -67,7 +67,7 @@ class RouteTables:
         recorder: Recorder,
         bridges: Bridges,
         receiver: HeartbeatReceiver,
-        failover: Failover,
+        consumer_runtime: ConsumerRuntime,
         outboxes: Callable[[], list[OutboxRow]],
     ) -> None:
         self._me = me
@@ -75,7 +75,7 @@ class RouteTables:
         self._recorder = recorder
         self._bridges = bridges
         self._receiver = receiver
-        self._failover = failover
+        self._consumer_runtime = consumer_runtime
         self._outboxes = outboxes
 
     async def page(self, sender: Identity, asked: AskRows) -> Rows:
@@ -83,7 +83,7 @@ class RouteTables:
 
         :raises GrantDenied: if the sender holds no grant
         """
-        sight = GrantedSight(self._me, self._trust, sender)
+        sight = GrantFilter(self._me, self._trust, sender)
         sight.require_member()
         parts: list[Rows] = []
         size_bytes = 0
@@ -94,18 +94,18 @@ class RouteTables:
                 return join_rows(parts, route)
         return join_rows(parts)
 
-    async def whole(self, sight: GrantedSight, asked: AskRows) -> Rows:
+    async def whole(self, sight: GrantFilter, asked: AskRows) -> Rows:
         """Return the rows of all pages, for use in this process."""
         return join_rows([rows async for _, rows in self._by_route(sight, asked)])
 
-    async def _by_route(self, sight: GrantedSight, asked: AskRows) -> AsyncIterator[tuple[str, Rows]]:
+    async def _by_route(self, sight: GrantFilter, asked: AskRows) -> AsyncIterator[tuple[str, Rows]]:
         self._receiver.note_silent()
         tables = _Tables(
             self._me,
             self._trust.directory,
             self._recorder,
             self._bridges,
-            self._failover,
+            self._consumer_runtime,
             self._outboxes,
             sight,
             asked,
@@ -129,9 +129,9 @@ class _Tables:
         directory: Directory,
         recorder: Recorder,
         bridges: Bridges,
-        failover: Failover,
+        consumer_runtime: ConsumerRuntime,
         outboxes: Callable[[], list[OutboxRow]],
-        sight: GrantedSight,
+        sight: GrantFilter,
         asked: AskRows,
     ) -> None:
         self._me = me
@@ -142,8 +142,8 @@ class _Tables:
         self._asked = asked
         #: the ids of the schemas that the rows so far have brought along
         self._described: set[str] = set()
-        self._runners = failover.runners()
-        self._task_graphs = failover.task_graphs()
+        self._runners = consumer_runtime.runners()
+        self._task_graphs = consumer_runtime.task_graphs()
         self._outboxes = {row.route: row for row in outboxes()} if "outboxes" in asked.sections else {}
 
     def route_names(self) -> list[str]:
@@ -212,7 +212,7 @@ class _Tables:
         event = runner.latest() if self._asked.values else None
         if event is None or not self._sight.sees(Action.PAYLOAD_OPEN, runner.definition.inputs[0].addr):
             return rows
-        return [msgspec.structs.replace(row, latest=short_event(event)) for row in rows]
+        return [msgspec.structs.replace(row, latest=preview_event(event)) for row in rows]
 
     @cached_property
     def _edges(self) -> dict[str, list[tuple[str | None, EdgeInfo]]]:
@@ -267,7 +267,7 @@ class _Tables:
         for bridge in self._readers.get(name, ()):
             own = _with_producers(self._directory, bridge.flow(self._me.name))
             if self._asked.values and self._sight.sees(Action.PAYLOAD_OPEN, bridge.route.addr):
-                latest = short_event(bridge.latest())
+                latest = preview_event(bridge.latest())
                 own = [msgspec.structs.replace(row, latest=latest) for row in own]
             rows += own
         return rows + self._task_flow.get(name, [])

@@ -1,7 +1,7 @@
-"""`arrive`: the steps of a node's start that need the broker or a voter.
+"""`start_in_background`: the steps of a node's start that need the broker or a voter.
 
 A node that has joined once does not wait for them. It **starts alone**: its program runs and records, and the
-steps are repeated in the background until they succeed. Other nodes wait for them, in `arrive_within`.
+steps are repeated in the background until they succeed. Other nodes wait for them, in `start_within`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from meshfold_core.errors import (
 )
 from meshfold_core.logs import get_logger
 
-__all__ = ("Step", "arrive", "arrive_within")
+__all__ = ("Step", "start_in_background", "start_within")
 
 #: Seconds after which a node starts alone, if no step has failed before.
 ALONE_S: Final = 4.0
@@ -37,7 +37,7 @@ Step = Callable[[], Awaitable[object]]
 _log = get_logger("meshfold.mesh")
 
 
-async def arrive(name: str, scope: Scope, steps: Sequence[Step]) -> None:
+async def start_in_background(name: str, scope: Scope, steps: Sequence[Step]) -> None:
     """Run steps in order.
 
     Return when they are done, one has to be repeated, or after `ALONE_S`. The rest runs in the scope.
@@ -79,7 +79,7 @@ async def arrive(name: str, scope: Scope, steps: Sequence[Step]) -> None:
         raise refusals[0]
 
 
-async def arrive_within(name: str, steps: Sequence[Step], wait_s: float) -> None:
+async def start_within(name: str, steps: Sequence[Step], wait_s: float) -> None:
     """Run steps in order. For `wait_s`, repeat one that fails because the server is away or does not answer.
 
     :param name: that of the node, for messages

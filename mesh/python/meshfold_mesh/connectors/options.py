@@ -14,7 +14,7 @@ from meshfold_core.model.failure_policy import Retry
 from meshfold_core.model.route import Route, check_route
 from meshfold_core.ports.connectors import Sink, Source, TakesSetpoints
 from meshfold_core.writes.binding import WriteBinding
-from meshfold_mesh.connecting.side_routes import quality_route
+from meshfold_mesh.connectors.side_routes import quality_route
 from meshfold_mesh.consumers.options import ConsumerOptions, Since
 from meshfold_mesh.live.handler_spec import HandlerSpec
 

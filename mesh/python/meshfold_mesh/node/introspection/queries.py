@@ -17,12 +17,12 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event, queried_event
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.authorization import administers, missing_grant, require_admin
-from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.node.failover import Failover
-from meshfold_mesh.node.granted_sight import GrantedSight
-from meshfold_mesh.node.producers import Producers
+from meshfold_mesh.node.introspection.grant_filter import GrantFilter
+from meshfold_mesh.node.introspection.lineage_resolver import LineageResolver
+from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.protocol.call import Nothing
 from meshfold_mesh.protocol.lineage import WHY, AskWhy, Cause, filter_causes
 from meshfold_mesh.protocol.node_queries import (
@@ -60,29 +60,29 @@ from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.telemetry import find_trace, spans_of
 from meshfold_security import Identity
 
-__all__ = ("NodeHandlers",)
+__all__ = ("NodeQueries",)
 
 #: Spans in one answer.
 NEW_SPANS_MAX = 512
 
 
-class NodeHandlers:
+class NodeQueries:
     """Answers queries at one node."""
 
     def __init__(
         self,
         me: ThisNode,
         trust: MeshTrust,
-        records: Records,
+        diagnostics: Diagnostics,
         responder: Responder,
-        failover: Failover,
-        producers: Producers,
+        consumer_runtime: ConsumerRuntime,
+        lineage: LineageResolver,
     ) -> None:
         self._me = me
         self._trust = trust
-        self._records = records
-        self._failover = failover
-        self._producers = producers
+        self._diagnostics = diagnostics
+        self._consumer_runtime = consumer_runtime
+        self._lineage = lineage
         responder.serve(LATEST, self._latest)
         responder.serve(WHY, self._why)
         responder.serve(TRACE, self._trace)
@@ -93,20 +93,20 @@ class NodeHandlers:
         responder.serve(AUDIT, self._audit)
         responder.serve(DURABLE_OFFSET, self._durable_offset)
 
-    def _sight_of_member(self, sender: Identity) -> GrantedSight:
-        sight = GrantedSight(self._me, self._trust, sender)
+    def _sight_of_member(self, sender: Identity) -> GrantFilter:
+        sight = GrantFilter(self._me, self._trust, sender)
         sight.require_member()
         return sight
 
     async def _durable_offset(self, sender: Identity, asked: OffsetQuery) -> ReadOffset:
         if self._trust.book.probe(sender.tag, Action.OWN, Address.parse(asked.route)).allowed:
-            for runner in self._failover.runners():
+            for runner in self._consumer_runtime.runners():
                 if (position := runner.read_offset(asked)) is not None:
                     return position
         return ReadOffset(None, False)
 
     async def _latest(self, sender: Identity, asked: AskLatest) -> LatestEvent:
-        sight = GrantedSight(self._me, self._trust, sender)
+        sight = GrantFilter(self._me, self._trust, sender)
         address = Address.parse(asked.route)
         # The grant is checked first: who may not read a route does not learn whether it is here.
         sight.require_address(Action.PAYLOAD_OPEN, address)
@@ -116,7 +116,7 @@ class NodeHandlers:
         return LatestEvent(msgspec.convert(queried_event(event), QueriedEvent))
 
     def _newest(self, address: Address) -> Event[Any] | None:
-        graphs = self._failover.graphs()
+        graphs = self._consumer_runtime.graphs()
         latest = [graph.latest(route) for graph in graphs if (route := graph.flow.route(address.tag))]
         if not latest:
             raise WiringError(
@@ -129,54 +129,54 @@ class NodeHandlers:
 
     async def _why(self, sender: Identity, asked: AskWhy) -> Cause:
         sight = self._sight_of_member(sender)
-        tree = await self._producers.causes(asked.event, asked.depth)
+        tree = await self._lineage.causes(asked.event, asked.depth)
         return filter_causes(tree, sight.may_read)
 
     async def _trace(self, sender: Identity, asked: AskTrace) -> Trace:
         sight = self._sight_of_member(sender)
-        recorder = self._records.recorder
+        recorder = self._diagnostics.recorder
         try:
             wanted = bytes.fromhex(asked.trace) or None
         except ValueError:
             raise WiringError(
                 f"{asked.trace!r:.80} is not a trace id", fix="32 hex digits", item="trace"
             ) from None
-        records = recorder.kept()
-        newest = find_trace(records, trace=wanted, event=asked.event, route=asked.route)
+        span_records = recorder.kept()
+        newest = find_trace(span_records, trace=wanted, event=asked.event, route=asked.route)
         if newest is None:
             return NO_TRACE
         shown = (
-            record for record in records if record.trace == newest.trace and sight.may_read(record.route)
+            record for record in span_records if record.trace == newest.trace and sight.may_read(record.route)
         )
         return Trace(newest.trace.hex(), newest.event, spans_of(shown, recorder.attributes, self._me.name))
 
     async def _new_spans(self, sender: Identity, asked: AskNewSpans) -> NewSpans:
         sight = self._sight_of_member(sender)
-        recorder = self._records.recorder
+        recorder = self._diagnostics.recorder
         run = self._me.graph.incarnation.hex()
         place = asked.places.get(run, 0)
-        first, records = recorder.after(place, NEW_SPANS_MAX)
+        first, span_records = recorder.after(place, NEW_SPANS_MAX)
         spans = [
             TracedSpan(record.trace.hex(), span)
-            for record in records
+            for record in span_records
             if sight.may_read(record.route)
             for span in spans_of([record], recorder.attributes, self._me.name)
         ]
-        return NewSpans(run, first + len(records), spans, first - place)
+        return NewSpans(run, first + len(span_records), spans, first - place)
 
     async def _audit(self, sender: Identity, asked: AskAudit) -> AuditTail:
         me = self._me
         if not me.is_ours(sender):
             require_admin(self._trust.book, sender, "read the audit log")
-        await self._records.audit.flush()
-        lines, first, broken = await asyncio.to_thread(self._records.audit.tail, asked.count)
+        await self._diagnostics.audit.flush()
+        lines, first, broken = await asyncio.to_thread(self._diagnostics.audit.tail, asked.count)
         return AuditTail(me.name, me.identity.node_pub.hex(), lines, first, not broken, broken)
 
     async def _refusals(self, sender: Identity, asked: Nothing) -> RecentRefusals:
         sight = self._sight_of_member(sender)
         everything = self._me.is_ours(sender) or administers(self._trust.book, sender)
         return RecentRefusals(
-            [row for row in self._records.refusals.recent if everything or sight.may_read(row.route)]
+            [row for row in self._diagnostics.refusals.recent if everything or sight.may_read(row.route)]
         )
 
     async def _exceptions(self, sender: Identity, asked: Nothing) -> RecentExceptions:
@@ -187,11 +187,11 @@ class NodeHandlers:
             ExceptionRow(
                 noted.source, noted.text, noted.traceback, noted.count, round(now_s - noted.raised_s, 1)
             )
-            for noted in self._records.exceptions.newest_first()
+            for noted in self._diagnostics.exceptions.newest_first()
         ]
         # A graph also counts the failures of handlers, with their source in the text.
         sources = tuple(f"{row.source}: " for row in rows)
-        for graph in self._failover.graphs():
+        for graph in self._consumer_runtime.graphs():
             newest = dict(graph.failures()[1])
             rows += (
                 ExceptionRow(clipped(name or "its graph"), clipped(text))

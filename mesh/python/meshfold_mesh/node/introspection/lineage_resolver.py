@@ -1,4 +1,4 @@
-"""`Producers`: finds the causes of an event, by asking their producers,
+"""`LineageResolver`: finds the causes of an event, by asking their producers,
 in this mesh or through the links to other sites.
 """
 
@@ -16,8 +16,8 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.ids import parse_event_id
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.node.failover import Failover
-from meshfold_mesh.node.lineage_walk import LineageWalk
+from meshfold_mesh.node.introspection.lineage_walk import LineageWalk
+from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.presence.discovery import Discovery
 from meshfold_mesh.protocol.call import Call
 from meshfold_mesh.protocol.lineage import DEPTH_MAX, EVENTS_MAX, SITE_WHY, WHY, AskWhy, Cause, unknown_event
@@ -25,7 +25,7 @@ from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_security import Identity
 
-__all__ = ("Producers",)
+__all__ = ("LineageResolver",)
 
 #: Timeout of the query to the next node, in seconds.
 ASK_S: Final = 2.0
@@ -35,7 +35,7 @@ LEVEL_S: Final = 0.2
 SITES_S: Final = 10.0
 
 
-class Producers:
+class LineageResolver:
     """The queries of a node about causes."""
 
     def __init__(
@@ -44,17 +44,17 @@ class Producers:
         directory: Directory,
         requester: Requester,
         discovery: Discovery,
-        failover: Failover,
+        consumer_runtime: ConsumerRuntime,
     ) -> None:
         self._me = me
         self._directory = directory
         self._requester = requester
         self._discovery = discovery
-        self._failover = failover
+        self._consumer_runtime = consumer_runtime
 
     async def causes(self, event: str, depth: int = DEPTH_MAX) -> Cause:
         """Return the tree of causes in this mesh, beginning at this node. Raises as `LineageWalk.walk`."""
-        tasks = self._failover.task_graphs()
+        tasks = self._consumer_runtime.task_graphs()
         return await LineageWalk(self._me.graph, tasks, self._directory.name_of, self._ask_producer).walk(
             event, depth
         )

@@ -12,8 +12,8 @@ from meshfold_core.kernel.lineage_search import Causes, EventFilter, retained_ev
 from meshfold_core.model.event import Event
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.node.failover import Failover
-from meshfold_mesh.node.granted_sight import GrantedSight
+from meshfold_mesh.node.introspection.grant_filter import GrantFilter
+from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.protocol.event_search import FIND_EVENTS, FindEvents, FoundEvent, FoundEvents
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import Identity
@@ -26,17 +26,19 @@ PARENTS_MAX: Final = 8
 OPERATOR_CHARS_MAX: Final = 200
 
 
-def answer_event_search(me: ThisNode, trust: MeshTrust, responder: Responder, failover: Failover) -> None:
+def answer_event_search(
+    me: ThisNode, trust: MeshTrust, responder: Responder, consumer_runtime: ConsumerRuntime
+) -> None:
     """Answer `FIND_EVENTS` from now on."""
 
     async def answer(sender: Identity, asked: FindEvents) -> FoundEvents:
-        sight = GrantedSight(me, trust, sender)
+        sight = GrantFilter(me, trust, sender)
         sight.require_member()
         causes = Causes(asked.caused_by)
         wanted = EventFilter() if causes.ids else EventFilter.of(asked.route, asked.trace, asked.correlation)
-        tasks = {graph.producer: name for name, graph in failover.task_graphs().items()}
+        tasks = {graph.producer: name for name, graph in consumer_runtime.task_graphs().items()}
         # In a thread, because a route may retain many events.
-        events = await asyncio.to_thread(_search, failover.graphs(), wanted, causes)
+        events = await asyncio.to_thread(_search, consumer_runtime.graphs(), wanted, causes)
         shown = [event for event in events if sight.may_read_address(event.route.addr)]
         rows = [
             FoundEvent(

@@ -7,7 +7,7 @@ from typing import Any, Final
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.event import Event
 
-__all__ = ("short_event", "short_value")
+__all__ = ("preview_event", "preview_value")
 
 CHARS_MAX: Final = 80
 #: Items of a list or fields of an object that are shown.
@@ -16,14 +16,14 @@ ITEMS_MAX: Final = 6
 PAYLOAD_BYTES_MAX: Final = 16 * 1024
 
 
-def short_value(value: Any) -> str:
+def preview_value(value: Any) -> str:
     """Return a value as text: numbers with four digits, objects as `name value, name value`,
     the first items of lists.
     """
     return _text(value)[:CHARS_MAX]
 
 
-def short_event(event: Event[Any] | None) -> str:
+def preview_event(event: Event[Any] | None) -> str:
     """Return the value of an event as text, or its size if it is large.
 
     Empty without an event, or if its payload is not here.
@@ -34,7 +34,7 @@ def short_event(event: Event[Any] | None) -> str:
     if size_bytes > PAYLOAD_BYTES_MAX:
         return f"({size_bytes} bytes)"
     try:
-        return short_value(event.route.schema.plain(event.value))
+        return preview_value(event.route.schema.plain(event.value))
     except MeshfoldError:
         return ""
 

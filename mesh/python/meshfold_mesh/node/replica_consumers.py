@@ -1,4 +1,4 @@
-"""`SharedHandlers`: runs the handlers of a member, and its pipelines that publish,
+"""`ReplicaConsumers`: runs the handlers of a member, and its pipelines that publish,
 in one of its replicas at a time.
 
 The replica that gets the lock also runs the member itself as a node, and gives it the handlers. So positions
@@ -32,15 +32,15 @@ from meshfold_mesh.consumers.consumer import Consumer, TaskStatus
 from meshfold_mesh.consumers.options import ConsumerOptions, name_in_use
 from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.member.enrolment.replica_folder import replica_lock, try_lock
-from meshfold_mesh.node.handler import Handler
-from meshfold_mesh.node.pipes import Pipes
+from meshfold_mesh.node.processing.handler import Handler
+from meshfold_mesh.node.processing.pipeline_runner import PipelineRunner
 from meshfold_mesh.store.attribution import HandlerOutputs
 from meshfold_mesh.store.lazy_store import LazyStore
 
 if TYPE_CHECKING:
     from meshfold_mesh.node.session import Session
 
-__all__ = ("NodeBeside", "SharedHandlers")
+__all__ = ("CompanionNode", "ReplicaConsumers")
 
 #: Seconds between two attempts to take the handlers over.
 LOOK_S: Final = 0.5
@@ -49,11 +49,11 @@ MISSED_MAX: Final = 20
 BACKOFF: Final = Backoff(1.0, 10.0)
 
 
-class NodeBeside(NamedTuple):
+class CompanionNode(NamedTuple):
     """A further node that a replica runs."""
 
     session: Session
-    pipes: Pipes
+    pipes: PipelineRunner
 
 
 class _Finishing:
@@ -88,16 +88,16 @@ class _SharedConsumer(Supervised, Consumer):
     It is ready immediately while another replica runs the handlers.
     """
 
-    def __init__(self, scope: Scope, what: str, start: Callable[[NodeBeside], Consumer]) -> None:
+    def __init__(self, scope: Scope, what: str, start: Callable[[CompanionNode], Consumer]) -> None:
         super().__init__(scope, what)
         self.name = what.removeprefix("the consumer ")
         self._start = start
         #: the newest run, and the node that has it
         self._run: Consumer | None = None
-        self._member: NodeBeside | None = None
+        self._member: CompanionNode | None = None
         self._scope.defer(self._close_run)
 
-    def run_on(self, member: NodeBeside) -> None:
+    def run_on(self, member: CompanionNode) -> None:
         """Run as the member, unless it does that already."""
         if member is not self._member and not self._scope.closing:
             try:
@@ -146,7 +146,7 @@ class _SharedConsumer(Supervised, Consumer):
             await self._run.close()
 
 
-class SharedHandlers:
+class ReplicaConsumers:
     """The handlers and publishing pipelines that one replica has declared.
 
     :param replicas: the folder of the replicas
@@ -154,7 +154,7 @@ class SharedHandlers:
     """
 
     def __init__(
-        self, replicas: Path, run_member: Callable[[], AbstractAsyncContextManager[NodeBeside]]
+        self, replicas: Path, run_member: Callable[[], AbstractAsyncContextManager[CompanionNode]]
     ) -> None:
         self._lock = replica_lock(replicas, "handling")
         self._list = replicas / "handlers"
@@ -171,11 +171,13 @@ class SharedHandlers:
     def _keys(self) -> list[str]:
         return [consumer.name for consumer in self._consumers if consumer.state != "closed"]
 
-    def add_pipeline(self, replica: Session, what: str, start: Callable[[Pipes], Consumer]) -> Consumer:
+    def add_pipeline(
+        self, replica: Session, what: str, start: Callable[[PipelineRunner], Consumer]
+    ) -> Consumer:
         """Declare a pipeline, which `start` runs on the node of the member."""
         return self._add(replica, what, lambda member: start(member.pipes))
 
-    def _add(self, replica: Session, what: str, start: Callable[[NodeBeside], Consumer]) -> Consumer:
+    def _add(self, replica: Session, what: str, start: Callable[[CompanionNode], Consumer]) -> Consumer:
         self._consumers.append(consumer := _SharedConsumer(self._scope_in(replica), what, start))
         return consumer
 

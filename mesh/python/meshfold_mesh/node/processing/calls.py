@@ -14,7 +14,7 @@ from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.node.call_server import CallServer
+from meshfold_mesh.node.processing.call_server import CallServer
 from meshfold_mesh.protocol.invocations import InvocationOutcome, InvocationRequest
 from meshfold_mesh.rpc.call_client import CallClient
 from meshfold_mesh.rpc.call_route import CallRoute

@@ -1,4 +1,4 @@
-"""`Records`: what a running node writes down about itself."""
+"""`Diagnostics`: what a running node writes down about itself."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.telemetry import Recorder, TelemetrySettings
 
-__all__ = ("Records",)
+__all__ = ("Diagnostics",)
 
 
-class Records:
+class Diagnostics:
     """Where the parts of a node leave what an operator may want to know. Most parts take only one of them."""
 
     def __init__(self, me: ThisNode, directory: Directory, telemetry: TelemetrySettings) -> None:

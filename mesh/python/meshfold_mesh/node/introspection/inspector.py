@@ -17,7 +17,7 @@ from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.node.producers import Producers
+from meshfold_mesh.node.introspection.lineage_resolver import LineageResolver
 from meshfold_mesh.presence.discovery import Discovery
 from meshfold_mesh.protocol.call import Answers, AnswerT, Call, RequestT
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowAudit, audit_of
@@ -131,7 +131,7 @@ class Inspector:
         responder: Responder,
         discovery: Discovery,
         clock_check: ClockCheck,
-        producers: Producers,
+        lineage: LineageResolver,
         store: LazyStore,
     ) -> None:
         self._me = me
@@ -141,7 +141,7 @@ class Inspector:
         self._responder = responder
         self._discovery = discovery
         self._clock_check = clock_check
-        self._producers = producers
+        self._lineage = lineage
         self._store = store
 
     # What the node knows itself
@@ -266,9 +266,9 @@ class Inspector:
 
     async def why(self, event: str) -> Cause:
         """See `NodeDiagnostics.why`."""
-        tree = await self._producers.causes(event)
+        tree = await self._lineage.causes(event)
         if not tree.known:
             everyone = await self.ask_all(WHY, AskWhy(event))
             unknown = structs.replace(tree, silent=list(everyone.silent))
             tree = next((answer for answer in everyone.answers.values() if answer.known), unknown)
-        return await self._producers.complete(tree)
+        return await self._lineage.complete(tree)

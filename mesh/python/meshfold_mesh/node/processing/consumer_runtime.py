@@ -9,7 +9,7 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import MeshfoldError, WiringError
 from meshfold_core.graph import Graph
 from meshfold_mesh.member.consumer_names import TaskName
-from meshfold_mesh.member.records import Records
+from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.presence.discovery import Discovery
@@ -28,10 +28,10 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.task_client import TaskClient
     from meshfold_mesh.store.lazy_store import LazyStore
 
-__all__ = ("Failover",)
+__all__ = ("ConsumerRuntime",)
 
 
-class Failover:
+class ConsumerRuntime:
     """Creates the parts for consumers on first use."""
 
     def __init__(
@@ -39,7 +39,7 @@ class Failover:
         me: ThisNode,
         trust: MeshTrust,
         keyring: Keyring,
-        records: Records,
+        diagnostics: Diagnostics,
         scope: Scope,
         requester: Requester,
         responder: Responder,
@@ -50,7 +50,7 @@ class Failover:
         self._me = me
         self._trust = trust
         self._keyring = keyring
-        self._records = records
+        self._diagnostics = diagnostics
         self._consumers_scope = scope.child("failover")
         self._queues_scope = scope.child("queues")
         self._requester = requester
@@ -82,7 +82,7 @@ class Failover:
             self._me,
             self._trust,
             self._keyring,
-            self._records,
+            self._diagnostics,
             self._store.routes,
             self._voters,
             self.electorate,

@@ -18,7 +18,7 @@ from meshfold_core.query.commands import Audit, Catalog, Latest, Request, Trace,
 from meshfold_core.query.rows import Answer, PayloadRow, ProblemRow
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.node.granted_sight import GrantedSight
+from meshfold_mesh.node.introspection.grant_filter import GrantFilter
 from meshfold_mesh.protocol.node_queries import GRAPH, AskGraph
 from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold_mesh.rpc.responder import Responder
@@ -51,7 +51,7 @@ def answer_graph_queries(
                 item="command",
             )
         graph = graph_of(asked.task)
-        sight = GrantedSight(me, trust, sender)
+        sight = GrantFilter(me, trust, sender)
         if isinstance(command, Watch):
             # In the loop: a watch waits, so many of them would use up the threads.
             return await answer_watch(
