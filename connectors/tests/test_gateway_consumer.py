@@ -21,8 +21,8 @@ from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 from meshfold_connectors.gateway.plan import Surroundings
 from meshfold_connectors.gateway.running import Gateway
-from meshfold_mesh.store.local_store import LocalStore
-from meshfold_mesh.store.row_log import Row
+from meshfold_mesh.log.disk.local_store import LocalStore
+from meshfold_mesh.log.disk.write_ahead_log import Row
 
 HEAD = """format = "meshfold-network/1"
 name = "line"

@@ -40,7 +40,11 @@ BODIES_MAX = 3
 #: The modules that decode the messages of `records`.
 _READERS = ("live.credit_receiver", "presence.heartbeat_receiver", "rpc.request_listener", "rpc.requester")
 #: The decoders of the messages of links, and the module that uses each.
-_OF_LINKS = {"decode_packet": "line", "decode_messages": "line", "decode_statement": "endpoint"}
+_OF_LINKS = {
+    "decode_packet": "peer_connection",
+    "decode_messages": "peer_connection",
+    "decode_statement": "endpoint",
+}
 #: In front of a message between voters.
 _SENDER = struct.Struct(">Q")
 

@@ -17,7 +17,7 @@ from meshfold.mesh import LocalMesh, Node
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.connectors.recent_ids import RecentIds
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
-from meshfold_mesh.store.local_store import LocalStore
+from meshfold_mesh.log.disk.local_store import LocalStore
 from meshfold_mesh.telemetry.metrics import render
 
 pytestmark = pytest.mark.simulated

@@ -14,8 +14,8 @@ import pytest
 import meshfold as mf
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold_mesh.store.local_store import LocalStore
-from meshfold_mesh.store.row_log import Row
+from meshfold_mesh.log.disk.local_store import LocalStore
+from meshfold_mesh.log.disk.write_ahead_log import Row
 
 NUMBERS = mf.route("feed/line/numbers", int, retention="1d")
 SUMS = mf.route("worker/line/sums", int, retention="1d")

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
+from mesh.tests.support.failover import LEASE_S, checkpoints_of, collect, runner_of, worker
 from mesh.tests.support.lying import command
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.storing import consume_all, eventually, grant, restart_server, values
 from mesh.tests.support.voting import NAMES
 from mesh.tests.support.waiting import WAIT_S, until
-from mesh.tests.support.working import LEASE_S, checkpoints_of, collect, runner_of, worker
 from meshfold.consensus import Lease
 from meshfold.core import Action, Graph, JoinInput, Schema, field, route, value
 from meshfold.core.errors import GrantDenied, QueueFull, StoreUnavailable, TooLarge, WiringError
@@ -27,8 +27,8 @@ from meshfold.mesh import Node
 from meshfold.security import Capability
 from meshfold_mesh.consumers.checkpoints.records import TERM_COMMITS, commits_between, next_number
 from meshfold_mesh.consumers.consumer import Consumer
-from meshfold_mesh.consumers.failover import candidacy
-from meshfold_mesh.consumers.failover.journal import CHANGES_MAX
+from meshfold_mesh.consumers.failover import failover_supervisor
+from meshfold_mesh.consumers.failover.changelog import CHANGES_MAX
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.elections import CONSUMER_ROSTER, GROUP_LEADER, CandidateReport, GroupName
@@ -206,7 +206,7 @@ async def test_the_state_survives_a_wiped_broker_in_the_memory_of_its_node(mesh:
 async def test_a_broker_that_is_wiped_while_all_nodes_are_down_loses_no_state_silently(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, returns: str
 ) -> None:
-    monkeypatch.setattr(candidacy, "REPAIR_S", 0.1)
+    monkeypatch.setattr(failover_supervisor, "REPAIR_S", 0.1)
     async with mesh.node("hub") as hub:
         hub.share(NUMBERS)
         totals = collect(hub, TOTALS)
@@ -291,7 +291,7 @@ async def test_a_trace_continues_through_work(
 async def test_a_state_that_nobody_has_any_more_is_counted(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(candidacy, "REPAIR_S", 0.1)
+    monkeypatch.setattr(failover_supervisor, "REPAIR_S", 0.1)
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         hub.share(NUMBERS)
         first, second = [

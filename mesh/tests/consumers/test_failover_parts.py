@@ -25,7 +25,7 @@ from meshfold_core.flow.mailbox import MailboxConfig
 from meshfold_mesh.base.partition_key import Key
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import JournalRecord, JournalState
-from meshfold_mesh.consumers.failover.placement import place
+from meshfold_mesh.consumers.failover.roster import place
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.pipelines.operators_task import Build, OperatorWiring, pipeline_spec

@@ -21,7 +21,7 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
 from meshfold_mesh.consumers.checkpoints.records import JournalState
 from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
-from meshfold_mesh.store.position import Position, Seen
+from meshfold_mesh.log.offset import Position, Seen
 
 NEWER = Route(COUNTS.addr, Schema.of(str, version=2)).with_options(retention="7d")
 

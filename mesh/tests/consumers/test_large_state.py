@@ -12,8 +12,8 @@ from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, sing
 from meshfold.core import Graph, sum_, value
 from meshfold.testing import SimulatedMesh
 from meshfold_core.operators.state_changes import StateChanges
-from meshfold_mesh.consumers.failover import candidacy, journal
-from meshfold_mesh.consumers.failover.journal_reader import JournalReader
+from meshfold_mesh.consumers.failover import changelog, failover_supervisor
+from meshfold_mesh.consumers.failover.changelog import JournalReader
 
 KEYS = 4000
 
@@ -29,7 +29,7 @@ def read_bytes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         return apply(reader, batch)
 
     monkeypatch.setattr(JournalReader, "apply", noting)
-    for module in (journal, candidacy):
+    for module in (changelog, failover_supervisor):
         monkeypatch.setattr(module, "LARGE_STATE_BYTES", 16 * 1024)
     return sizes
 

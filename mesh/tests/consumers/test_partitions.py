@@ -18,7 +18,7 @@ from meshfold.core import Graph, Route, Schema, route, sum_, value
 from meshfold.core.errors import TransportTimeout
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import dead_letters
-from meshfold_mesh.consumers.failover.journal import TaskJournal
+from meshfold_mesh.consumers.failover.changelog import TaskJournal
 from meshfold_mesh.consumers.partitions import partition_reader, shared_reader
 
 PRICES = route("plant", "shop", "prices", schema=Schema.int(), retention="7d")

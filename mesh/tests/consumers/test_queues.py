@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from mesh.tests.support.failover import LEASE_S, collect, worker
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import WAIT_S, until
-from mesh.tests.support.working import LEASE_S, collect, worker
 from meshfold.core import Retry, Schema, route
 from meshfold.core.errors import GrantDenied, LeaseExpired, SchemaMismatch, WiringError
 from meshfold.security import Capability, Caveat, CaveatKind

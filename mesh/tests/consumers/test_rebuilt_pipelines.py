@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from mesh.tests.support.failover import LEASE_S, collect, worker
 from mesh.tests.support.separate_folders import LOCK, founded
 from mesh.tests.support.storing import eventually, values
 from mesh.tests.support.voting import WAIT_S
-from mesh.tests.support.working import LEASE_S, collect, worker
 from meshfold.core import Action, Graph, Schema, route
 from meshfold.security import Capability
 from meshfold_mesh.member.enrolment import RootLock

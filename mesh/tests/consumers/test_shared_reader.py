@@ -9,8 +9,8 @@ from meshfold_mesh.consumers.batch_decoder import DecodedBatch
 from meshfold_mesh.consumers.partitions.shared_reader import SharedReader
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch
 from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log.offset import RUNS_MAX, Position
 from meshfold_mesh.protocol.store import Anchor
-from meshfold_mesh.store.position import RUNS_MAX, Position
 
 
 def test_a_batch_of_a_forgotten_run_of_its_producer_is_not_repeated() -> None:

@@ -21,7 +21,7 @@ from meshfold.security import Grant
 from meshfold_mesh.member.enrolment import AuthorityFolder, MemberFolder, RootLock
 from meshfold_mesh.member.enrolment.join_client import join
 from meshfold_mesh.member.enrolment.join_server import REQUESTS_EACH_MAX, REQUESTS_MAX
-from meshfold_mesh.voter.credential_renewal import renew_grants
+from meshfold_mesh.voter.state.credential_renewal import renew_grants
 from meshfold_security import NodeKeys, seal_secret, unseal_secret
 from meshfold_security.join import JoinToken
 

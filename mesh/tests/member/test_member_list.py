@@ -85,7 +85,7 @@ async def test_a_subscriber_that_is_retired_while_it_waits_gets_no_changes(
         waits.set()
         await changes.wait()
 
-    monkeypatch.setattr("meshfold_mesh.voter.member_publisher.MemberPublisher.changed", changed)
+    monkeypatch.setattr("meshfold_mesh.voter.members.member_publisher.MemberPublisher.changed", changed)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         async with mesh.node("panel") as panel:
             identity = parts_of(panel).me.identity

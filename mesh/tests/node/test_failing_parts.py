@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
+from mesh.tests.support.failover import LEASE_S, worker
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.waiting import POLL_S, WAIT_S, until
-from mesh.tests.support.working import LEASE_S, worker
 from meshfold.core import Graph, Route, Schema, route
 from meshfold.core.errors import WiringError
 from meshfold.mesh import Bridge, Consumer, Node

@@ -29,8 +29,8 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
 from meshfold_mesh.transport.login import jwt_expiry_s
-from meshfold_mesh.voter.credential_renewal import Renewed
-from meshfold_mesh.voter.renewal_terms import FOR_EVER
+from meshfold_mesh.voter.state.credential_renewal import Renewed
+from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
 from meshfold_security import AT_ONCE, Identity
 
 HOUR_MS = 3_600_000

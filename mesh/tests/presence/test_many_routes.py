@@ -112,7 +112,7 @@ async def test_a_heartbeat_looks_only_at_routes_that_have_changed(mesh: LocalMes
 async def test_contacts_that_do_not_fit_one_answer_come_in_the_next(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_mesh.voter.contact_handlers.CONTACTS_BYTES", 1)
+    monkeypatch.setattr("meshfold_mesh.voter.members.contact_handlers.CONTACTS_BYTES", 1)
     async with mesh.node("hub") as hub, mesh.node("panel") as panel, mesh.node("edge") as edge:
         hub.read(ROUTES[0])
         panel.read(ROUTES[0])

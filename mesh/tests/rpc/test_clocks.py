@@ -24,7 +24,7 @@ from meshfold_mesh.base.clocks import LEAD_MS_MAX, HybridClock
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.report import REPORT, AskReport
-from meshfold_mesh.voter.policy_rules import ENDED_MS
+from meshfold_mesh.voter.policy.policy_rules import ENDED_MS
 from meshfold_ops.cli.mesh_checks import clock_check
 from meshfold_security import CLOCK_MS_MAX
 

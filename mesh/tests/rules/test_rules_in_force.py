@@ -16,8 +16,8 @@ from meshfold.core.writes import WriteBinding
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.protocol.rules import EARLIER_MAX, RULES_APPLY, RULES_EXPORT, AskRules, Revision, RulesText
-from meshfold_mesh.voter.credential_renewal import CredentialRenewal
-from meshfold_mesh.voter.grant_handlers import GrantHandlers
+from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
+from meshfold_mesh.voter.state.credential_renewal import CredentialRenewal
 from meshfold_security import Identity
 
 RULES = """

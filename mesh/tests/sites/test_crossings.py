@@ -14,13 +14,13 @@ from mesh.tests.support.node_parts import control_of, parts_of
 from meshfold.core import Event, WriteBinding
 from meshfold.core.errors import GrantDenied, TransportTimeout
 from meshfold.testing import SimulatedMesh
+from meshfold_mesh.log import Retention
 from meshfold_mesh.protocol.links import LINK_REVOKED, TellRevocations
 from meshfold_mesh.protocol.site_names import mirror_of
 from meshfold_mesh.protocol.traces import AskTrace
 from meshfold_mesh.sites.folder import LinkFolder
 from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.mirror import wrap
-from meshfold_mesh.store import Retention
 from meshfold_ops.lookup.traces import find_spans
 from meshfold_security.revocations import FormerProducer, Revocations
 

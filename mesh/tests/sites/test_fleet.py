@@ -20,9 +20,9 @@ from meshfold_mesh.rules import parse_rules
 from meshfold_mesh.sites.folder import LinkFolder
 from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.telemetry.metrics import render
-from meshfold_mesh.voter import link_handlers
-from meshfold_mesh.voter.link_token import SiteToken
-from meshfold_mesh.voter.rule_grants import RuleGrants
+from meshfold_mesh.voter.grants.rule_grants import RuleGrants
+from meshfold_mesh.voter.links import link_handlers
+from meshfold_mesh.voter.links.link_token import SiteToken
 from meshfold_security import Issuer
 from meshfold_security.tunnel import Card, LinkKey
 

@@ -10,6 +10,7 @@ import pytest
 
 from mesh.tests.support.linking import MARKER, End, Simulation, forge
 from meshfold.core.errors import StoreUnavailable
+from meshfold_mesh.log.offset import Seen
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.sites import Budget, Rules
 from meshfold_mesh.sites.journal import open_journal
@@ -26,7 +27,6 @@ from meshfold_mesh.sites.messages import (
     decode_statement,
     encode,
 )
-from meshfold_mesh.store.position import Seen
 from meshfold_security.tunnel import check_statement, link_id
 
 SEEDS = [

@@ -20,8 +20,8 @@ from meshfold_mesh.protocol.members import INVITE_PUT
 from meshfold_mesh.sites.door import DoorPlan, with_servers
 from meshfold_mesh.sites.relay_connection import subject_prefix
 from meshfold_mesh.voter.control import Control
-from meshfold_mesh.voter.invite_log import INVITES
-from meshfold_mesh.voter.link_token import SiteToken
+from meshfold_mesh.voter.links.link_token import SiteToken
+from meshfold_mesh.voter.members.invite_log import INVITES
 from meshfold_security import unseal_secret
 from meshfold_security.join import JoinToken
 from meshfold_security.link_keys import check_endorsement, link_seed, token_secret

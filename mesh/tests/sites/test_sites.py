@@ -54,6 +54,10 @@ from meshfold.core.errors import (
 from meshfold.mesh import Node
 from meshfold_core.model.registry import Action, Taint
 from meshfold_mesh import sites
+from meshfold_mesh.log import Retention
+from meshfold_mesh.log.client.vouchers import Vouchers
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.log.writing.writer import CONFIRM_S
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.link_grants import carries
 from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
@@ -68,10 +72,6 @@ from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.merge_rules import Written, merge
 from meshfold_mesh.sites.messages import Parcel, encode
 from meshfold_mesh.sites.mirror import wrap
-from meshfold_mesh.store import Retention
-from meshfold_mesh.store.entry import SNAPSHOT_SCHEMA
-from meshfold_mesh.store.vouchers import Vouchers
-from meshfold_mesh.store.writer import CONFIRM_S
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_ops.lookup.traces import find_spans
 

@@ -8,7 +8,7 @@ from meshfold.mesh import Node
 from meshfold.security import Grant
 from meshfold_mesh.member.enrolment import MemberFolder, identity_of
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.voter.grant_expiry import ENDED
+from meshfold_mesh.voter.grants.grant_expiry import ENDED
 
 
 def rotations(voter: Node) -> list[tuple[tuple[str, ...], int]]:

@@ -7,7 +7,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from meshfold_mesh.protocol.elections import GroupRow
-from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.report import DiskSpace, MemberRow, Report, TaskRow, VoterReport
 from meshfold_mesh.protocol.route_rows import BridgeRow, FlowRow, Latencies, QueueRow, Rows
 

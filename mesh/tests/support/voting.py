@@ -15,7 +15,7 @@ from meshfold.mesh import Node
 from meshfold_mesh.member.enrolment import identity_of
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.voter.control import Control
-from meshfold_mesh.voter.raft_transport import raft_id
+from meshfold_mesh.voter.raft.transport import raft_id
 
 __all__ = ("NAMES", "WAIT_S", "RunningNodes", "Voters")
 

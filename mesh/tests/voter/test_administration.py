@@ -47,7 +47,7 @@ from meshfold_mesh.protocol.node_queries import (
     AskLatest,
 )
 from meshfold_mesh.protocol.route_rows import ROWS, AskRows
-from meshfold_mesh.voter.renewal_terms import FOR_EVER
+from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
 from meshfold_security import GrantBook, NodeKeys
 
 SECRET = route("hub", "plan", "secret", schema=Schema.int())

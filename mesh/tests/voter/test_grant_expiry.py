@@ -35,8 +35,8 @@ from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant,
 from meshfold_mesh.protocol.store import DURABLE_FOLLOW, Anchor, FollowRoutes
 from meshfold_mesh.rules.links import CARRYING
 from meshfold_mesh.transport import NatsTransport
-from meshfold_mesh.voter.grant_expiry import ENDED
-from meshfold_mesh.voter.policy_rules import loses_permissions, lost_paths
+from meshfold_mesh.voter.grants.grant_expiry import ENDED
+from meshfold_mesh.voter.policy.policy_rules import loses_permissions, lost_paths
 from meshfold_security import Authority, Issuer
 
 #: The grants of these tests last so long, and have expired at the second time. In seconds.
@@ -149,7 +149,7 @@ async def test_an_expired_owner_is_cut_off_stays_a_member_and_can_get_a_new_gran
 async def test_keys_end_before_logins_and_are_rotated_once(
     mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_mesh.voter.grant_expiry.LOGIN_DELAY_MS", 1000 * LATER_S)
+    monkeypatch.setattr("meshfold_mesh.voter.grants.grant_expiry.LOGIN_DELAY_MS", 1000 * LATER_S)
     async with mesh.node("hub") as hub:
         folder = await joined(mesh, tmp_path / "guest")
         async with mesh.node("operator") as operator:
@@ -167,7 +167,7 @@ async def test_keys_end_before_logins_and_are_rotated_once(
 async def test_a_holder_goes_on_with_its_other_grants_and_forgets_the_expired_one(
     mesh: LocalMesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_mesh.voter.login_revoker.LEAD_S", 0.1)
+    monkeypatch.setattr("meshfold_mesh.voter.grants.login_revoker.LEAD_S", 0.1)
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         folder = await joined(mesh, tmp_path / "guest", (int(READING), COUNTS.address))
         lent = await issue(mesh, operator, folder.keys.node_pub, LEVEL.address, Action.WRITE_REQUEST)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from meshfold_mesh.voter.key_rotation import CAUSED_MS, DUE_MAX, INCARNATIONS_MAX, RotationPlan
+from meshfold_mesh.voter.policy.key_rotation import CAUSED_MS, DUE_MAX, INCARNATIONS_MAX, RotationPlan
 
 DAY_MS = 86_400_000
 ROUTE = ("read", "logical", "edge", "a", "b", "meta")

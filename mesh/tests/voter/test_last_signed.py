@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from meshfold.core.errors import StoreDamaged
-from meshfold_mesh.voter.last_signed import LastSigned
+from meshfold_mesh.voter.policy.last_signed import LastSigned
 
 DIGEST = bytes(range(32))
 

@@ -20,7 +20,7 @@ from meshfold_core.model.registry import FrameKind
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.transport import NatsTransport
-from meshfold_mesh.voter.raft_transport import RaftTransport, raft_id
+from meshfold_mesh.voter.raft.transport import RaftTransport, raft_id
 from meshfold_security.channel import REQUEST
 
 

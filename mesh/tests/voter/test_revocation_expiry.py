@@ -15,7 +15,7 @@ from meshfold.security import Grant
 from meshfold_core.model.registry import Action
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold_mesh.voter.policy_rules import ENDED_MS, ended_revocations, follows
+from meshfold_mesh.voter.policy.policy_rules import ENDED_MS, ended_revocations, follows
 from meshfold_security.policy_record import REVOKED_MAX
 
 

@@ -497,7 +497,7 @@ async def test_a_revoked_node_that_goes_on_to_listen_hears_ciphertext(mesh: Loca
 async def test_a_member_that_declares_all_it_can_stops_no_revocation(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_mesh.voter.policy_store.DECLARED_EACH_MAX", 8)
+    monkeypatch.setattr("meshfold_mesh.voter.policy.policy_store.DECLARED_EACH_MAX", 8)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         declared = 0
         with pytest.raises(QueueFull, match="edge has 8"):

@@ -26,7 +26,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
 from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
 from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
-from meshfold_mesh.voter.former_issuers import SERVED_KEY
+from meshfold_mesh.voter.grants.former_issuers import SERVED_KEY
 from meshfold_mesh.voter.rebuild import rebuild
 from meshfold_security import AT_ONCE, Authority
 from meshfold_security.voter_list import VoterList
@@ -157,7 +157,7 @@ async def test_a_decided_change_is_finished_after_every_voter_stopped_in_it(
 async def test_the_time_of_a_removed_voters_issuer_does_not_begin_anew_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_mesh.voter.former_issuers.HANDOVER_S", 3600.0)
+    monkeypatch.setattr("meshfold_mesh.voter.grants.former_issuers.HANDOVER_S", 3600.0)
     monkeypatch.setattr("meshfold_mesh.voter.voter_services.FOLDER_S", 0.2)
     async with founded(tmp_path, "hub") as machines:
         await machines.join("hub-2")
@@ -171,7 +171,7 @@ async def test_the_time_of_a_removed_voters_issuer_does_not_begin_anew_after_a_r
             await log.put(SERVED_KEY, json.dumps({issuer: 1800}).encode())
             await until(lambda: json.loads(log.state.values[SERVED_KEY].value)[issuer] != 1800)
         await machines.stop("hub")
-        monkeypatch.setattr("meshfold_mesh.voter.former_issuers.HANDOVER_S", 1800.0)
+        monkeypatch.setattr("meshfold_mesh.voter.grants.former_issuers.HANDOVER_S", 1800.0)
         await machines.start("hub")
         await until(lambda: bytes.fromhex(issuer) in machines.control("hub").policy_store.record.revoked)
 
@@ -180,7 +180,7 @@ async def test_the_time_of_a_removed_voters_issuer_does_not_begin_anew_after_a_r
 async def test_a_removed_voters_issuer_is_revoked_and_the_nodes_that_it_admitted_stay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_mesh.voter.former_issuers.HANDOVER_S", 0.5)
+    monkeypatch.setattr("meshfold_mesh.voter.grants.former_issuers.HANDOVER_S", 0.5)
     monkeypatch.setattr("meshfold_mesh.voter.voter_services.FOLDER_S", 0.2)
     async with founded(tmp_path, "hub") as machines:
         await machines.join("hub-2", "edge", "away")

@@ -7,20 +7,20 @@ from typing import Any
 
 import pytest
 
+from mesh.tests.support.failover import LEASE_S, worker
 from mesh.tests.support.killing import killed
 from mesh.tests.support.lying import command
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.reporting import found_at
 from mesh.tests.support.storing import COUNTS, eventually, store
 from mesh.tests.support.waiting import WAIT_S, until
-from mesh.tests.support.working import LEASE_S, worker
 from meshfold.core import Action, Schema, route
 from meshfold.core.errors import StoreUnavailable
 from meshfold.security import Capability
+from meshfold_mesh.log.client.entry_reader import EntryReader
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.problem import ProblemKind
 from meshfold_mesh.protocol.report import REPORT, AskReport
-from meshfold_mesh.store.entry_reader import EntryReader
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
 RATIO = route("line", "out", "ratio", schema=Schema.float(), retention="7d")

@@ -141,7 +141,7 @@ async def test_problems_are_bounded(mesh: LocalMesh) -> None:
 async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_silent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_mesh.voter.expected_members.RETURN_S", 0.0)
+    monkeypatch.setattr("meshfold_mesh.voter.members.expected_members.RETURN_S", 0.0)
     async with founded(tmp_path, "hub") as machines:
         await machines.join("done", "late", "lost")
         keys = {

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from mesh.tests.support.failover import worker
 from mesh.tests.support.lying import command
 from mesh.tests.support.waiting import WAIT_S
-from mesh.tests.support.working import worker
 from meshfold.core import Schema, route
 from meshfold_mesh.node.local_mesh import LocalMesh
 

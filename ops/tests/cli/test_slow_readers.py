@@ -9,19 +9,19 @@ import json
 
 import pytest
 
+from mesh.tests.support.failover import collect, worker
 from mesh.tests.support.lying import command
 from mesh.tests.support.node_parts import parts_of
 from mesh.tests.support.reporting import found_at
 from mesh.tests.support.storing import COUNTS, eventually, store
 from mesh.tests.support.waiting import WAIT_S, until
-from mesh.tests.support.working import collect, worker
 from meshfold.core import Schema, route, sum_
+from meshfold_mesh.log.client.entry_reader import EntryReader
+from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.log.writing.sealing_queue import SealingQueue
+from meshfold_mesh.log.writing.sender import OutboxSender
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.problem import ProblemKind
-from meshfold_mesh.store.entry_reader import EntryReader
-from meshfold_mesh.store.row_log import Row
-from meshfold_mesh.store.sealing_queue import SealingQueue
-from meshfold_mesh.store.sender import OutboxSender
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
 pytestmark = pytest.mark.slow
@@ -62,7 +62,7 @@ async def test_a_reader_is_behind_while_it_gets_the_backlog_of_a_producer(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ages: list[float] = []
-    monkeypatch.setattr("meshfold_mesh.store.entry_reader.RECENT_MS", WAIT_S * 1000)
+    monkeypatch.setattr("meshfold_mesh.log.client.entry_reader.RECENT_MS", WAIT_S * 1000)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(COUNTS).ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)
@@ -87,7 +87,7 @@ async def test_a_backlog_is_shown_in_its_outbox_and_then_at_each_frame_of_its_en
         await send(sender)
 
     monkeypatch.setattr(OutboxSender, "_send", send_later)
-    monkeypatch.setattr("meshfold_mesh.store.entry_reader.RECENT_MS", -1)
+    monkeypatch.setattr("meshfold_mesh.log.client.entry_reader.RECENT_MS", -1)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         shared = await edge.share(COUNTS).ready(WAIT_S)
         await hub.read(COUNTS, since="first").ready(WAIT_S)

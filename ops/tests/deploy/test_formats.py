@@ -24,13 +24,13 @@ from meshfold_core.formats import VERSION_FILE, Format
 from meshfold_core.operators.checkpoint import restore_checkpoint, save_checkpoint
 from meshfold_core.stores.keyspace import VERSION_KEY
 from meshfold_core.writes.kept import KeptWrites
+from meshfold_mesh.log.disk.local_store import LocalStore
+from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.member.enrolment.backup_file import create_backup, open_backup
 from meshfold_mesh.member.enrolment.init_mesh import init_mesh
 from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
 from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.rules import Rules
-from meshfold_mesh.store.local_store import LocalStore
-from meshfold_mesh.store.row_log import Row
 from meshfold_ops.cli.app import command_tree
 from meshfold_security.tunnel import Card
 from ops.tests.support.packing import network_source

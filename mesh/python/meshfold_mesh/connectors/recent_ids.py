@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold_mesh.store.local_store import REMOVED
+from meshfold_mesh.log.disk.local_store import REMOVED
 
 __all__ = ("RecentIds",)
 

@@ -16,13 +16,13 @@ from meshfold_mesh.connectors.sink_run import SinkDefinition
 from meshfold_mesh.connectors.source_run import SourceRun
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge
+from meshfold_mesh.log.routes import DurableRoutes
+from meshfold_mesh.log.writing.outgoing import DurableShare
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.report import ConnectorRow
 from meshfold_mesh.rpc.election import Election
 from meshfold_mesh.rpc.write_server import WriteServer
-from meshfold_mesh.store.outgoing import DurableShare
-from meshfold_mesh.store.routes import DurableRoutes
 
 __all__ = ("ConnectorRuns",)
 

@@ -40,9 +40,9 @@ from meshfold_mesh.consumers.handlers.handler_runner import HandlerDefinition, H
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.live.handler_calls import HandlerCalls
 from meshfold_mesh.live.handler_spec import HandlerSpec
+from meshfold_mesh.log import Position
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand
 from meshfold_mesh.protocol.report import ConnectorRow
-from meshfold_mesh.store import Position
 
 __all__ = ("SinkDefinition",)
 

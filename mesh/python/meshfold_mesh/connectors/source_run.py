@@ -16,10 +16,10 @@ from meshfold_mesh.connectors.run import OPEN_S, ConnectorRun
 from meshfold_mesh.connectors.setpoints import ServeRequests, Setpoints
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.connectors.source_store import SourceStore
+from meshfold_mesh.log.disk.committer import Committer
+from meshfold_mesh.log.writing.outgoing import DurableShare
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.rpc.election import Election
-from meshfold_mesh.store.committer import Committer
-from meshfold_mesh.store.outgoing import DurableShare
 
 __all__ = ("SourceRun",)
 

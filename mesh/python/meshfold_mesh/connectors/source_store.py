@@ -25,8 +25,8 @@ from meshfold_mesh.connectors.options import SourceOptions
 from meshfold_mesh.connectors.qualities import Qualities, QualityChange
 from meshfold_mesh.connectors.recent_ids import RecentIds
 from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord, quality_route, refused_route
-from meshfold_mesh.store.committer import Committer
-from meshfold_mesh.store.outgoing import DurableShare
+from meshfold_mesh.log.disk.committer import Committer
+from meshfold_mesh.log.writing.outgoing import DurableShare
 
 __all__ = ("SourceStore",)
 

@@ -12,11 +12,11 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.packed import converted_pieces
-from meshfold_mesh.consumers.piece import Piece
+from meshfold_mesh.consumers.work_item import Piece
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.intake import Intake
-from meshfold_mesh.store import DurableLog
-from meshfold_mesh.store.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.log import DurableLog
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
 
 __all__ = ("BatchDecoder", "DecodedBatch", "incomplete_input")
 

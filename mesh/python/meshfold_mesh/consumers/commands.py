@@ -8,8 +8,8 @@ from typing import Any, Final
 import msgspec
 
 from meshfold_core.model.route import Route
+from meshfold_mesh.log import Position
 from meshfold_mesh.protocol.consumers import ChangedLetters, CommandResult, ConsumerCommand, InputCount
-from meshfold_mesh.store import Position
 
 __all__ = ("AppliedCommands", "input_counts", "moved", "skipped_events")
 

@@ -10,8 +10,8 @@ from meshfold_consensus import LEASE_S
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import WiringError
 from meshfold_core.model.failure_policy import Retry
+from meshfold_mesh.log.options import ReadOptions
 from meshfold_mesh.member.consumer_names import is_valid_name
-from meshfold_mesh.store.options import ReadOptions
 
 __all__ = ("PARTITIONS_MAX", "STATE_BYTES_MAX", "ConsumerOptions", "Since", "name_in_use")
 

@@ -10,7 +10,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.schema import rewrite_payloads
 from meshfold_core.schema.compatibility import Convert
-from meshfold_mesh.consumers.piece import Piece
+from meshfold_mesh.consumers.work_item import Piece
 from meshfold_native import with_payload
 
 __all__ = ("convert_event", "converted_pieces", "described", "split_described")

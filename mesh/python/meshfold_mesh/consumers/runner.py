@@ -21,10 +21,12 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetters, Letter
+from meshfold_mesh.consumers.fair_scheduler import Turns
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold_mesh.consumers.partitions.totals import Totals
-from meshfold_mesh.consumers.turns import Turns
+from meshfold_mesh.log import DurableLog, Position
+from meshfold_mesh.log.routes import DurableRoutes
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
@@ -32,8 +34,6 @@ from meshfold_mesh.protocol.consumers import ConsumerCommand, ConsumerKind, Queu
 from meshfold_mesh.protocol.node_queries import OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.rpc.voter_client import VoterClient
-from meshfold_mesh.store import DurableLog, Position
-from meshfold_mesh.store.routes import DurableRoutes
 
 __all__ = ("AskReader", "NewOffset", "RunContext", "TaskDefinition", "TaskRunner", "report_missed")
 

@@ -15,18 +15,18 @@ from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.base.supervised import Supervised
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
 from meshfold_mesh.consumers.consumer import Consumer
+from meshfold_mesh.consumers.fair_scheduler import Turns
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold_mesh.consumers.registration import Registration
 from meshfold_mesh.consumers.runner import AskReader, RunContext, TaskDefinition, TaskRunner
 from meshfold_mesh.consumers.supervisor import TaskSupervisor
-from meshfold_mesh.consumers.turns import Turns
+from meshfold_mesh.log.routes import DurableRoutes
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.rpc.election import MeshElectorate
 from meshfold_mesh.rpc.voter_client import VoterClient
-from meshfold_mesh.store.routes import DurableRoutes
 from meshfold_security import Keyring
 
 __all__ = ("ConsumerHost", "TaskConsumer")

@@ -25,7 +25,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
 from meshfold_mesh.live.call_threads import CallThreads
 from meshfold_mesh.live.handler_spec import HandlerSpec
-from meshfold_mesh.live.lanes import Lanes, WaitingEvent
+from meshfold_mesh.live.keyed_queue import Lanes, WaitingEvent
 from meshfold_mesh.telemetry import Recorder
 from meshfold_mesh.telemetry.app_spans import handler_span
 from meshfold_native import note_failure, with_payload

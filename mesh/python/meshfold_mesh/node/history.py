@@ -19,7 +19,7 @@ from meshfold_mesh.node.lifecycle import NodeLifecycle
 if TYPE_CHECKING:
     from meshfold_core.history.gap import Gap
     from meshfold_core.history.history import History
-    from meshfold_mesh.store.past_gaps import TimeSpan
+    from meshfold_mesh.log.subscriptions.history_gaps import TimeSpan
 
 __all__ = ("EVENTS_MAX", "Exported", "export_history", "read_history", "time_span")
 
@@ -115,7 +115,7 @@ class _Chunks:
 
 def time_span(since: Instant | None, until: Instant | None) -> TimeSpan:
     """Validate the arguments `since` and `until`, and return their time span."""
-    from meshfold_mesh.store.past_gaps import TimeSpan
+    from meshfold_mesh.log.subscriptions.history_gaps import TimeSpan
 
     since_ns = None if since is None else instant_ns(since, "since")
     until_ns = None if until is None else instant_ns(until, "until")

@@ -64,7 +64,7 @@ class NodeRoutes:
         grace = None if grace is None else to_seconds(grace, "grace")
         options = None
         if check_route(r).is_durable or outbox_bytes is not None or token is not None:
-            from meshfold_mesh.store.options import ShareOptions
+            from meshfold_mesh.log.options import ShareOptions
 
             options = ShareOptions.of(r, outbox_bytes, token)
 
@@ -133,7 +133,7 @@ class NodeRoutes:
         """See `Node.read`."""
         options = None
         if check_route(r).is_durable or latest or since is not None:
-            from meshfold_mesh.store.options import ReadOptions, require_durable
+            from meshfold_mesh.log.options import ReadOptions, require_durable
 
             require_durable(r, "since= and latest= do not apply")
             options = ReadOptions("latest" if latest or r.latest else "at_least_once", since)

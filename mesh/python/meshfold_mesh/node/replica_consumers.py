@@ -31,11 +31,11 @@ from meshfold_mesh.base.supervised import State, Supervised
 from meshfold_mesh.consumers.consumer import Consumer, TaskStatus
 from meshfold_mesh.consumers.options import ConsumerOptions, name_in_use
 from meshfold_mesh.live.handler_spec import HandlerSpec
+from meshfold_mesh.log.lazy_log import LazyStore
+from meshfold_mesh.log.writing.attribution import HandlerOutputs
 from meshfold_mesh.member.enrolment.replica_folder import replica_lock, try_lock
 from meshfold_mesh.node.processing.handler import Handler
 from meshfold_mesh.node.processing.pipeline_runner import PipelineRunner
-from meshfold_mesh.store.attribution import HandlerOutputs
-from meshfold_mesh.store.lazy_store import LazyStore
 
 if TYPE_CHECKING:
     from meshfold_mesh.node.session import Session

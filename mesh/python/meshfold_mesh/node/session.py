@@ -29,6 +29,7 @@ from meshfold_mesh.live.resumption import Resumption
 from meshfold_mesh.live.retained_client import RetainedClient
 from meshfold_mesh.live.retained_server import RetainedServer
 from meshfold_mesh.live.sealing_rule import SealingRule
+from meshfold_mesh.log.lazy_log import LazyStore
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.diagnostics import Diagnostics
@@ -68,7 +69,6 @@ from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_mesh.rpc.write_client import WriteClient
-from meshfold_mesh.store.lazy_store import LazyStore
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_mesh.transport.connect import connect_within
 from meshfold_mesh.voter.voter_role import VoterRole
@@ -83,9 +83,9 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.handlers.handler_runner import HandlerDefinition
     from meshfold_mesh.consumers.options import ConsumerOptions
     from meshfold_mesh.live.handler_spec import HandlerSpec
+    from meshfold_mesh.log.options import ReadOptions
     from meshfold_mesh.node.processing.calls import Calls
     from meshfold_mesh.sites.parts import Parts
-    from meshfold_mesh.store.options import ReadOptions
 
 __all__ = ("Session",)
 
@@ -476,8 +476,8 @@ class Session:
 
             return self.start_handler(*handler_tasks(options, route, spec))
 
+        from meshfold_mesh.log.options import ReadOptions
         from meshfold_mesh.node.processing.live_handler import LiveHandler
-        from meshfold_mesh.store.options import ReadOptions
 
         def read() -> Bridge | None:
             latest = ReadOptions("latest", None) if route.latest else None

@@ -13,7 +13,7 @@ from meshfold_mesh.protocol.consumers import task_label
 from meshfold_mesh.protocol.field_types import TEXT_CHARS_MAX
 from meshfold_mesh.protocol.flow_totals import backlogs_of, lag_text, reader_of
 from meshfold_mesh.protocol.leaders import answering_voters, control_of, groups_of
-from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.protocol.report import Report, SavedTask
 from meshfold_mesh.protocol.route_rows import Rows

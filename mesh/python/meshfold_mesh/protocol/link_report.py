@@ -1,4 +1,9 @@
-"""The state of one end of a link between sites. docs/operate/sites.md explains the fields."""
+"""The state of one end of a link between sites. docs/operate/sites.md explains the fields.
+
+`LinkSummary`: one link in the report of the node that runs it.
+
+Its size does not depend on the number of routes.
+"""
 
 from __future__ import annotations
 
@@ -7,9 +12,9 @@ from typing import Annotated, Literal
 import msgspec
 
 from meshfold_mesh.protocol.call import Record
-from meshfold_mesh.protocol.field_types import Counts, Int64, Measure, Name
+from meshfold_mesh.protocol.field_types import Counts, Int64, Measure, Name, Text, clamp
 
-__all__ = ("LaneRow", "LinkReport", "LinkState", "SiteBudget")
+__all__ = ("LaneRow", "LinkReport", "LinkState", "LinkSummary", "LinkTraffic", "SiteBudget", "summary_of")
 
 LinkState = Literal["waiting", "offline", "blocked", "lagging", "current", "stopped"]
 
@@ -70,3 +75,77 @@ class LinkReport(Record, frozen=True, kw_only=True):
     problems: dict[str, str]
     their_problems: dict[str, str] = {}
     routes: Annotated[list[LaneRow], msgspec.Meta(max_length=4096)]
+
+
+#: Characters of the reason for which a link is blocked.
+REASON_CHARS_MAX = 300
+
+
+class LinkTraffic(Record, frozen=True):
+    """The sums of the routes of one direction. All but `routes` and `lag_s` count events."""
+
+    routes: Int64 = 0
+    delivered: Int64 = 0
+    backlog: Int64 = 0
+    missed: Int64 = 0
+    lag_s: Measure = 0.0
+
+
+class LinkSummary(Record, frozen=True, kw_only=True):
+    """The state of the link to one site. `LinkReport` has the details."""
+
+    site: Name
+    state: LinkState
+    #: for how long nothing has come, and for how long the rules allow that
+    silent_s: Measure = 0.0
+    offline_max_s: Measure = 0.0
+    #: the first reason for which it is blocked or keeps less than it should, if the asker may see it
+    reason: Text = ""
+    outgoing: LinkTraffic = LinkTraffic()
+    incoming: LinkTraffic = LinkTraffic()
+    sent_bytes: Int64 = 0
+    received_bytes: Int64 = 0
+    #: of the present period
+    budget_bytes: Int64 | None = None
+    spent_bytes: Int64 = 0
+
+    @property
+    def overdue_s(self) -> float:
+        """For how much longer than the rules allow the site is away."""
+        return max(0.0, self.silent_s - self.offline_max_s) if self.state in ("waiting", "offline") else 0.0
+
+
+def summary_of(link: LinkReport, silent_s: float, offline_max_s: float) -> LinkSummary:
+    """Return the summary of a report."""
+    reasons = [f"{subject}: {problem}" for subject, problem in link.problems.items()]
+    reasons += (f"at {link.site}, {subject}: {problem}" for subject, problem in link.their_problems.items())
+    reasons += (f"{lane.route}: {lane.refused}" for lane in link.routes if lane.refused)
+    reasons += (
+        f"{lane.route}: the space keeps events for only {lane.kept_s:,} s"
+        for lane in link.routes
+        if lane.kept_s is not None
+    )
+    return LinkSummary(
+        site=link.site,
+        state=link.state,
+        silent_s=round(max(0.0, silent_s), 1),
+        offline_max_s=offline_max_s,
+        reason=reasons[0][:REASON_CHARS_MAX] if reasons else "",
+        outgoing=_traffic(link.routes, "out"),
+        incoming=_traffic(link.routes, "in"),
+        sent_bytes=link.sent_bytes,
+        received_bytes=link.received_bytes,
+        budget_bytes=None if link.budget_bytes is None else clamp(link.budget_bytes),
+        spent_bytes=link.spent_bytes,
+    )
+
+
+def _traffic(lanes: list[LaneRow], direction: Literal["in", "out"]) -> LinkTraffic:
+    rows = [lane for lane in lanes if lane.direction == direction and not lane.metadata]
+    return LinkTraffic(
+        len(rows),
+        clamp(sum(row.delivered for row in rows)),
+        clamp(sum(row.backlog for row in rows)),
+        clamp(sum(row.missed + row.skipped for row in rows)),
+        max((row.lag_s for row in rows), default=0.0),
+    )

@@ -17,7 +17,7 @@ from meshfold_mesh.protocol.consumers import ConsumerKind
 from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.field_types import Counts, ElectionName, Int64, Measure, Name, VersionText
 from meshfold_mesh.protocol.flow_totals import FlowTotals
-from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.problem import Problem
 from meshfold_mesh.protocol.route_rows import Rows
 

@@ -14,6 +14,15 @@ import msgspec
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
+from meshfold_mesh.log import Position
+from meshfold_mesh.log.client.entry_reader import StreamMessage
+from meshfold_mesh.log.client.vouchers import Vouchers
+from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.offset import Passed
+from meshfold_mesh.log.reading.deduplicator import Numbering
+from meshfold_mesh.log.reading.frames import StoredFrame, StoredFrames
+from meshfold_mesh.log.reading.mirrored import unwrap
+from meshfold_mesh.log.reading.missing_events import MissingEvents
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.trust import MeshTrust
@@ -22,15 +31,6 @@ from meshfold_mesh.protocol.store import Following
 from meshfold_mesh.protocol.vouchers import Vouch
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_mesh.sites.messages import encode, events_of
-from meshfold_mesh.store import Position
-from meshfold_mesh.store.entry_reader import StreamMessage
-from meshfold_mesh.store.frames import StoredFrame, StoredFrames
-from meshfold_mesh.store.log import DurableLog
-from meshfold_mesh.store.mirrored import unwrap
-from meshfold_mesh.store.missing import MissingEvents
-from meshfold_mesh.store.numbering import Numbering
-from meshfold_mesh.store.position import Passed
-from meshfold_mesh.store.vouchers import Vouchers
 from meshfold_security import Header
 from meshfold_security.epochs import unpack_vector
 

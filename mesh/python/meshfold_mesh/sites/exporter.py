@@ -14,6 +14,8 @@ from meshfold_core.concurrency.tasks import all_of, wait_for_event
 from meshfold_core.errors import FrameRejected, MeshfoldError
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.model.route import Route
+from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, pack, unpack
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.enrolment.link_grants import selects
 from meshfold_mesh.protocol.site_names import METADATA
@@ -25,8 +27,6 @@ from meshfold_mesh.sites.lane import Lane
 from meshfold_mesh.sites.messages import IN_FLIGHT_MAX, Parcel, ends_batch, events_of
 from meshfold_mesh.sites.mirror import split_frame
 from meshfold_mesh.sites.rules import covered
-from meshfold_mesh.store.entry import SNAPSHOT_SCHEMA, pack, unpack
-from meshfold_mesh.store.log import DurableLog
 from meshfold_security import Header
 from meshfold_security.voucher import Voucher
 

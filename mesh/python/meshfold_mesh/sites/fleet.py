@@ -15,7 +15,7 @@ from msgspec import structs
 
 from meshfold_core.concurrency.scope import Scope, error_text
 from meshfold_core.errors import MeshfoldError
-from meshfold_mesh.protocol.link_summary import LinkSummary, summary_of
+from meshfold_mesh.protocol.link_report import LinkSummary, summary_of
 from meshfold_mesh.protocol.links import LinkPlan
 from meshfold_mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, CheckStream, ListedRoute, SoughtEntry
 from meshfold_mesh.sites.door import Door, DoorPlan, trusted_relays, with_servers

@@ -13,6 +13,8 @@ from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import FrameRejected, SchemaMismatch
 from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
+from meshfold_mesh.log import DurableLog, Origin, Retention, Sections
+from meshfold_mesh.log.entry import EntryHeader, fill_entries
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.protocol.store import Checked, Declared
 from meshfold_mesh.sites.journal import LinkJournal
@@ -20,8 +22,6 @@ from meshfold_mesh.sites.lane import Lane
 from meshfold_mesh.sites.mirror import wrap
 from meshfold_mesh.sites.mirror_space import MirrorSpace
 from meshfold_mesh.sites.rules import Rules
-from meshfold_mesh.store import DurableLog, Origin, Retention, Sections
-from meshfold_mesh.store.entry import EntryHeader, fill_entries
 from meshfold_security.voucher import Voucher
 
 __all__ = ("LaneImporter",)

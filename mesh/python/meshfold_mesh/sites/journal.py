@@ -14,12 +14,12 @@ import msgspec
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.formats import Format
+from meshfold_mesh.log.disk.sqlite import connect, typed_errors
+from meshfold_mesh.log.entry import unpack
 from meshfold_mesh.sites.chunk_runs import RUN_MAX
 from meshfold_mesh.sites.lane import Lane
 from meshfold_mesh.sites.messages import Begun, Mark, Parcel, encode
 from meshfold_mesh.sites.rules import Budget
-from meshfold_mesh.store.entry import unpack
-from meshfold_mesh.store.sqlite import connect, typed_errors
 from meshfold_security import Header
 
 __all__ = ("LANES_MAX", "LinkJournal", "LinkTotals", "open_journal")

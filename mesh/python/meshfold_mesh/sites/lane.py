@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from meshfold_mesh.log.offset import Seen
 from meshfold_mesh.sites.chunk_runs import OpenRun
 from meshfold_mesh.sites.messages import Begun, Held, Mark, Parcel, Shortened
-from meshfold_mesh.store.position import Seen
 
 __all__ = ("EarlyParcels", "Gap", "Lane", "Statement")
 

@@ -15,17 +15,17 @@ from meshfold_core.model.registry import Action, Taint
 from meshfold_core.model.route import Route
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log import Position
+from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.options import ReadOptions
+from meshfold_mesh.log.reading.latest_table import Values
+from meshfold_mesh.log.subscriptions.latest import LatestRead
 from meshfold_mesh.member.audit_log import PENDING_EACH_MAX
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.sites.merge_rules import Merged, Written, merge
-from meshfold_mesh.store import Position
-from meshfold_mesh.store.latest import LatestRead
-from meshfold_mesh.store.log import DurableLog
-from meshfold_mesh.store.options import ReadOptions
-from meshfold_mesh.store.values import Values
 from meshfold_native import forget_producer
 
 __all__ = ("Merge",)

@@ -12,8 +12,8 @@ import msgspec
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import FrameKind
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, is_for_reader
 from meshfold_mesh.sites.rules import Budget
-from meshfold_mesh.store.entry import SNAPSHOT_SCHEMA, is_for_reader
 from meshfold_security.frame import Flags, Header
 
 __all__ = (

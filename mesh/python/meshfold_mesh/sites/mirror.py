@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import hashlib
 
+from meshfold_mesh.log import Sections
+from meshfold_mesh.log.entry import unpack
+from meshfold_mesh.log.reading.mirrored import Mirrored
 from meshfold_mesh.sites.messages import Parcel, encode
-from meshfold_mesh.store import Sections
-from meshfold_mesh.store.entry import unpack
-from meshfold_mesh.store.mirrored import Mirrored
 from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Header
 
 __all__ = ("split_frame", "wrap")

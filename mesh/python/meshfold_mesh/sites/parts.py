@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.model.route import Route
+from meshfold_mesh.log.routes import DurableRoutes
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import Answers, AnswerT, Call, RequestT
-from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_mesh.sites.collector import Collector
@@ -24,7 +25,6 @@ from meshfold_mesh.sites.folder import LinkSettings
 from meshfold_mesh.sites.journal import LinkJournal
 from meshfold_mesh.sites.lane import Lane
 from meshfold_mesh.sites.merge import Merge
-from meshfold_mesh.store.routes import DurableRoutes
 from meshfold_security import Identity
 
 if TYPE_CHECKING:

@@ -9,6 +9,7 @@ import msgspec
 
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.address import Address
+from meshfold_mesh.log.entry import unpack
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.field_types import clamp
 from meshfold_mesh.protocol.link_report import LaneRow, LinkReport, LinkState, SiteBudget
@@ -19,7 +20,6 @@ from meshfold_mesh.sites.journal import LinkJournal, LinkTotals, open_journal
 from meshfold_mesh.sites.lane import Lane
 from meshfold_mesh.sites.liveness import SILENT_INTERVALS
 from meshfold_mesh.sites.messages import LaneReceipt, Mark, Offer, Parcel, decode_statement, events_of
-from meshfold_mesh.store.entry import unpack
 from meshfold_security import Header
 from meshfold_security.tunnel import check_statement, link_id
 

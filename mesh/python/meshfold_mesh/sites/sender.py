@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from meshfold_mesh.log.offset import Seen
 from meshfold_mesh.protocol.site_names import address_of
 from meshfold_mesh.sites.journal import LinkJournal
 from meshfold_mesh.sites.lane import Lane, Statement
@@ -28,7 +29,6 @@ from meshfold_mesh.sites.messages import (
     short_voucher,
 )
 from meshfold_mesh.sites.rules import Rules, covered
-from meshfold_mesh.store.position import Seen
 
 __all__ = ("WAITING_INTERVALS", "LaneSender")
 

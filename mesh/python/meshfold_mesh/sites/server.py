@@ -15,8 +15,7 @@ from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import ConfigError
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.authorization import administers, holds_action, require_action
-from meshfold_mesh.protocol.link_report import LinkReport
-from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.protocol.link_report import LinkReport, LinkSummary
 from meshfold_mesh.protocol.links import LINK_PLAN, LINK_SHOW, AskLinkPlan, AskSite, LinkPlan
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION
 from meshfold_mesh.rpc.voter_client import TRANSIENT

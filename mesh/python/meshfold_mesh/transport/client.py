@@ -517,7 +517,7 @@ class HardenedClient(Client):
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
         """nats-py has one timeout for all steps. It must be short for a silent server, and long for a login:
-        `test_a_node_logs_in_over_a_very_slow_connection` in `mesh/tests/store/test_slow_connections.py`.
+        `test_a_node_logs_in_over_a_very_slow_connection` in `mesh/tests/log/test_slow_connections.py`.
         """
         if initial_connection:
             msgspec.convert(info, _Info)

@@ -29,20 +29,20 @@ from meshfold_mesh.protocol.subjects import GROUP, Subjects
 from meshfold_mesh.protocol.voters import RAFT_CHANNEL
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
-from meshfold_mesh.voter.credential_renewal import CredentialRenewal
-from meshfold_mesh.voter.dormancy import Dormancy
 from meshfold_mesh.voter.election_handlers import ElectionHandlers, election_row
-from meshfold_mesh.voter.enrol_keys import EnrolKeys
-from meshfold_mesh.voter.held_permissions import HeldPermissions
 from meshfold_mesh.voter.log_handlers import LogHandlers
-from meshfold_mesh.voter.member_registry import MemberRegistry
-from meshfold_mesh.voter.policy_signing import PolicySigning
-from meshfold_mesh.voter.policy_store import VOTERS_KEY, PolicyStore
-from meshfold_mesh.voter.raft_transport import RaftTransport, raft_id
+from meshfold_mesh.voter.policy.enrol_keys import EnrolKeys
+from meshfold_mesh.voter.policy.policy_signing import PolicySigning
+from meshfold_mesh.voter.policy.policy_store import VOTERS_KEY, PolicyStore
+from meshfold_mesh.voter.policy.shared_keys import SharedKeys
+from meshfold_mesh.voter.raft.files import group_folder, open_group
+from meshfold_mesh.voter.raft.transport import RaftTransport, raft_id
 from meshfold_mesh.voter.roster_handlers import RosterHandlers
-from meshfold_mesh.voter.rules_log import RulesLog
-from meshfold_mesh.voter.shared_keys import SharedKeys
-from meshfold_mesh.voter.voter_log import group_folder, open_group
+from meshfold_mesh.voter.state.credential_renewal import CredentialRenewal
+from meshfold_mesh.voter.state.dormancy import Dormancy
+from meshfold_mesh.voter.state.held_permissions import HeldPermissions
+from meshfold_mesh.voter.state.member_registry import MemberRegistry
+from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_security import Grant, Identity, KeyStore, KeyTree
 
 __all__ = ("Control", "LeaderHandlers")

@@ -49,7 +49,7 @@ from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.control import Control
-from meshfold_mesh.voter.key_rotation import AGE_MS_MAX
+from meshfold_mesh.voter.policy.key_rotation import AGE_MS_MAX
 from meshfold_security import Identity, Opener
 from meshfold_security.capability import check_pattern
 from meshfold_security.key_tree import path_of

@@ -46,9 +46,9 @@ from meshfold_mesh.protocol.voters import (
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.voter.control import Control
-from meshfold_mesh.voter.former_issuers import FormerIssuers
-from meshfold_mesh.voter.policy_store import NEXT_KEY, VOTERS_KEY
-from meshfold_mesh.voter.raft_transport import raft_id
+from meshfold_mesh.voter.grants.former_issuers import FormerIssuers
+from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, VOTERS_KEY
+from meshfold_mesh.voter.raft.transport import raft_id
 from meshfold_security import Identity
 from meshfold_security.voter_list import VoterList
 

@@ -17,8 +17,8 @@ from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.voters import VOTER_APPOINT, VOTER_STATE, Appoint, Replica
 from meshfold_mesh.voter.control import Control
-from meshfold_mesh.voter.expected_members import ExpectedMembers
-from meshfold_mesh.voter.voter_log import erase_keys, group_folder
+from meshfold_mesh.voter.members.expected_members import ExpectedMembers
+from meshfold_mesh.voter.raft.files import erase_keys, group_folder
 from meshfold_mesh.voter.voter_services import VoterParts, VoterServices
 from meshfold_security import Identity, PolicyRecord
 from meshfold_security.voter_list import VoterList

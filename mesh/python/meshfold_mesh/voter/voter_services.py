@@ -22,24 +22,24 @@ from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
-from meshfold_mesh.voter.admissions import Admissions
 from meshfold_mesh.voter.backup_schedule import BackupSchedule
-from meshfold_mesh.voter.contact_handlers import ContactHandlers
 from meshfold_mesh.voter.control import Control, LeaderHandlers
 from meshfold_mesh.voter.earlier_key_handlers import EarlierKeyHandlers
-from meshfold_mesh.voter.ended_grants import forget_ended_grants
-from meshfold_mesh.voter.expected_members import ExpectedMembers
-from meshfold_mesh.voter.former_issuers import FormerIssuers
-from meshfold_mesh.voter.grant_expiry import GrantExpiry
-from meshfold_mesh.voter.grant_handlers import GrantHandlers
+from meshfold_mesh.voter.grants.former_issuers import FormerIssuers
+from meshfold_mesh.voter.grants.grant_cleanup import forget_ended_grants
+from meshfold_mesh.voter.grants.grant_expiry import GrantExpiry
+from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
+from meshfold_mesh.voter.grants.login_revoker import LoginRevoker
+from meshfold_mesh.voter.grants.rule_grants import RuleGrants
+from meshfold_mesh.voter.grants.rule_handlers import RuleHandlers
 from meshfold_mesh.voter.issuer_renewal import IssuerRenewal
 from meshfold_mesh.voter.key_handlers import KeyHandlers
-from meshfold_mesh.voter.login_revoker import LoginRevoker
-from meshfold_mesh.voter.member_handlers import MemberHandlers
-from meshfold_mesh.voter.replica_handlers import ReplicaHandlers
-from meshfold_mesh.voter.restores import Restores
-from meshfold_mesh.voter.rule_grants import RuleGrants
-from meshfold_mesh.voter.rule_handlers import RuleHandlers
+from meshfold_mesh.voter.members.admissions import Admissions
+from meshfold_mesh.voter.members.contact_handlers import ContactHandlers
+from meshfold_mesh.voter.members.expected_members import ExpectedMembers
+from meshfold_mesh.voter.members.member_handlers import MemberHandlers
+from meshfold_mesh.voter.members.replica_handlers import ReplicaHandlers
+from meshfold_mesh.voter.members.restores import Restores
 from meshfold_mesh.voter.voter_changes import VoterChanges
 from meshfold_security import PolicyRecord
 
@@ -203,8 +203,8 @@ class VoterServices:
             await asyncio.wait_for(self.expected.record(), EXPECTED_S)
 
     def _serve_links(self, leader: LeaderHandlers) -> None:
-        from meshfold_mesh.voter.link_handlers import LinkHandlers
-        from meshfold_mesh.voter.site_handlers import SiteHandlers
+        from meshfold_mesh.voter.links.link_handlers import LinkHandlers
+        from meshfold_mesh.voter.links.site_handlers import SiteHandlers
 
         parts = (self._parts.me.clock, self._parts.trust.book, self._parts.diagnostics.audit, self.control)
         sites = SiteHandlers(*parts)

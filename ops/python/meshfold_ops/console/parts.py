@@ -10,7 +10,7 @@ from typing import Any, Final, TypeAlias
 from meshfold_mesh.protocol.call import Record
 from meshfold_mesh.protocol.flow_totals import FlowTotals, OutboxBacklog, Reading
 from meshfold_mesh.protocol.leaders import GroupState
-from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.report import ConnectorRow, DiskSpace, TaskRow
 from meshfold_mesh.protocol.route_rows import RouteRow
 

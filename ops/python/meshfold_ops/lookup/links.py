@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from meshfold_core.errors import TransportTimeout
 from meshfold_mesh.protocol.call import NOTHING, Record
-from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.links import LINK_SITES
 from meshfold_mesh.protocol.report import REPORT, AskReport
 

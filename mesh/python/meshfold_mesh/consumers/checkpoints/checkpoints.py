@@ -14,7 +14,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 from meshfold_mesh.consumers.checkpoints.records import JournalState, OutputBatch, SavedParts
-from meshfold_mesh.store import Origin
+from meshfold_mesh.log import Origin
 
 __all__ = ("Checkpoints",)
 

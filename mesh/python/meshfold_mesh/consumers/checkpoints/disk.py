@@ -19,12 +19,12 @@ from meshfold_core.errors import MeshfoldError, StoreDamaged
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
 from meshfold_mesh.consumers.checkpoints.records import JournalRecord, JournalState, OutputBatch, SavedParts
+from meshfold_mesh.log import Origin
+from meshfold_mesh.log.disk.committer import Committer
+from meshfold_mesh.log.disk.local_store import OutboxTotals
+from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.store import Origin
-from meshfold_mesh.store.committer import Committer
-from meshfold_mesh.store.local_store import OutboxTotals
-from meshfold_mesh.store.row_log import Row
 from meshfold_security.at_rest import AtRestCipher
 
 __all__ = ("DiskCheckpoints", "FailoverMarker")

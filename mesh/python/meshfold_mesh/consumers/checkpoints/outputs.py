@@ -17,13 +17,13 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
-from meshfold_mesh.store import Origin
-from meshfold_mesh.store.attribution import RouteAttribution
-from meshfold_mesh.store.entry import EntryHeader
-from meshfold_mesh.store.options import ShareOptions
-from meshfold_mesh.store.routes import DurableRoutes
-from meshfold_mesh.store.row_log import Row
-from meshfold_mesh.store.writer import RouteWriter
+from meshfold_mesh.log import Origin
+from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.log.entry import EntryHeader
+from meshfold_mesh.log.options import ShareOptions
+from meshfold_mesh.log.routes import DurableRoutes
+from meshfold_mesh.log.writing.attribution import RouteAttribution
+from meshfold_mesh.log.writing.writer import RouteWriter
 from meshfold_native import batch_events
 
 __all__ = ("Outputs",)

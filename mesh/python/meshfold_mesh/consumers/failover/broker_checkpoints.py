@@ -15,13 +15,12 @@ from meshfold_core.errors import StoreUnavailable
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
 from meshfold_mesh.consumers.checkpoints.records import JournalState, OutputBatch, SavedParts
-from meshfold_mesh.consumers.failover.journal import TaskJournal
-from meshfold_mesh.consumers.failover.trimmer import Trimmer
+from meshfold_mesh.consumers.failover.changelog import TaskJournal, Trimmer
 from meshfold_mesh.consumers.runner import TaskDefinition
 from meshfold_mesh.consumers.task_consumer import ConsumerHost
+from meshfold_mesh.log import Origin
+from meshfold_mesh.log.entry import EntryHeader
 from meshfold_mesh.rpc.voter_client import TRANSIENT
-from meshfold_mesh.store import Origin
-from meshfold_mesh.store.entry import EntryHeader
 
 __all__ = ("BrokerCheckpoints",)
 

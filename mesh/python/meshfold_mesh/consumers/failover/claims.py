@@ -12,7 +12,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import NotLeader
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
-from meshfold_mesh.consumers.failover.candidacy import Candidacy
+from meshfold_mesh.consumers.failover.failover_supervisor import Candidacy
 from meshfold_mesh.consumers.failover.handover import ClaimedTask
 from meshfold_mesh.consumers.failover.roster import Roster
 from meshfold_mesh.consumers.options import PARTITIONS_MAX, ConsumerOptions

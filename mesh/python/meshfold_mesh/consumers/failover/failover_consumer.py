@@ -17,8 +17,8 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.consumers.batch_decoder import incomplete_input
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
 from meshfold_mesh.consumers.consumer import TaskStatus
-from meshfold_mesh.consumers.failover.candidacy import Candidacy
 from meshfold_mesh.consumers.failover.claims import TaskClaims
+from meshfold_mesh.consumers.failover.failover_supervisor import Candidacy
 from meshfold_mesh.consumers.failover.migration import MigrationToBroker
 from meshfold_mesh.consumers.failover.reassignment import Reassignment
 from meshfold_mesh.consumers.options import ConsumerOptions

@@ -38,7 +38,7 @@ from meshfold_mesh.consumers.partitions.assignment import (
 )
 from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, is_function
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition
-from meshfold_mesh.store import Origin, Position
+from meshfold_mesh.log import Origin, Position
 
 __all__ = ("PENDING", "AssignmentChange", "ClaimedTask", "Handover", "find_change")
 

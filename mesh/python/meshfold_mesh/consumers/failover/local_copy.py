@@ -17,11 +17,11 @@ from meshfold_core.errors import FrameRejected, GrantDenied
 from meshfold_core.logs import get_logger
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import JournalRecord, JournalState
+from meshfold_mesh.log import DurableLog, Sections
+from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
+from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.log.entry import EntryHeader, pack, unpack
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.store import DurableLog, Sections
-from meshfold_mesh.store.entry import EntryHeader, pack, unpack
-from meshfold_mesh.store.local_store import LocalStore, OutboxTotals
-from meshfold_mesh.store.row_log import Row
 
 __all__ = ("LocalCopy",)
 

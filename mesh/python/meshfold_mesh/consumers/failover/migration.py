@@ -37,6 +37,7 @@ from meshfold_mesh.consumers.failover.handover import AssignmentChange, ClaimedT
 from meshfold_mesh.consumers.failover.roster import Roster, TaskReport
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT
 from meshfold_mesh.consumers.supervisor import may_pass
+from meshfold_mesh.log import Position
 from meshfold_mesh.member.consumer_names import may_run
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_LIST,
@@ -48,7 +49,6 @@ from meshfold_mesh.protocol.consumers import (
     RegisterTask,
     TaskProgress,
 )
-from meshfold_mesh.store import Position
 
 __all__ = ("MigrationToBroker", "MigrationToDisk")
 

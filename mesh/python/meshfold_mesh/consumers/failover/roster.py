@@ -1,21 +1,48 @@
-"""What the candidates of a consumer know about each other. They exchange their reports through the voters."""
+"""What the candidates of a consumer know about each other. They exchange their reports through the voters.
+
+Which candidate should run which task: rendezvous hashing with bounded loads.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from itertools import product
 from typing import Final
 
 import msgspec
 
 from meshfold_core.errors import TransportTimeout
-from meshfold_mesh.consumers.failover.placement import place
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.elections import CONSUMER_ROSTER, CandidateReport
 from meshfold_mesh.rpc.voter_client import VoterClient
 
-__all__ = ("Roster", "TaskReport")
+__all__ = ("Roster", "TaskReport", "place")
+
+
+def place(tasks: Collection[str], nodes: Collection[str]) -> dict[str, str]:
+    """Return the node of each task.
+
+    Loads differ by at most one, and most tasks stay when a node comes or goes.
+    """
+    if not nodes:
+        return {}
+    share, spare = divmod(len(tasks), len(nodes))
+    placed: dict[str, str] = {}
+    load: Counter[str] = Counter()
+    for task, node in sorted(product(tasks, nodes), key=_rank):
+        if task not in placed and load[node] < share + (spare > 0):
+            spare -= load[node] == share
+            placed[task] = node
+            load[node] += 1
+    return placed
+
+
+def _rank(pair: tuple[str, str]) -> bytes:
+    return hashlib.sha256("\0".join(pair).encode()).digest()
+
 
 #: Timeout of a report, in seconds. It doubles while the voters are too slow for it.
 ASK_S: Final = CONSUMER_ROSTER.timeout_s

@@ -16,8 +16,8 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.logs import get_logger
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import JournalState
-from meshfold_mesh.consumers.failover.journal_reader import JournalReader
-from meshfold_mesh.store import DurableLog
+from meshfold_mesh.consumers.failover.changelog import JournalReader
+from meshfold_mesh.log import DurableLog
 
 __all__ = ("Standby",)
 

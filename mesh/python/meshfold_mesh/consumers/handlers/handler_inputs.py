@@ -27,14 +27,14 @@ from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.intake import Intake
+from meshfold_mesh.log import Follower, Position
+from meshfold_mesh.log.client.entry_reader import Lag
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.log.reading.offset_tracker import OpenBatch, Progress
+from meshfold_mesh.log.reading.seeker import Seeking
+from meshfold_mesh.log.subscriptions.accounts import Account, Accounts
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.store import Anchor
-from meshfold_mesh.store import Follower, Position
-from meshfold_mesh.store.accounts import Account, Accounts
-from meshfold_mesh.store.entry import SNAPSHOT_SCHEMA
-from meshfold_mesh.store.entry_reader import Lag
-from meshfold_mesh.store.progress import OpenBatch, Progress
-from meshfold_mesh.store.seeking import Seeking
 from meshfold_security import Header
 
 __all__ = ("HandlerInputs", "ReadBatch", "StoredTicket")

@@ -24,7 +24,7 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
 from meshfold_mesh.consumers.dead_letters import DeadLetters, Letter
-from meshfold_mesh.consumers.handlers.crash_guard import STRIKES_MAX, CrashGuard
+from meshfold_mesh.consumers.handlers.crash_loop_detector import STRIKES_MAX, CrashGuard
 from meshfold_mesh.consumers.handlers.handler_inputs import HandlerInputs, ReadBatch, StoredTicket
 from meshfold_mesh.consumers.handlers.handler_state import HandlerHead, HandlerState
 from meshfold_mesh.consumers.handlers.partition_inputs import HandlerPartitionInputs
@@ -37,12 +37,12 @@ from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition
 from meshfold_mesh.consumers.supervisor import may_pass
 from meshfold_mesh.live.handler_calls import CLOSE_S, FOR_EVER, HandlerCalls
 from meshfold_mesh.live.handler_spec import HandlerSpec
-from meshfold_mesh.live.lanes import WaitingEvent
+from meshfold_mesh.live.keyed_queue import WaitingEvent
+from meshfold_mesh.log import Position
+from meshfold_mesh.log.writing.attribution import HandlerOutputs
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.route_rows import FlowRow
-from meshfold_mesh.store import Position
-from meshfold_mesh.store.attribution import HandlerOutputs
 from meshfold_native import with_payload
 
 __all__ = ("HandlerDefinition", "HandlerRunner", "Ticket", "handler_tasks")

@@ -23,16 +23,16 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetters
-from meshfold_mesh.consumers.handlers.crash_guard import Crashes
+from meshfold_mesh.consumers.handlers.crash_loop_detector import Crashes
 from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.runner import RunContext, report_missed
+from meshfold_mesh.log import Origin, Position
+from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.store import Anchor
-from meshfold_mesh.store import Origin, Position
-from meshfold_mesh.store.acknowledger import Acknowledger
 
 __all__ = ("HandlerHead", "HandlerState")
 

@@ -17,9 +17,9 @@ from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader, Share
 from meshfold_mesh.consumers.partitions.totals import Totals
 from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.log import Position
+from meshfold_mesh.log.reading.offset_tracker import OpenBatch
 from meshfold_mesh.protocol.route_rows import FlowRow
-from meshfold_mesh.store import Position
-from meshfold_mesh.store.progress import OpenBatch
 
 __all__ = ("HandlerPartitionInputs",)
 

@@ -12,7 +12,7 @@ import msgspec
 
 from meshfold_core.operators.state_changes import Increment
 from meshfold_mesh.consumers.checkpoints.records import SavedParts, framed, unframed
-from meshfold_mesh.store import Position
+from meshfold_mesh.log import Position
 
 __all__ = ("SavedOffset",)
 

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from meshfold_core.model.event import Event
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.store.position import TIMES, Position, Seen
+from meshfold_mesh.log.offset import TIMES, Position, Seen
 
 __all__ = (
     "ASSIGNMENT",

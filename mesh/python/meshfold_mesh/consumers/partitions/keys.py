@@ -21,8 +21,8 @@ from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_core.operators.expressions import Expr
 from meshfold_mesh.base.partition_key import Key
+from meshfold_mesh.consumers.fair_scheduler import STEP_S
 from meshfold_mesh.consumers.options import ConsumerOptions
-from meshfold_mesh.consumers.turns import STEP_S
 from meshfold_native import expression_keys, plain_scalar, split_by_key
 
 __all__ = ("SIDE_INPUT", "KeyedEvents", "PartitionBy", "Partitioner", "is_function")

@@ -16,12 +16,12 @@ from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, KeyedEvents, Par
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.shared_reader import ReaderPool
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, pieces_by_partition
-from meshfold_mesh.consumers.piece import Piece
+from meshfold_mesh.consumers.work_item import Piece
 from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log import DurableLog, Position
+from meshfold_mesh.log.reading.seeker import Seeking
+from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
 from meshfold_mesh.protocol.store import AcknowledgingPartitions, Anchor
-from meshfold_mesh.store import DurableLog, Position
-from meshfold_mesh.store.acknowledger import Acknowledger
-from meshfold_mesh.store.seeking import Seeking
 
 __all__ = ("LocalPartitions",)
 

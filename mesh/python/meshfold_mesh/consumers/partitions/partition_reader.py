@@ -27,10 +27,10 @@ from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, KeyedEvents, Par
 from meshfold_mesh.consumers.partitions.shared_reader import QUEUE_BYTES, ReaderPool, SharedReader
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_events
 from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log import Position
+from meshfold_mesh.log.client.entry_reader import Lag
+from meshfold_mesh.log.reading.seeker import Seeking
 from meshfold_mesh.protocol.store import SIZE_BYTES, Anchor
-from meshfold_mesh.store import Position
-from meshfold_mesh.store.entry_reader import Lag
-from meshfold_mesh.store.seeking import Seeking
 
 __all__ = ("PartitionReader", "ProducerTime", "Share")
 

@@ -26,9 +26,9 @@ from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.partitions.assignment import event_numbers
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_batches
 from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log import DurableLog, Position
+from meshfold_mesh.log.reading.seeker import Seeking
 from meshfold_mesh.protocol.store import Anchor
-from meshfold_mesh.store import DurableLog, Position
-from meshfold_mesh.store.seeking import Seeking
 
 __all__ = ("QUEUE_BYTES", "ReaderPool", "SharedReader")
 

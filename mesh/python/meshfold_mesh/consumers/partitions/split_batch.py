@@ -20,10 +20,10 @@ from msgspec import structs
 from meshfold_core.model.event import Event
 from meshfold_mesh.consumers.batch_decoder import DecodedBatch
 from meshfold_mesh.consumers.partitions.keys import KeyedEvents
-from meshfold_mesh.consumers.piece import Piece
+from meshfold_mesh.consumers.work_item import Piece
 from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log.offset import Position, Unfinished
 from meshfold_mesh.protocol.store import Anchor
-from meshfold_mesh.store.position import Position, Unfinished
 
 __all__ = ("SplitBatch", "pieces_by_partition", "without_batches", "without_events")
 

@@ -24,10 +24,10 @@ from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
-from meshfold_mesh.consumers.pipelines.whole_inputs import WholeInputs
+from meshfold_mesh.consumers.pipelines.unpartitioned_inputs import WholeInputs
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition
-from meshfold_mesh.store import Origin, Position
-from meshfold_mesh.store.seeking import Seeking
+from meshfold_mesh.log import Origin, Position
+from meshfold_mesh.log.reading.seeker import Seeking
 
 __all__ = ("GraphDefinition",)
 

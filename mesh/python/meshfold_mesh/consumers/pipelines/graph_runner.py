@@ -28,10 +28,10 @@ from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner, report_missed
+from meshfold_mesh.log import Position
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, QueueDetails, TaskProgress
 from meshfold_mesh.protocol.node_queries import WAITS_FOR_MAX, OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.route_rows import FlowRow
-from meshfold_mesh.store import Position
 
 __all__ = ("GraphRunner",)
 

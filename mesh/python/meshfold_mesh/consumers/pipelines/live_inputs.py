@@ -20,9 +20,9 @@ from meshfold_core.graph import Graph
 from meshfold_core.kernel.stream import EventStream
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.piece import Piece
 from meshfold_mesh.consumers.pipelines.read_time import is_read_time, tell_read_time
 from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.consumers.work_item import Piece
 
 __all__ = ("LiveInputs", "subscribe")
 

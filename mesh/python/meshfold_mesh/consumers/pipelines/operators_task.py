@@ -23,7 +23,7 @@ from meshfold_mesh.consumers.checkpoints.records import SavedParts
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.packed import convert_event, described, split_described
 from meshfold_mesh.consumers.partitions.keys import Partitioner
-from meshfold_mesh.consumers.pipelines.program import SavedOperators
+from meshfold_mesh.consumers.pipelines.saved_operators import SavedOperators
 from meshfold_mesh.consumers.pipelines.step_attempts import DEFAULT_RETRY, StepAttempts
 from meshfold_mesh.consumers.pipelines.step_planner import EVENTS_MAX, GROWTH, STEP_S
 from meshfold_mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec

@@ -11,12 +11,12 @@ from functools import partial
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.dead_letters import Letter
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader, ProducerTime
-from meshfold_mesh.consumers.piece import Piece
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import BatchInHand, TaskInputs
 from meshfold_mesh.consumers.runner import RunContext
-from meshfold_mesh.store import Position
-from meshfold_mesh.store.position import Unfinished
+from meshfold_mesh.consumers.work_item import Piece
+from meshfold_mesh.log import Position
+from meshfold_mesh.log.offset import Unfinished
 from meshfold_native import tell_progress
 
 __all__ = ("PartitionInputs",)

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from meshfold_mesh.consumers.turns import STEP_S
+from meshfold_mesh.consumers.fair_scheduler import STEP_S
 
 __all__ = ("EVENTS_MAX", "GROWTH", "SLOW_S", "STEP_S", "TRIES_MAX", "Step", "StepPlanner", "Trial")
 

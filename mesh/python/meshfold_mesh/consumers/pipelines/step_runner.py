@@ -10,11 +10,11 @@ from typing import Any, Final
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.model.event import Event
-from meshfold_mesh.consumers.piece import Piece
+from meshfold_mesh.consumers.fair_scheduler import Turns
 from meshfold_mesh.consumers.pipelines.step_planner import SLOW_S, TRIES_MAX, StepPlanner
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
-from meshfold_mesh.consumers.turns import Turns
+from meshfold_mesh.consumers.work_item import Piece
 
 __all__ = ("StepRunner",)
 

@@ -17,9 +17,9 @@ from meshfold_mesh.consumers.dead_letters import DeadLetters, Letter
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
 from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
+from meshfold_mesh.log.options import ReadOptions
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.consumers import ConsumerKind, QueueDetails
-from meshfold_mesh.store.options import ReadOptions
 
 __all__ = (
     "Clearing",

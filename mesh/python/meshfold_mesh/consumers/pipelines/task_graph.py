@@ -28,8 +28,8 @@ from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.pipelines.step_planner import Trial
 from meshfold_mesh.consumers.pipelines.task import Clearing, TaskContext, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
+from meshfold_mesh.log import Origin, Position
 from meshfold_mesh.protocol.store import Anchor
-from meshfold_mesh.store import Origin, Position
 from meshfold_native import declare, guard_batch, known_routes, published, restore
 
 __all__ = ("TaskGraph", "TaskHead")

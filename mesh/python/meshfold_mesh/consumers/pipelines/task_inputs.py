@@ -25,15 +25,15 @@ from meshfold_mesh.consumers.checkpoints.records import FRAME_BYTES
 from meshfold_mesh.consumers.dead_letters import Letter
 from meshfold_mesh.consumers.packed import converted_pieces
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
-from meshfold_mesh.consumers.piece import Piece
 from meshfold_mesh.consumers.pipelines.live_inputs import LiveInputs
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
+from meshfold_mesh.consumers.work_item import Piece
 from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log import Follower, Position
+from meshfold_mesh.log.subscriptions.accounts import Accounts
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.protocol.store import Anchor
-from meshfold_mesh.store import Follower, Position
-from meshfold_mesh.store.accounts import Accounts
 
 __all__ = ("BatchInHand", "TaskInputs")
 

@@ -13,6 +13,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import ConfigError, FrameRejected, GrantDenied, MeshfoldError, TooLarge
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
+from meshfold_mesh.log.lazy_log import LazyStore
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
@@ -29,12 +30,11 @@ from meshfold_mesh.protocol.route_rows import ROWS, SECTIONS, AskRows, Rows, joi
 from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
-from meshfold_mesh.store.lazy_store import LazyStore
 from meshfold_security import Identity
 
 if TYPE_CHECKING:
     from meshfold_core.history.gap import Gap
-    from meshfold_mesh.store.past import TakeEvents
+    from meshfold_mesh.log.subscriptions.history_reader import TakeEvents
 
 __all__ = ("Inspector", "Peer", "Peers")
 
@@ -260,7 +260,7 @@ class Inspector:
 
         Raises as that method.
         """
-        from meshfold_mesh.store.past_gaps import TimeSpan
+        from meshfold_mesh.log.subscriptions.history_gaps import TimeSpan
 
         return await self._store.routes.read_past(route, TimeSpan(since_ns, until_ns), take, timeout_s)
 

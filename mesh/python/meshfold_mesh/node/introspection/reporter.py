@@ -28,7 +28,7 @@ from meshfold_mesh.presence.heartbeats import Heartbeats
 from meshfold_mesh.protocol.field_types import as_version_text
 from meshfold_mesh.protocol.findings import backlog_problems, bridge_problem
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowTotals, totals_of
-from meshfold_mesh.protocol.link_summary import LinkSummary
+from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.problem import (
     FAILED,
     Problem,
@@ -48,7 +48,7 @@ from meshfold_mesh.protocol.report import (
 )
 from meshfold_mesh.protocol.route_rows import AskRows
 from meshfold_mesh.rpc.clock_check import ClockCheck
-from meshfold_mesh.voter.expiring_permissions import expiring_permissions
+from meshfold_mesh.voter.grants.expiring_permissions import expiring_permissions
 from meshfold_mesh.voter.voter_role import VoterRole
 from meshfold_native import VERSION
 from meshfold_security import Identity, Opener

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.registry import ConsumerRegistry
     from meshfold_mesh.consumers.runner import TaskRunner
     from meshfold_mesh.consumers.task_client import TaskClient
-    from meshfold_mesh.store.lazy_store import LazyStore
+    from meshfold_mesh.log.lazy_log import LazyStore
 
 __all__ = ("ConsumerRuntime",)
 
@@ -74,9 +74,9 @@ class ConsumerRuntime:
         return self._consumers
 
     def _create_consumers(self) -> ConsumerRegistry:
+        from meshfold_mesh.consumers.fair_scheduler import Turns
         from meshfold_mesh.consumers.registry import ConsumerRegistry
         from meshfold_mesh.consumers.task_consumer import ConsumerHost
-        from meshfold_mesh.consumers.turns import Turns
 
         host = ConsumerHost(
             self._me,

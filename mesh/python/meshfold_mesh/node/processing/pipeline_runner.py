@@ -25,19 +25,19 @@ from meshfold_core.operators.ends import FinishedPipeline
 from meshfold_core.operators.operator import Operator
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge, OutgoingBridge
+from meshfold_mesh.log.lazy_log import LazyStore
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.failure_log import FailureLog
 from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.node.processing.live_pipeline import LivePipeline
-from meshfold_mesh.store.lazy_store import LazyStore
 from meshfold_native import push_events
 
 if TYPE_CHECKING:
     from meshfold_mesh.consumers.options import ConsumerOptions
     from meshfold_mesh.consumers.pipelines.graph_definition import GraphDefinition
     from meshfold_mesh.consumers.task_consumer import TaskConsumer
-    from meshfold_mesh.store.graph_reader import GraphReader
+    from meshfold_mesh.log.subscriptions.graph_reader import GraphReader
 
 __all__ = ("PipelineRunner", "is_private", "withhold_retained")
 

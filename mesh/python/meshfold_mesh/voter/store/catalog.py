@@ -21,9 +21,9 @@ from meshfold_consensus import RaftLog
 from meshfold_mesh.member.consumer_names import JOURNALS, TaskName
 from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
 from meshfold_mesh.protocol.store import Anchor, Retention, Writer
-from meshfold_mesh.voter.credential_renewal import GRANTS, logged_grant
-from meshfold_mesh.voter.policy_store import POLICY_KEY
-from meshfold_mesh.voter.rules_log import RulesLog
+from meshfold_mesh.voter.policy.policy_store import POLICY_KEY
+from meshfold_mesh.voter.state.credential_renewal import GRANTS, logged_grant
+from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Grant, Identity, PolicyRecord
 from meshfold_security.grant_book import Policy

@@ -14,8 +14,8 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.enrolment.link_grants import carries
-from meshfold_mesh.voter.credential_renewal import is_revoked, logged_grants
-from meshfold_mesh.voter.member_registry import PREFIX as MEMBERS
+from meshfold_mesh.voter.state.credential_renewal import is_revoked, logged_grants
+from meshfold_mesh.voter.state.member_registry import PREFIX as MEMBERS
 from meshfold_mesh.voter.store.catalog import StoreCatalog
 from meshfold_mesh.voter.store.stream import StoreStream
 from meshfold_security import Grant, GrantBook, Identity

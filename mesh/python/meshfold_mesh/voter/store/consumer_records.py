@@ -19,6 +19,7 @@ from meshfold_consensus import RaftLog
 from meshfold_core.errors import GrantDenied, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
+from meshfold_mesh.log.entry import Origin
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.authorization import require_action
 from meshfold_mesh.member.consumer_names import (
@@ -58,8 +59,7 @@ from meshfold_mesh.protocol.consumers import (
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.store import RouteState
 from meshfold_mesh.rpc.responder import Handlers
-from meshfold_mesh.store.entry import Origin
-from meshfold_mesh.voter.rules_log import RulesLog
+from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.catalog import PREFIX, TaskRecord, task_key
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
 from meshfold_security import GrantBook, Identity

@@ -73,13 +73,12 @@ from meshfold_mesh.protocol.store import (
     chunk_id,
 )
 from meshfold_mesh.rpc.responder import Handlers
-from meshfold_mesh.voter.rules_log import RulesLog
+from meshfold_mesh.voter.state.rules_log import RulesLog
+from meshfold_mesh.voter.store.capacity_probe import Gauge
 from meshfold_mesh.voter.store.catalog import RouteRecord, StoreCatalog, is_compacted
 from meshfold_mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold_mesh.voter.store.consumer_quotas import ConsumerQuotas
 from meshfold_mesh.voter.store.consumer_records import ConsumerRecords
-from meshfold_mesh.voter.store.gauge import Gauge
-from meshfold_mesh.voter.store.keeper import StreamKeeper
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.limit_handlers import LimitHandlers
 from meshfold_mesh.voter.store.listing import StoredRoutes
@@ -88,6 +87,7 @@ from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.schemas import admit_schema, description_of
 from meshfold_mesh.voter.store.scrubber import Scrubber
 from meshfold_mesh.voter.store.stream import StoreStream
+from meshfold_mesh.voter.store.stream_monitor import StreamKeeper
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Identity
 from meshfold_security.capability import matches

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from meshfold_core.model.address import Address
+from meshfold_mesh.log.client.entry_reader import StreamMessage
+from meshfold_mesh.log.entry import Label
 from meshfold_mesh.protocol.store import Anchor
-from meshfold_mesh.store.entry import Label
-from meshfold_mesh.store.entry_reader import StreamMessage
-from meshfold_mesh.voter.store.foreign import ForeignMessages
+from meshfold_mesh.voter.store.foreign_messages import ForeignMessages
 from meshfold_security.stored import DIGESTS_MAX
 
 __all__ = ("HeldEntries", "HeldEntry", "Place")

@@ -17,6 +17,8 @@ from msgspec import structs
 
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
+from meshfold_mesh.log.client.entry_reader import StreamMessage
+from meshfold_mesh.log.entry import LABEL_HEADER, Label, ticket_for
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
@@ -24,11 +26,9 @@ from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import is_mirror
 from meshfold_mesh.protocol.store import Declared, Quota
 from meshfold_mesh.protocol.subjects import Subjects
-from meshfold_mesh.store.entry import LABEL_HEADER, Label, ticket_for
-from meshfold_mesh.store.entry_reader import StreamMessage
 from meshfold_mesh.voter.store.attester import Attester
 from meshfold_mesh.voter.store.catalog import StoreCatalog, StreamHead
-from meshfold_mesh.voter.store.foreign import ForeignMessages
+from meshfold_mesh.voter.store.foreign_messages import ForeignMessages
 from meshfold_mesh.voter.store.held_entries import HeldEntries, Place
 from meshfold_mesh.voter.store.owners import Owners
 from meshfold_mesh.voter.store.quotas import Quotas

@@ -30,10 +30,10 @@ from meshfold_mesh.protocol.store import (
     StoreUsage,
 )
 from meshfold_mesh.rpc.responder import Handlers
+from meshfold_mesh.voter.store.capacity_probe import Gauge
 from meshfold_mesh.voter.store.catalog import StoreCatalog, is_compacted
-from meshfold_mesh.voter.store.gauge import Gauge
-from meshfold_mesh.voter.store.keeper import StreamKeeper
 from meshfold_mesh.voter.store.quotas import Quotas
+from meshfold_mesh.voter.store.stream_monitor import StreamKeeper
 from meshfold_security import GrantBook, Identity
 
 __all__ = ("LimitHandlers",)

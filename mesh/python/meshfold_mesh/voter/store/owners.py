@@ -11,9 +11,9 @@ from typing import Final
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.log.client.proofs import learn_writer
+from meshfold_mesh.log.entry import Label
 from meshfold_mesh.member.directory import Directory
-from meshfold_mesh.store.entry import Label
-from meshfold_mesh.store.proofs import learn_writer
 from meshfold_mesh.voter.store.catalog import StoreCatalog
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_security import Grant, GrantBook, Identity

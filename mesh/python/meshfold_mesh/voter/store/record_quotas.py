@@ -24,7 +24,7 @@ from meshfold_mesh.protocol.paging import ROUTES_MAX
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of
 from meshfold_mesh.protocol.store import Writer
-from meshfold_mesh.voter.rules_log import RulesLog
+from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.catalog import PREFIX, RouteRecord, TaskRecord
 from meshfold_mesh.voter.store.quotas import fair_share
 from meshfold_security import Identity

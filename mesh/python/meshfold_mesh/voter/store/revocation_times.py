@@ -12,7 +12,7 @@ import asyncio
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import NotLeader
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.voter.policy_rules import ENDED_MS
+from meshfold_mesh.voter.policy.policy_rules import ENDED_MS
 from meshfold_mesh.voter.store.catalog import StoreCatalog
 from meshfold_security import GrantBook
 

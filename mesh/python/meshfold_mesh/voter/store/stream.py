@@ -22,11 +22,8 @@ import msgspec
 
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.errors import StoreUnavailable, TransportTimeout
-from meshfold_mesh.member.connection import BrokerConnection
-from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.store import PULL_UNUSED_S, Anchor, PullEntries
-from meshfold_mesh.store.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES
-from meshfold_mesh.store.jetstream import (
+from meshfold_mesh.log.client.entry_reader import HEARTBEAT_S, WINDOW_MESSAGES
+from meshfold_mesh.log.client.jetstream import (
     NO_CONSUMER,
     NO_MESSAGE,
     NO_STREAM,
@@ -34,6 +31,9 @@ from meshfold_mesh.store.jetstream import (
     JetStream,
     not_enabled,
 )
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.store import PULL_UNUSED_S, Anchor, PullEntries
 
 __all__ = ("StoreStream", "StoredMessage", "StreamInfo")
 

@@ -1,0 +1,261 @@
+"""A node's candidacy for one task: campaign, claim the journal, run the task, and begin again."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Final, NamedTuple
+
+from meshfold_consensus import Candidate, Lease
+from meshfold_consensus.timing import LEASE_S_MAX
+from meshfold_core.concurrency.tasks import first_of
+from meshfold_core.errors import StoreDamaged
+from meshfold_core.logs import get_logger
+from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
+from meshfold_mesh.consumers.checkpoints.outputs import Outputs
+from meshfold_mesh.consumers.checkpoints.records import JournalState, commits_between
+from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
+from meshfold_mesh.consumers.failover.changelog import LARGE_STATE_BYTES, TaskJournal, journal_bytes
+from meshfold_mesh.consumers.failover.local_copy import LocalCopy
+from meshfold_mesh.consumers.failover.roster import Roster, TaskReport
+from meshfold_mesh.consumers.failover.standby import Standby
+from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
+from meshfold_mesh.consumers.supervisor import TaskSupervisor
+from meshfold_mesh.consumers.task_consumer import ConsumerHost
+from meshfold_mesh.log import Retention
+
+__all__ = ("Candidacy",)
+
+_log = get_logger("meshfold.mesh")
+
+#: Seconds to wait for a node that has the commits which the broker has lost.
+REPAIR_S: Final = 15.0
+#: A lease lasts at least so many times as long as large messages may delay the answer to a renewal.
+LEASE_DELAYS: Final = 4
+#: After a lease was lost while commits filled a slow connection,
+#: the next one is so many times as long as configured.
+SLOW_LEASES: Final = 4
+
+
+class _EndedTerm(NamedTuple):
+    """How the last term of this process has ended."""
+
+    #: the numbers that its last commit may have: the last one that was read back,
+    #: and the last one that was sent
+    commits: tuple[int, ...] = ()
+    has_lost_lease: bool = False
+
+
+class Candidacy(TaskSupervisor):
+    """Runs a task whenever this node wins its election.
+
+    :param admit: see `Reassignment.admit`. It is None for a task that this node only claims
+    """
+
+    def __init__(
+        self,
+        host: ConsumerHost,
+        context: RunContext,
+        definition: TaskDefinition,
+        candidate: Candidate,
+        roster: Roster,
+        outputs: Outputs,
+        started: Callable[[], object] = int,
+        admit: Callable[[TaskDefinition, Checkpoints], Awaitable[int]] | None = None,
+        *,
+        is_alone: bool = False,
+    ) -> None:
+        super().__init__(context, definition, started, is_alone=is_alone)
+        journal = definition.name.journal
+        self._host = host
+        self._log = context.log
+        self._candidate = candidate
+        self._roster = roster
+        self._outputs = outputs
+        self._admit = admit
+        self._epoch = 0
+        self._copy = LocalCopy(host.me, context.scope, context.log, host.durable.committer.store, journal)
+        self._standby = Standby(context.log, journal)
+        self._lagging_since: float | None = None
+        self._last_term = _EndedTerm()
+        self._resigning: asyncio.Task[object] | None = None
+
+    async def prepare(self) -> bool:
+        """Declare the journal, and load the last commit of an earlier run of this node.
+
+        Return whether there is one.
+
+        :raises MeshfoldError: as `DurableLog.declare` and `LocalCopy.load`
+        """
+        task = self.definition
+        await self._log.declare(task.name.journal, "effectively_once", Retention(None, journal_bytes(task)))
+        self._standby.memory = await self._copy.load()
+        return bool(self._standby.memory.number)
+
+    def report(self) -> TaskReport:
+        """Return what the other candidates should know."""
+        runner = self.runner
+        task = self.definition.name.task
+        if self._roster.holder(task) is not None:
+            self._clear_old_problem()
+        if runner is not None and isinstance(runner.checkpoints, BrokerCheckpoints):
+            memory = self._standby.memory
+            is_large = memory.size_bytes > LARGE_STATE_BYTES
+            token = runner.checkpoints.lease.token.number
+            return TaskReport(
+                token, memory.number, False, runner.counters, self._is_outdated, is_large, self._epoch
+            )
+        if self._standby.memory.number < self._roster.highest[task]:
+            self._standby.memory = JournalState()
+        if (holder := self._roster.holder(task)) is not None:
+            self._lagging_since = None
+            if holder[1].is_large and holder[0] != self._host.me.name:
+                self._standby.follow()
+        return TaskReport(
+            0, self._standby.memory.number, self._lagging_since is not None, {}, self._is_outdated
+        )
+
+    async def run(self) -> None:
+        """Campaign and lead until cancelled, or until an error that only a change of the program can end."""
+        try:
+            await super().run()
+        finally:
+            await self._standby.close()
+
+    def resign(self, job: asyncio.Task[object]) -> None:
+        """Cancel the job that calls `run`.
+
+        A handler first ends its calls and saves its offset, so that none is repeated.
+        """
+
+        async def flush_and_cancel() -> None:
+            try:
+                await self.flush()
+            finally:
+                job.cancel()
+
+        if self.runner is None or not self.runner.has_effects:
+            job.cancel()
+        elif self._resigning is None or self._resigning.done():
+            self._resigning = self._scope.spawn("resigning", flush_and_cancel())
+
+    async def _attempt(self) -> None:
+        await self._lead(await self._standby.wait_for(self._campaign()))
+
+    async def _campaign(self) -> Lease:
+        """Ask for a longer lease than configured if entries delay its renewals for too long.
+
+        No term could read a large one otherwise.
+        """
+        transport = self._log.downlink.transport
+        if transport.delay_s:
+            # The entry that has cost the last term its lease may still be arriving.
+            await transport.ping()
+        is_slow = self._last_term.has_lost_lease and self._log.jetstream.uplink.has_slow_commits
+        least_s = SLOW_LEASES * self._candidate.lease_s if is_slow else 0
+        lease_s = min(max(math.floor(LEASE_DELAYS * transport.delay_s), least_s), LEASE_S_MAX)
+        if lease_s > self._candidate.lease_s:
+            _log.warning(
+                "%s asks for a lease of %g s, because its connection to the broker is too slow for"
+                " one of %g s",
+                self.definition.name.election,
+                lease_s,
+                self._candidate.lease_s,
+            )
+        return await self._candidate.campaign(max(lease_s, self._candidate.lease_s))
+
+    async def _lead(self, lease: Lease) -> None:
+        self.holds_task = True
+        try:
+            while lease.valid:
+                await first_of(self._serve(lease), lease.ended())
+            if lease.failure is not None:
+                raise lease.failure
+        finally:
+            self.holds_task = False
+            self._last_term = self._last_term._replace(has_lost_lease=lease.lost)
+            if lease.lost:
+                _log.warning(
+                    "%s has lost its lease, and continues from its last commit on the node that gets"
+                    " the next one",
+                    self.definition.name.election,
+                )
+            await lease.resign()
+            await self._copy.stop()
+
+    async def _serve(self, lease: Lease) -> None:
+        assert self._admit is not None
+        async with self._claim(lease) as checkpoints:
+            self._epoch = await self._admit(self.definition, checkpoints)
+            await self._run_from(checkpoints)
+
+    @contextlib.asynccontextmanager
+    async def _claim(self, lease: Lease) -> AsyncGenerator[BrokerCheckpoints]:
+        task = self.definition
+        records = await self._standby.take_reader()
+        async with records.follower:
+            journal = TaskJournal(self._log, records, task, lease, self._copy)
+            checkpoints = BrokerCheckpoints(self._host, task, lease, journal, self._outputs)
+            checkpoints.lost = await self._restore(journal)
+            # Event numbers will be used again, so readers must not take them for duplicates.
+            checkpoints.needs_new_incarnation = checkpoints.lost > 0
+            yield checkpoints
+
+    @contextlib.asynccontextmanager
+    async def claimed(self) -> AsyncGenerator[BrokerCheckpoints]:
+        """Hold the lease and the checkpoints without running the task. Do not use it while `run` runs."""
+        lease = await self._campaign()
+        try:
+            async with self._claim(lease) as checkpoints:
+                self._standby.memory = checkpoints.state
+                yield checkpoints
+        finally:
+            await lease.resign()
+            await self._copy.stop()
+
+    def _run_started(self, runner: TaskRunner) -> None:
+        self._standby.memory = runner.checkpoints.state
+
+    def _run_ended(self, runner: TaskRunner) -> None:
+        checkpoints = runner.checkpoints
+        self._last_term = _EndedTerm((checkpoints.state.number, checkpoints.last_sent))
+
+    async def _restore(self, journal: TaskJournal) -> int:
+        """Claim the journal, and leave the newest state in it.
+
+        Return the number of commits that are lost for good.
+
+        :raises StoreDamaged: if the broker has lost commits that another node may still have
+        """
+        reported = self._roster.highest[self.definition.name.task]
+        await journal.claim()
+        state = journal.state
+        memory = self._standby.memory
+        if memory.number > state.number:
+            state.number = memory.number
+            state.parts = memory.joined()
+            state.appended = {}
+            journal.request_snapshot()
+            state.outputs = memory.outputs
+        # This node may have sent a change behind the gap, and never read it back.
+        # That has not counted, so nothing of it is lost.
+        is_unfinished = self._last_term.commits == (memory.number, state.unreachable)
+        highest = max(reported, 0 if is_unfinished else state.unreachable, journal.mark)
+        if lost := commits_between(state.number, highest):
+            self._give_up_commits(lost)
+            state.number = highest
+            state.outputs = []
+            journal.request_snapshot()
+        self._lagging_since = None
+        return lost
+
+    def _give_up_commits(self, lost: int) -> None:
+        now = self._scope.loop.time()
+        path = self.definition.name.journal.text
+        self._lagging_since = self._lagging_since or now
+        what = f"the broker has lost {lost} or more commits of {path}"
+        if now - self._lagging_since < REPAIR_S:
+            raise StoreDamaged(what, fix="waiting for the node that made them", path=path, offset=0)
+        _log.error("%s, and no node has them; outputs may be repeated or missing", what)

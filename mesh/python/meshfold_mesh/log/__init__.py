@@ -1,0 +1,32 @@
+"""Durable routes on JetStream. README.md has the terms and the rules.
+
+The names are loaded when they are first used, because every node imports `lazy_log`.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from meshfold_mesh.log.durable_log import DurableLog
+    from meshfold_mesh.log.entry import Origin, Sections
+    from meshfold_mesh.log.offset import Position
+    from meshfold_mesh.log.reading.log_reader import Follower
+    from meshfold_mesh.protocol.store import Retention
+
+__all__ = ("DurableLog", "Follower", "Origin", "Position", "Retention", "Sections")
+
+_HOMES: Final = {
+    "DurableLog": "meshfold_mesh.log.durable_log",
+    "Follower": "meshfold_mesh.log.reading.log_reader",
+    "Origin": "meshfold_mesh.log.entry",
+    "Position": "meshfold_mesh.log.offset",
+    "Retention": "meshfold_mesh.protocol.store",
+    "Sections": "meshfold_mesh.log.entry",
+}
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> object:
+        if name not in _HOMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(_HOMES[name]), name)

@@ -1,0 +1,3 @@
+"""Clients for JetStream and for the voters, which readers and writers share."""
+
+__all__ = ()

@@ -1,0 +1,239 @@
+"""`JetStream`: sends requests to the broker's store, and turns its refusals into errors.
+
+The JetStream client and manager of nats-py are not used. Their requests wait for the whole timeout after a
+reconnect, their reply subjects can be guessed, and they drop the nanoseconds that identify a stored message.
+`mesh/tests/transport/test_nats_py.py` shows each of these.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import itertools
+import os
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+
+from meshfold_core.errors import ConfigError, MeshfoldError, StoreDamaged, StoreUnavailable, TransportTimeout
+from meshfold_core.ports.transport import Message, TransportEvent
+from meshfold_mesh.log.client.uplink import Uplink
+from meshfold_mesh.log.entry import LABEL_HEADER, Label
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.store import Declared
+from meshfold_mesh.transport.patient_timer import PatientTimer
+
+__all__ = (
+    "NO_CONSUMER",
+    "NO_MESSAGE",
+    "NO_PLACEMENT",
+    "NO_STREAM",
+    "TOO_MANY_CONSUMERS",
+    "JetStream",
+    "not_enabled",
+)
+
+#: Error codes of the server.
+NOT_ENABLED: Final = (10039, 10076)
+NO_SPACE: Final = (10002, 10023, 10028, 10047, 10077)
+NO_MESSAGE: Final = (10037, 10043, 10057)
+NO_CONSUMER: Final = 10014
+NO_STREAM: Final = 10059
+NO_PLACEMENT: Final = 10005
+TOO_MANY_CONSUMERS: Final = 10026
+OTHER_STREAM: Final = 10060
+RUN_MAX: Final = 2**64 - 1
+
+T = TypeVar("T")
+
+
+class _Refusal(msgspec.Struct):
+    err_code: int | None = None
+    description: str = ""
+
+
+class _Outcome(msgspec.Struct):
+    """What every answer has in common."""
+
+    error: _Refusal | None = None
+
+
+class _Acknowledgement(msgspec.Struct):
+    seq: Annotated[int, msgspec.Meta(gt=0, le=2**63 - 1)]
+
+
+def not_enabled() -> ConfigError:
+    """The error for a server without JetStream."""
+    return ConfigError(
+        "durable routes need JetStream, and the NATS server does not offer it to this mesh",
+        fix='add `jetstream { store_dir: "FOLDER" }` to its configuration, and enable it for the account',
+        item="jetstream",
+    )
+
+
+def _error(code: int | None, description: str) -> MeshfoldError:
+    if code in NOT_ENABLED:
+        return not_enabled()
+    if code == OTHER_STREAM:
+        return StoreDamaged("the broker has lost its stream, and has a new one", path="jetstream", offset=0)
+    if code in NO_SPACE or "insufficient storage" in description:
+        return StoreUnavailable(
+            f"the broker's store is full: {description}",
+            fix="give it more space, or free some with `meshfold route retention` or `meshfold route purge`",
+            path="jetstream",
+            because="full",
+            err_code=code,
+        )
+    return StoreUnavailable(
+        f"JetStream refused: {description}", path="jetstream", because="unsure", err_code=code
+    )
+
+
+def _random_tokens() -> Iterator[str]:
+    """Draw many at once, because `os.urandom` releases the interpreter lock."""
+    while True:
+        yield from os.urandom(8 * 64).hex(" ", 8).split()
+
+
+class JetStream:
+    """The requests of one node.
+
+    Each has a random reply subject, so that no other member can answer in the broker's place.
+    """
+
+    def __init__(self, me: ThisNode, connection: BrokerConnection) -> None:
+        self._me = me
+        self._connection = connection
+        self._inbox = f"{connection.subjects.inbox(me.identity.tag)}.{os.urandom(16).hex()}"
+        self._waiting: dict[str, asyncio.Future[Message | None]] = {}
+        self._subscribing = asyncio.Lock()
+        self._subscribed = False
+        self._tokens = _random_tokens()
+        self.uplink = Uplink(connection.transport)
+        self._run = 0
+        self._labels = itertools.count(1)
+        #: how often the connection was lost; the server may have restarted each time
+        self.outages = 0
+        #: when it came back, by the clock of the event loop; None while it is lost
+        self.reconnected_at: float | None = None
+        connection.transport.on_event(self._on_event)
+
+    def _on_event(self, event: TransportEvent) -> None:
+        if event.kind == "connected" and self.reconnected_at is None:
+            self.reconnected_at = asyncio.get_running_loop().time()
+        elif event.kind == "disconnected":
+            self.reconnected_at = None
+            self.outages += 1
+            for reply in self._waiting:
+                self._answer(reply, None)
+
+    def _answer(self, reply: str, message: Message | None) -> None:
+        waiting = self._waiting.get(reply)
+        if waiting is not None and not waiting.done():
+            waiting.set_result(message)
+
+    async def _subscribe(self) -> None:
+        async with self._subscribing:
+            if not self._subscribed:
+                await self._connection.transport.subscribe(
+                    f"{self._inbox}.*", lambda message: self._answer(message.subject, message)
+                )
+                self._subscribed = True
+
+    async def request(
+        self,
+        subject: str,
+        data: bytes,
+        kind: type[T],
+        timeout_s: float,
+        headers: Mapping[str, str] | None = None,
+        *,
+        patient: bool = False,
+    ) -> T:
+        """Send a request once, and return the answer, which has the type `kind`.
+
+        :param patient: see `PatientTimer`
+        :raises TransportTimeout: if there is none; the request may have been executed
+        :raises StoreUnavailable: if the server refuses, or its answer is malformed;
+            `because` is `full` if it has no space
+        :raises StoreDamaged: if the stream is not the expected one
+        :raises ConfigError: if JetStream is not enabled
+        """
+        publish = self._connection.transport.publish
+        return await self.receive(
+            lambda reply: publish(subject, data, reply=reply, headers=headers),
+            subject,
+            kind,
+            timeout_s,
+            patient=patient,
+        )
+
+    async def receive(
+        self,
+        send: Callable[[str], Awaitable[object]],
+        subject: str,
+        kind: type[T],
+        timeout_s: float,
+        *,
+        patient: bool = False,
+    ) -> T:
+        """Call `send` with a reply subject, and return the answer that arrives there. Raises as `request`.
+
+        :param patient: see `PatientTimer`
+        """
+        transport = self._connection.transport
+        loop = asyncio.get_running_loop()
+        message = None
+        # Without a connection the client would keep the message,
+        # and send it to a server that may have lost earlier ones.
+        if transport.connected:
+            if not self._subscribed:
+                await self._subscribe()
+            reply = f"{self._inbox}.{next(self._tokens)}"
+            answer = self._waiting[reply] = loop.create_future()
+            end = loop.time() + timeout_s
+            try:
+                await send(reply)
+                expire = partial(self._answer, reply, None)
+                timer = PatientTimer(transport, timeout_s, expire) if patient else loop.call_at(end, expire)
+                try:
+                    message = await answer
+                finally:
+                    timer.cancel()
+            finally:
+                del self._waiting[reply]
+        if message is None or not message.data:
+            raise TransportTimeout("JetStream does not answer", subject=subject, timeout_s=timeout_s)
+        try:
+            refusal = msgspec.json.decode(message.data, type=_Outcome).error
+            if refusal is None:
+                return msgspec.json.decode(message.data, type=kind)
+        except (ValueError, RecursionError) as error:
+            raise _error(0, f"an answer that is none ({error})") from None
+        raise _error(refusal.err_code, refusal.description[:200])
+
+    async def store(
+        self, subject: str, data: bytes, events: int, declared: Declared, timeout_s: float
+    ) -> tuple[int, bytes]:
+        """Store a message with a label. Return its number in the stream and its SHA-256. Raises as `request`.
+
+        It has no `Nats-Msg-Id`: those count for the whole stream, so another writer could suppress it.
+        """
+        me = self._me
+        digest = hashlib.sha256(data).digest()
+        # The times of start records rise even if the clock is set back.
+        self._run = self._run or (me.start_record.hlc if me.start_record is not None else me.started_ms << 16)
+        if declared.last_run > self._run:
+            # Another copy of this node has started later, and was refused or has ended.
+            # Lower labels count as repeats.
+            self._run = min(declared.last_run + 1, RUN_MAX)
+        label = Label(me.identity.tag, self._run, next(self._labels), events, digest, me.graph.incarnation)
+        headers = {
+            "Nats-Expected-Stream": declared.stream,
+            LABEL_HEADER: label.encode(declared.ticket, subject, len(data)),
+        }
+        stored = await self.request(subject, data, _Acknowledgement, timeout_s, headers, patient=True)
+        return stored.seq, digest

@@ -1,0 +1,58 @@
+"""`LastEntries`: finds out whether the broker has lost what a writer without an outbox stored
+before an outage.
+
+The voters notice only the loss of entries that the control log has counted.
+If they fail together with the server, they forget the rest.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Any, Final, NamedTuple
+
+from meshfold_core.model.route import Route
+from meshfold_mesh.log.client.jetstream import JetStream
+from meshfold_mesh.log.client.proofs import Proofs
+
+__all__ = ("LastEntries",)
+
+#: Outages after which a route waits for its check. Beyond that, the oldest is forgotten.
+OUTAGES_MAX: Final = 16
+
+
+class _Entry(NamedTuple):
+    #: `JetStream.outages` when the broker acknowledged it
+    outages: int
+    seq: int
+    digest: bytes
+
+
+class LastEntries:
+    """For each route, the last entry that this node has stored between any two outages."""
+
+    def __init__(self, jetstream: JetStream, proofs: Proofs, writer: bytes) -> None:
+        self._jetstream = jetstream
+        self._proofs = proofs
+        self._writer = writer
+        self._entries: dict[str, deque[_Entry]] = {}
+
+    def add(self, route: Route[Any], seq: int, digest: bytes) -> None:
+        """Note that the broker has just acknowledged an entry."""
+        entries = self._entries.setdefault(route.address, deque(maxlen=OUTAGES_MAX))
+        if entries and entries[-1].outages == self._jetstream.outages:
+            entries.pop()
+        entries.append(_Entry(self._jetstream.outages, seq, digest))
+
+    async def were_lost(self, route: Route[Any]) -> bool:
+        """Return True, once, if an outage has taken entries of a route.
+
+        Without an outage it asks nobody. Raises as `VoterClient.ask`.
+        """
+        entries = self._entries.get(route.address)
+        while entries and (entry := entries[0]).outages != self._jetstream.outages:
+            is_stored = await self._proofs.is_stored(route.addr, self._writer, entry.seq, entry.digest)
+            if entries[0] is entry:
+                entries.popleft()
+            if not is_stored:
+                return True
+        return False

@@ -1,0 +1,58 @@
+"""`StoredSchemas`: the descriptions of the schemas that stored events have.
+
+The voters record them when a route is declared.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from meshfold_core.errors import FrameRejected
+from meshfold_core.model.route import Route
+from meshfold_mesh.log.client.proofs import PENDING_S
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.protocol.store import DURABLE_SCHEMA, AskSchema
+from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
+
+__all__ = ("StoredSchemas",)
+
+#: Answers that one node remembers.
+DESCRIPTIONS_MAX: Final = 4096
+
+
+class StoredSchemas:
+    """Asks for all readers of one node."""
+
+    def __init__(self, voters: VoterClient) -> None:
+        self._voters = voters
+        self._known: dict[tuple[str, bytes], bytes] = {}
+
+    async def describe(self, route: Route[Any], schema_id: bytes) -> bytes:
+        """Return the description of a schema of a route, or nothing if the voters have none.
+
+        It waits for them.
+
+        :raises GrantDenied: if this node may not read the route
+        """
+        if schema_id == route.schema.id:
+            return route.schema.description
+        if schema_id == SNAPSHOT_SCHEMA:
+            return b""
+        if (accepted := route.schema.upcasters.get(schema_id)) is not None:
+            return accepted.schema.description
+        key = route.address, schema_id
+        description = self._known.get(key) or await self._ask(AskSchema(*key))
+        if description:
+            self._known[key] = description
+            if len(self._known) > DESCRIPTIONS_MAX:
+                del self._known[next(iter(self._known))]
+        return description
+
+    async def _ask(self, query: AskSchema) -> bytes:
+        while True:
+            try:
+                return (await self._voters.ask(DURABLE_SCHEMA, query)).description
+            except (*TRANSIENT, FrameRejected):
+                # A forged answer says nothing about the schema.
+                await asyncio.sleep(PENDING_S)

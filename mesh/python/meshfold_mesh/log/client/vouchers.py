@@ -1,0 +1,81 @@
+"""`Vouchers`: asks this mesh's voters to write and to open vouchers, and remembers the answers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from functools import lru_cache
+from typing import Any, Final, TypeVar
+
+from meshfold_core.errors import FrameRejected
+from meshfold_mesh.log.client.proofs import PENDING_S
+from meshfold_mesh.protocol.call import Call
+from meshfold_mesh.protocol.vouchers import SITE_OPEN, SITE_VOUCH, Keys, OpenVoucher, Vouch, Vouched
+from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
+from meshfold_security.voucher import Voucher
+
+__all__ = ("Vouchers",)
+
+#: Answers that are remembered.
+VOUCHERS_MAX: Final = 4096
+#: The voters are asked again about a voucher for entries that were stored this many ns after their answer.
+ANSWER_NS: Final = 10 * 10**9
+#: Seconds that they have for that. If they are away, their last answer holds.
+AGAIN_S: Final = 1.0
+
+Q = TypeVar("Q", bound=Vouch | OpenVoucher)
+T = TypeVar("T", Vouched, Keys)
+
+
+class Vouchers:
+    """The vouchers that a node has met. Its calls wait for the voters."""
+
+    def __init__(self, voters: VoterClient) -> None:
+        self._voters = voters
+        self._answers: dict[Vouch | OpenVoucher, Any] = {}
+        #: when the voters last opened a voucher
+        self._asked_ns: dict[Vouch | OpenVoucher, int] = {}
+        self.check = lru_cache(VOUCHERS_MAX)(Voucher.check)
+
+    async def write(self, query: Vouch) -> bytes:
+        """Return a voucher for the other site of a link.
+
+        :raises FrameRejected: if the producer never owned the route, or the epoch or the voucher is invalid
+        :raises GrantDenied: if this node may not carry the route to that site
+        :raises WiringError: if the route is shreddable
+        """
+        return (await self._ask(SITE_VOUCH, query)).voucher
+
+    async def open(self, query: OpenVoucher, stored_ns: int) -> dict[str, bytes]:
+        """Return the keys of a voucher by class, for an entry that was stored at a time.
+
+        :raises FrameRejected: if it is invalid or not for this mirror, or its site had revoked it by then
+        :raises GrantDenied: if this node may not read the mirror, or is the end of a link
+        """
+        if stored_ns - self._asked_ns.get(query, stored_ns) > ANSWER_NS:
+            with contextlib.suppress(*TRANSIENT, FrameRejected):
+                self._answers[query] = await self._voters.ask_once(SITE_OPEN, query, AGAIN_S)
+            self._asked_ns[query] = max(stored_ns, time.time_ns())
+        answer = await self._ask(SITE_OPEN, query)
+        self._asked_ns.setdefault(query, max(stored_ns, time.time_ns()))
+        if answer.revoked_ns is not None and stored_ns > answer.revoked_ns:
+            raise FrameRejected("revoked", "the other site had revoked the producer")
+        return answer.keys
+
+    async def _ask(self, call: Call[Q, T], query: Q) -> T:
+        answer: T | None = self._answers.pop(query, None)
+        while answer is None:
+            try:
+                answer = await self._voters.ask(call, query)
+            except (*TRANSIENT, FrameRejected):
+                # A forged answer says nothing about the voucher.
+                await asyncio.sleep(PENDING_S)
+        if answer.refused:
+            raise FrameRejected(answer.refused, "the voters refuse the voucher")
+        self._answers[query] = answer
+        if len(self._answers) > VOUCHERS_MAX:
+            oldest = next(iter(self._answers))
+            del self._answers[oldest]
+            self._asked_ns.pop(oldest, None)
+        return answer

@@ -1,0 +1,3 @@
+"""Local storage: the SQLite file of a node, its write-ahead log, the outboxes and the group commit."""
+
+__all__ = ()

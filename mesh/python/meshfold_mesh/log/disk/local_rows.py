@@ -1,0 +1,259 @@
+"""`LocalRows`: the rows of an outbox as the consumers of the same node see them.
+
+`LocalOutboxes` has those of all outboxes.
+
+Beside the rows, the disk has what is needed to read them without a voter: their keys and the descriptions of
+their schemas. Both are written no later than the first row that needs them, and removed after the last.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from meshfold_core.model.address import Address
+from meshfold_core.model.route import Route
+from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
+from meshfold_mesh.log.disk.resealer import ROW_EPOCHS
+from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_security.outbox_keys import OutboxKeys
+
+__all__ = ("LocalOutboxes", "LocalRows", "RowListener")
+
+#: A row that is sent more than so many ms after it was written is delayed.
+#: The broker counts its age from then.
+DELAYED_MS: Final = 60_000
+
+
+class RowListener(Protocol):
+    """A reader of one outbox."""
+
+    def added(self, row: Row) -> None:
+        """Take a row that is not on the disk yet."""
+        ...
+
+    def written(self) -> None:
+        """Note that more rows are on the disk."""
+        ...
+
+    def reopened(self) -> None:
+        """Forget the rows that were added, because the numbers of unwritten ones are used again."""
+        ...
+
+
+class _RowsNote(msgspec.Struct):
+    #: the last row that was evicted, and when it was written
+    evicted: int = 0
+    evicted_ms: int = 0
+    #: no delayed row was sent after this time
+    delayed_ms: int = 0
+    #: as `OutboxKeys.export` returns them
+    keys: bytes = b""
+    #: by schema id
+    descriptions: dict[bytes, bytes] = {}
+    #: by key epochs and by schema id: the last row that needs them; 0 while further rows may
+    needed_until: dict[bytes, int] = {}
+
+
+class LocalRows:
+    """One outbox.
+
+    It outlives the writers that use it one after the other. Calls raise as those of `LocalStore`.
+    """
+
+    def __init__(
+        self, store: LocalStore, name: str, address: Address, keys: OutboxKeys, now_ms: Callable[[], int]
+    ) -> None:
+        self.store = store
+        #: its key in the node's file
+        self.name = name
+        self.address = address
+        self.keys = keys
+        self._now_ms = now_ms
+        #: the last row that is on the disk, and the last ones that are known to be acknowledged and confirmed
+        self.written = 0
+        self.sent = 0
+        self.confirmed = 0
+        #: how long the broker keeps the route; None is for ever
+        self.age_s: float | None = None
+        self.listeners: set[RowListener] = set()
+        self._note = _RowsNote()
+        #: the key epochs and the schema id of the last row
+        self._in_use = (b"", b"")
+        self._is_unsaved = False
+        self._is_loaded = False
+        self._loading = asyncio.Lock()
+
+    @property
+    def _note_key(self) -> str:
+        return f"outbox rows/{self.name}"
+
+    @property
+    def evicted(self) -> tuple[int, int]:
+        """The number of the last row that was evicted, and a time in ms at which it had been written."""
+        return self._note.evicted, self._note.evicted_ms
+
+    async def load(self) -> None:
+        """Read what earlier runs have left. Idempotent."""
+        async with self._loading:
+            if self._is_loaded:
+                return
+            saved = await self.store.note(self._note_key)
+            note = msgspec.msgpack.decode(saved, type=_RowsNote) if saved else _RowsNote()
+            first = await self.store.rows(self.name, 0, 1)
+            if first and first[0].number - 1 != note.evicted:
+                note.evicted = first[0].number - 1
+                note.evicted_ms = first[0].at_ms
+            self.written = max(note.evicted, await self.store.last_number(self.name))
+            self.keys.restore(note.keys)
+            self._note = note
+            self._is_loaded = True
+
+    def reopen(self, written: int, *, is_empty: bool) -> None:
+        """Note that a writer has opened the outbox."""
+        if is_empty and written != self._note.evicted:
+            self._note.evicted = written
+            self._note.evicted_ms = self._now_ms()
+        for listener in self.listeners:
+            listener.reopened()
+        self.set_written(written)
+
+    def add(self, row: Row, route: Route[Any]) -> None:
+        """Note a new row. The next write takes along what is needed to read it."""
+        in_use = (b"" if route.secrecy == "none" else row.frames[ROW_EPOCHS], route.schema.id)
+        if in_use != self._in_use:
+            note = self._note
+            self._in_use = in_use
+            note.needed_until = {name: last or row.number for name, last in note.needed_until.items()}
+            note.needed_until |= dict.fromkeys(filter(None, in_use), 0)
+            note.descriptions[route.schema.id] = route.schema.description
+            if in_use[0]:
+                self.keys.keep(in_use[0])
+            self._save_late()
+            self._is_unsaved = True
+        for listener in self.listeners:
+            listener.added(row)
+
+    async def replace(self, rows: list[Row]) -> None:
+        """Write resealed rows, after their keys."""
+        needed_until = self._note.needed_until
+        for row in rows:
+            epochs = row.frames[ROW_EPOCHS]
+            self.keys.keep(epochs)
+            if needed_until.get(epochs) != 0 and needed_until.get(epochs, 0) < row.number:
+                needed_until[epochs] = max(row.number, self.written)
+                self._is_unsaved = True
+        await self._save_if_changed()
+        await self.store.replace(rows)
+
+    def set_written(self, number: int) -> None:
+        """Note that the rows up to a number are on the disk."""
+        self.written = number
+        for listener in self.listeners:
+            listener.written()
+
+    def note_sent(self, row: Row) -> None:
+        """Note that the broker gets a row now."""
+        now_ms = self._now_ms()
+        if row.at_ms < now_ms - DELAYED_MS and now_ms > self._note.delayed_ms:
+            self._note.delayed_ms = now_ms + DELAYED_MS
+            self._save_late()
+
+    def note_evicted(self, gone: OutboxTotals) -> None:
+        """Note that the oldest rows were deleted."""
+        if gone.last:
+            self._note.evicted = gone.last
+            self._note.evicted_ms = gone.at_ms
+            self._save_late()
+
+    def has_expired(self, written_ms: int) -> bool:
+        """Return whether the retention has ended for the confirmed rows that were written up to a time."""
+        stored_ms = max(written_ms + DELAYED_MS, self._note.delayed_ms)
+        return self.age_s is not None and stored_ms + self.age_s * 1000 < self._now_ms()
+
+    def description(self, schema_id: bytes) -> bytes:
+        """Return the description of a schema of the rows, or nothing."""
+        return self._note.descriptions.get(schema_id, b"")
+
+    async def tidy(self, *, is_owner: bool) -> None:
+        """Erase the keys and descriptions that no row needs,
+        and all keys if this node no longer owns the route.
+        """
+        note = self._note
+        note.needed_until = {
+            name: last for name, last in note.needed_until.items() if not 0 < last <= note.evicted
+        }
+        note.descriptions = {
+            name: text for name, text in note.descriptions.items() if name in note.needed_until
+        }
+        self.keys.retain(set(note.needed_until) if is_owner else set())
+        if not is_owner:
+            self._in_use = (b"", b"")
+        await self._save_if_changed()
+
+    def release(self, last: int) -> None:
+        """Note that the outbox is empty, and that no row up to a number needs a key any more."""
+        self._in_use = (b"", b"")
+        self._note.needed_until = dict.fromkeys(self._note.needed_until, last)
+
+    def _encode(self) -> bytes:
+        if self.keys.needs_export:
+            self._note.keys = self.keys.export()
+        return msgspec.msgpack.encode(self._note)
+
+    def _save_late(self) -> None:
+        self._is_unsaved |= self.keys.needs_export
+        self.store.note_late(self._note_key, self._encode())
+
+    async def _save_if_changed(self) -> None:
+        """A late note is lost if the write that takes it along fails,
+        so one with new keys is written once more.
+        """
+        if self._is_unsaved or self.keys.needs_export:
+            self._is_unsaved = False
+            try:
+                await self.store.write((), {self._note_key: self._encode()})
+            except BaseException:
+                self._is_unsaved = True
+                raise
+
+
+class LocalOutboxes:
+    """The outboxes of one node."""
+
+    def __init__(self, me: ThisNode, sealing: Sealing) -> None:
+        self._me = me
+        self._sealing = sealing
+        self._by_name: dict[str, LocalRows] = {}
+        #: those that consumers may read, in the order in which they were loaded
+        self.readable: list[LocalRows] = []
+        #: whether outboxes of earlier runs may still be missing there
+        self.is_loading = False
+        #: each is called when one of the two has changed
+        self.watchers: set[Callable[[], None]] = set()
+
+    def get(self, store: LocalStore, name: str, address: Address) -> LocalRows:
+        """Return the outbox with a name. Any thread may call it."""
+        sealing = self._sealing
+        keys = OutboxKeys(address, self._me.keys, sealing.keyring, sealing.draft_keyring)
+        return self._by_name.setdefault(name, LocalRows(store, name, address, keys, self._me.clock.now_ms))
+
+    def offer(self, rows: LocalRows) -> None:
+        """Let consumers read an outbox that is loaded. Idempotent."""
+        if rows not in self.readable:
+            self.readable.append(rows)
+            self._notify()
+
+    def finish_loading(self) -> None:
+        """Note that all outboxes of earlier runs were offered."""
+        self.is_loading = False
+        self._notify()
+
+    def _notify(self) -> None:
+        for watcher in self.watchers:
+            watcher()

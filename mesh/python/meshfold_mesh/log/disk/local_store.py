@@ -1,0 +1,330 @@
+"""`LocalStore`: the SQLite file in a node's folder with its outboxes, the positions of its sources, and the
+checkpoints of its consumers.
+
+They share one file, so that one transaction can change them all.
+Small writes go to a `RowLog` first, and the next transaction takes them along.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sqlite3
+import sys
+import threading
+import time
+from collections.abc import Callable, Generator, Mapping, Sequence
+from itertools import chain
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any, Final, NamedTuple, TypeVar
+
+from meshfold_core.concurrency.tasks import settle
+from meshfold_core.errors import StoreUnavailable
+from meshfold_core.formats import Format
+from meshfold_mesh.log.disk.sqlite import connect, typed_errors, unavailable
+from meshfold_mesh.log.disk.write_ahead_log import SALT_BYTES, Row, RowLog
+
+__all__ = ("REMOVED", "LocalStore", "OutboxTotals")
+
+T = TypeVar("T")
+#: The result of a call, and its work. None closes the file.
+_Call = tuple[asyncio.Future[Any], Callable[[sqlite3.Connection], object] | None]
+
+_SETTINGS: Final = """
+PRAGMA page_size = 16384;
+PRAGMA locking_mode = EXCLUSIVE;
+PRAGMA secure_delete = OFF;
+"""
+_TABLES: Final = """
+CREATE TABLE IF NOT EXISTS outbox (
+    route TEXT, number INT, at_ms INT, events INT, frames BLOB, PRIMARY KEY (route, number)
+);
+CREATE TABLE IF NOT EXISTS notes (key TEXT PRIMARY KEY, value BLOB);
+"""
+_INSERT: Final = "INSERT OR REPLACE INTO outbox VALUES (?, ?, ?, ?, ?)"
+_NOTE: Final = "INSERT OR REPLACE INTO notes VALUES (?, ?)"
+#: Writing this as a note removes the note.
+REMOVED: Final = b""
+_SALT: Final = "salt of the row log"
+#: Seconds after which late notes are written by themselves, if nothing else has been.
+LATE_S: Final = 60.0
+#: Expired rows stay until they have this size, unless they are all, or the oldest is overdue for so many ms.
+EVICTED_BYTES_MIN: Final = 64 * 1024
+OVERDUE_MS: Final = 3_600_000
+_IF_DAMAGED: Final = "restore it, or remove it and lose the events and positions in it"
+
+
+class OutboxTotals(NamedTuple):
+    """Some rows of an outbox: the highest number, and the sums."""
+
+    last: int = 0
+    events: int = 0
+    size_bytes: int = 0
+    #: when the newest of them was written; only `evict` tells
+    at_ms: int = 0
+
+
+class LocalStore:
+    """Runs its calls in order, in a thread of its own. The file is created at the first one.
+
+    Every call raises `StoreUnavailable` if the disk is full or fails, `StoreDamaged` if the file is damaged,
+    and `NewerFormat` if a newer version has written it.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        # Not an executor: its locks and second future take as long as a fast disk.
+        self._calls: SimpleQueue[_Call] = SimpleQueue()
+        self._thread: threading.Thread | None = None
+        self._closed = False
+        self._db: sqlite3.Connection | None = None
+        self._log = RowLog(path.with_name(f"{path.name}-rows"))
+        #: what the next write takes along, and since when the oldest of that waits.
+        #: Only the event loop uses them
+        self._late_notes: dict[str, bytes] = {}
+        self._late_since = 0.0
+
+    def _call(self, work: Callable[[sqlite3.Connection], T] | None) -> asyncio.Future[T]:
+        if self._closed:
+            raise StoreUnavailable(f"{self._path} is closed", path=str(self._path), because="closed")
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._serve, name="meshfold-outbox", daemon=True)
+            self._thread.start()
+        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._calls.put((done, work))
+        return done
+
+    def _serve(self) -> None:
+        """Run the calls up to the one that closes the file."""
+        while True:
+            done, work = self._calls.get()
+            result = None
+            failure = None
+            try:
+                if work is None:
+                    self._finish()
+                else:
+                    result = self._run(work)
+            except Exception as error:  # noqa: BLE001 - the caller raises it
+                failure = error
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
+                done.get_loop().call_soon_threadsafe(settle, done, result, failure)
+            if work is None:
+                return
+
+    def _run(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        with typed_errors(self._path, if_damaged=_IF_DAMAGED):
+            try:
+                if self._db is None:
+                    self._db = connect(self._path, Format.LOCAL_STORE, first=_SETTINGS, autocommit=True)
+                    self._db.executescript(_TABLES)
+                    self._log.recover(_note(self._db, _SALT))
+                return work(self._db)
+            except Exception as error:
+                # Opening it again reads what is really on the disk.
+                self._disconnect()
+                if isinstance(error, OSError):
+                    raise unavailable(self._path, error) from None
+                raise
+
+    def _disconnect(self) -> None:
+        db = self._db
+        self._db = None
+        if db is not None:
+            db.close()
+        self._log.close()
+
+    def _finish(self) -> None:
+        """Leave all rows in the database, if the disk allows it."""
+        if self._db is not None and (self._log.rows or self._log.notes):
+            with contextlib.suppress(sqlite3.Error), self._transaction(self._db):
+                pass
+        self._disconnect()
+
+    @contextlib.contextmanager
+    def _transaction(self, db: sqlite3.Connection) -> Generator[None]:
+        """Begin with the rows of the log, and commit. After an error, `_disconnect` rolls back."""
+        salt = None if self._log.is_fresh else os.urandom(SALT_BYTES)
+        db.execute("BEGIN")
+        if salt is not None:
+            db.executemany(_INSERT, self._log.rows)
+            _write_notes(db, {**self._log.notes, _SALT: salt})
+        yield
+        db.execute("COMMIT")
+        if salt is not None:
+            self._log.restart(salt)
+
+    def _logged(self, route: str, after: int) -> list[Row]:
+        """Reading does not move rows to the database, so that it works on a full disk."""
+        return [row for row in self._log.rows if row.route == route and row.number > after]
+
+    def write(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> asyncio.Future[None]:
+        """Begin to write all or nothing.
+
+        It is on the disk when the result is there. A failed call may be repeated.
+        """
+        notes = {**self._late_notes, **notes}
+        self._late_notes = {}
+
+        def work(db: sqlite3.Connection) -> None:
+            if not self._log.append(rows, notes):
+                with self._transaction(db):
+                    db.executemany(_INSERT, rows)
+                    _write_notes(db, notes)
+
+        return self._call(work)
+
+    def note_late(self, key: str, value: bytes) -> None:
+        """Have the next write take a note along. It is lost if that fails, or if the process ends before."""
+        if not self._late_notes:
+            self._late_since = time.monotonic()
+        self._late_notes[key] = value
+
+    async def write_overdue(self) -> None:
+        """Write the late notes, if they have waited for `LATE_S`."""
+        if self._late_notes and time.monotonic() - self._late_since >= LATE_S:
+            await self.write((), {})
+
+    async def replace(self, rows: Sequence[Row]) -> None:
+        """Give rows that were written other frames. Those that were deleted meanwhile stay deleted."""
+
+        def work(db: sqlite3.Connection) -> None:
+            with self._transaction(db):
+                db.executemany(
+                    "UPDATE outbox SET frames = ? WHERE route = ? AND number = ?",
+                    ((row.frames, row.route, row.number) for row in rows),
+                )
+
+        await self._call(work)
+
+    async def note(self, key: str) -> bytes | None:
+        """Return a note, or None."""
+        return await self._call(
+            lambda db: (self._log.notes[key] or None) if key in self._log.notes else _note(db, key)
+        )
+
+    async def notes(self, prefix: str) -> list[bytes]:
+        """Return the notes whose keys begin with a text, in the order in which they were written."""
+        query = "SELECT key, value FROM notes WHERE key >= ? AND key < ? ORDER BY rowid"
+
+        def work(db: sqlite3.Connection) -> list[bytes]:
+            logged = self._log.notes
+            stored = db.execute(query, (prefix, prefix + chr(sys.maxunicode))).fetchall()
+            older = [bytes(value) for key, value in stored if key not in logged]
+            return older + [
+                value for key, value in logged.items() if key.startswith(prefix) and value != REMOVED
+            ]
+
+        return await self._call(work)
+
+    async def totals(self, route: str, after: int = 0) -> OutboxTotals:
+        """Sum up the rows of a route after a number."""
+        query = (
+            "SELECT max(number), sum(events), sum(length(frames)) FROM outbox WHERE route = ? AND number > ?"
+        )
+
+        def work(db: sqlite3.Connection) -> OutboxTotals:
+            (sums,) = db.execute(query, (route, after)).fetchall()
+            last, events, size = (value or 0 for value in sums)
+            for row in self._logged(route, max(after, last)):
+                last = row.number
+                events = events + row.events
+                size = size + len(row.frames)
+            return OutboxTotals(last, events, size)
+
+        return await self._call(work)
+
+    async def last_number(self, route: str) -> int:
+        """Return the number of the newest row of a route; 0 if there is none."""
+
+        def work(db: sqlite3.Connection) -> int:
+            ((last,),) = db.execute("SELECT max(number) FROM outbox WHERE route = ?", (route,)).fetchall()
+            return max([last or 0, *(row.number for row in self._logged(route, 0))])
+
+        return await self._call(work)
+
+    async def rows(self, route: str, after: int, size_bytes: int) -> list[Row]:
+        """Return the rows after a number, in order, until they have this size."""
+
+        def work(db: sqlite3.Connection) -> list[Row]:
+            rows = list[Row]()
+            left = size_bytes
+            cursor = db.execute(
+                "SELECT * FROM outbox WHERE route = ? AND number > ? ORDER BY number", (route, after)
+            )
+            for row in chain(cursor, self._logged(route, after)):
+                rows.append(Row(*row))
+                if (left := left - len(rows[-1].frames)) <= 0:
+                    break
+            cursor.close()
+            return rows
+
+        return await self._call(work)
+
+    async def evict(
+        self, route: str, excess: OutboxTotals, before_ms: int, *, may_wait: bool = False
+    ) -> OutboxTotals:
+        """Delete the oldest rows up to `excess.last` that are before a time, or within the excess.
+
+        Return what was deleted.
+
+        :param may_wait: delete nothing if that would be few rows, and more will follow.
+            A transaction writes about 100 kB
+        """
+
+        def work(db: sqlite3.Connection) -> OutboxTotals:
+            gone = OutboxTotals()
+            is_overdue = False
+            cursor = db.execute(
+                "SELECT number, at_ms, events, length(frames) FROM outbox WHERE route = ? AND number <= ?"
+                " ORDER BY number",
+                (route, excess.last),
+            )
+            logged = [(row.number, row.at_ms, row.events, len(row.frames)) for row in self._logged(route, 0)]
+            for number, at_ms, events, size in chain(cursor, logged):
+                if number > excess.last or (
+                    at_ms >= before_ms
+                    and gone.events + events > excess.events
+                    and gone.size_bytes >= excess.size_bytes
+                ):
+                    break
+                gone = OutboxTotals(
+                    number, gone.events + events, gone.size_bytes + size, max(gone.at_ms, at_ms)
+                )
+                is_overdue |= at_ms < before_ms - OVERDUE_MS
+            cursor.close()
+            if (
+                may_wait
+                and gone.last < excess.last
+                and gone.size_bytes < EVICTED_BYTES_MIN
+                and not is_overdue
+            ):
+                return OutboxTotals()
+            if gone.last:
+                with self._transaction(db):
+                    db.execute("DELETE FROM outbox WHERE route = ? AND number <= ?", (route, gone.last))
+            return gone
+
+        return await self._call(work)
+
+    async def close(self) -> None:
+        """Close the file after the calls that wait. Idempotent."""
+        if self._thread is None or self._closed:
+            self._closed = True
+            return
+        done: asyncio.Future[None] = self._call(None)
+        self._closed = True
+        await done
+        self._thread.join()
+
+
+def _note(db: sqlite3.Connection, key: str) -> bytes | None:
+    rows = db.execute("SELECT value FROM notes WHERE key = ?", (key,)).fetchall()
+    return bytes(rows[0][0]) if rows else None
+
+
+def _write_notes(db: sqlite3.Connection, notes: Mapping[str, bytes]) -> None:
+    db.executemany(_NOTE, (note for note in notes.items() if note[1] != REMOVED))
+    db.executemany("DELETE FROM notes WHERE key = ?", ((key,) for key in notes if notes[key] == REMOVED))

@@ -1,0 +1,277 @@
+"""`Outbox`: the sealed batches of one route at their producer.
+
+A row is written to the disk, sent, and confirmed by an attestation that the control log has counted. Only
+then may it be evicted. It stays as long as the route's retention and the outbox's size allow, so that a
+broker which loses data can be refilled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Callable
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from meshfold_core.errors import StoreUnavailable
+from meshfold_core.model.route import Route
+from meshfold_mesh.log.disk.local_rows import LocalRows
+from meshfold_mesh.log.disk.local_store import OutboxTotals
+from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.log.entry import ENTRY_BYTES_MAX, pack
+from meshfold_mesh.protocol.store import Declared, Retention
+from meshfold_security.linked_frames import link_to
+
+__all__ = ("BrokerReceipt", "Outbox", "load_rows", "longest_age_s")
+
+#: Bytes of unsent rows that are also kept in memory.
+RECENT_BYTES_MAX: Final = 16 * 1024 * 1024
+#: Receipts that are saved. After a restart the rows of the others are sent again.
+RECEIPTS_SAVED_MAX: Final = 4096
+#: Progress of more rows is saved at once.
+UNSAVED_ROWS_MAX: Final = 40
+#: Unsent rows are a backlog if the oldest has waited so long.
+BACKLOG_MS: Final = 2000
+#: Seconds that resealed rows wait for the disk.
+REPLACE_S: Final = 1.0
+
+
+class BrokerReceipt(NamedTuple):
+    """An entry that the broker has acknowledged. With it, all rows up to `number` are sent."""
+
+    number: int
+    seq: int
+    digest: bytes
+
+
+class _Progress(msgspec.Struct):
+    declared: Declared | None = None
+    confirmed: int = 0
+    receipts: list[BrokerReceipt] = []
+    #: for when every row was evicted
+    stamp: int = 0
+
+
+def longest_age_s(retention: Retention, declared: Declared | None) -> float | None:
+    """Return how long the broker keeps a route. The voters may keep it longer than its writer has asked."""
+    return retention.longest((declared and declared.retention) or retention).age_s
+
+
+async def load_rows(rows: LocalRows, retention: Retention) -> None:
+    """Make an outbox readable before a writer has opened it. Raises as `LocalStore`."""
+    await rows.load()
+    if (note := await rows.store.note(f"outbox/{rows.name}")) and not rows.confirmed:
+        progress = msgspec.msgpack.decode(note, type=_Progress)
+        rows.confirmed = progress.confirmed
+        rows.sent = progress.receipts[-1].number if progress.receipts else progress.confirmed
+        rows.age_s = longest_age_s(retention, progress.declared)
+
+
+class Outbox:
+    """The rows of a route, numbered from 1 over all runs of the node. Calls raise as those of `LocalStore`.
+
+    :param send_early: send rows while they are being written, and not after that
+    """
+
+    def __init__(self, rows: LocalRows, route: Route[Any], limit_bytes: int, *, send_early: bool) -> None:
+        self.rows = rows
+        self._route = route
+        self.limit_bytes = limit_bytes
+        self.send_early = send_early
+        self.is_open = False
+        #: the last row that was added, and that was confirmed
+        self.last = self.confirmed = 0
+        self.receipts: deque[BrokerReceipt] = deque()
+        #: the generation of the stream that has the confirmed rows
+        self.declared: Declared | None = None
+        self.events = self.size_bytes = 0
+        self._recent: deque[Row] = deque()
+        self._recent_bytes = 0
+        #: the timestamp of the last events, of whichever run
+        self.stamp = 0
+        #: for the next frame
+        self.link = b""
+        #: the progress that is known to be on the disk, and the one that was last given to the store
+        self._saved = self._noted = _Progress()
+        self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
+        #: called by `notify`
+        self.on_change: Callable[[], None] = lambda: None
+
+    @property
+    def written(self) -> int:
+        """The last row that is on the disk. Setting it wakes the consumers of this node."""
+        return self.rows.written if self.is_open else 0
+
+    @written.setter
+    def written(self, number: int) -> None:
+        self.rows.set_written(number)
+
+    async def open(self) -> None:
+        """Continue where the last run stopped."""
+        await self.rows.load()
+        if note := await self.rows.store.note(f"outbox/{self.rows.name}"):
+            self._saved = self._noted = msgspec.msgpack.decode(note, type=_Progress)
+        progress = self._saved
+        self.declared = progress.declared
+        self.confirmed = progress.confirmed
+        self.receipts = deque(progress.receipts)
+        last, self.events, self.size_bytes, _ = await self.rows.store.totals(self.rows.name)
+        newest = await self.rows.store.rows(self.rows.name, last - 1, 1)
+        # A row has only the milliseconds of its timestamp.
+        self.stamp = max([progress.stamp, *((row.at_ms << 16) + 0xFFFF for row in newest)])
+        self.last = max(last, self.sent)
+        self.rows.reopen(self.last, is_empty=not self.size_bytes)
+        self.is_open = True
+        self.notify()
+
+    async def save(self, *, may_wait: bool = False) -> None:
+        """Save how far the rows were sent. Without it they are only sent once more.
+
+        :param may_wait: until something else is written.
+            It does not if the stream is new, or only this has the last timestamp
+        """
+        key = f"outbox/{self.rows.name}"
+        receipts = list(islice(self.receipts, RECEIPTS_SAVED_MAX))
+        progress = _Progress(self.declared, self.confirmed, receipts, self.stamp)
+        is_little = self.confirmed - self._noted.confirmed <= UNSAVED_ROWS_MAX
+        if may_wait and is_little and self.size_bytes and self.declared == self._saved.declared:
+            if progress != self._noted:
+                self.rows.store.note_late(key, msgspec.msgpack.encode(progress))
+            await self.rows.store.write_overdue()
+        elif progress != self._saved or progress != self._noted:
+            await self.rows.store.write((), {key: msgspec.msgpack.encode(progress)})
+            self._saved = progress
+        self._noted = progress
+
+    @property
+    def sent(self) -> int:
+        """The last row that the broker has acknowledged."""
+        return self.receipts[-1].number if self.receipts else self.confirmed
+
+    @property
+    def sendable(self) -> int:
+        """The last row that may be sent."""
+        return self.last if self.send_early and self._is_recent(self.sent + 1) else self.written
+
+    def _is_recent(self, number: int) -> bool:
+        return bool(self._recent) and self._recent[0].number <= number
+
+    def backlog(self, now_ms: int) -> int:
+        """Return the number of unsent rows if the oldest of them has waited long, or is only on the disk.
+
+        Otherwise return 0.
+        """
+        is_new = self._is_recent(self.sent + 1) and now_ms - self._recent[0].at_ms < BACKLOG_MS
+        return 0 if is_new else self.last - self.sent
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it takes no more events."""
+        return self.size_bytes >= self.limit_bytes
+
+    @property
+    def is_nearly_full(self) -> bool:
+        """Whether it has used half of the room that eviction keeps free."""
+        return self.size_bytes >= self.limit_bytes * 7 // 8
+
+    def notify(self) -> None:
+        """Wake those calls of `until` whose conditions are true."""
+        if self.is_open:
+            self.rows.confirmed = self.confirmed
+            self.rows.sent = self.sent
+        self.on_change()
+        for woken, condition in self._waiting.items():
+            if not woken.done() and condition():
+                woken.set_result(None)
+
+    async def until(self, condition: Callable[[], object]) -> None:
+        """Return when a condition is true. It must not raise, or change anything."""
+        while not condition():
+            woken = asyncio.get_running_loop().create_future()
+            self._waiting[woken] = condition
+            try:
+                await woken
+            finally:
+                del self._waiting[woken]
+
+    def add(self, frames: list[bytes], events: int, at_ms: int) -> Row:
+        """Number a batch. The caller writes the row, and then sets `written`."""
+        self.last += 1
+        self.link = link_to(frames[-1])
+        row = Row(self.rows.name, self.last, at_ms, events, pack(frames))
+        self.events += events
+        self.size_bytes += len(row.frames)
+        self.rows.add(row, self._route)
+        self._recent.append(row)
+        self._recent_bytes += len(row.frames)
+        self._drop_recent()
+        self.notify()
+        return row
+
+    def acknowledged(self, receipts: list[BrokerReceipt]) -> None:
+        """Add the receipts of the next rows. The caller notifies."""
+        self.receipts.extend(receipts)
+        self._drop_recent()
+
+    def _drop_recent(self) -> None:
+        while self._recent and (self._recent_bytes > RECENT_BYTES_MAX or self._recent[0].number <= self.sent):
+            self._recent_bytes -= len(self._recent.popleft().frames)
+
+    async def read(self, after: int, last: int, size_bytes: int = ENTRY_BYTES_MAX) -> list[Row]:
+        """Return the next rows after a number, up to `last`: as many as fit into a size, and at least one."""
+        source = (
+            self._recent
+            if self._is_recent(after + 1)
+            else await self.rows.store.rows(self.rows.name, after, size_bytes)
+        )
+        rows = list[Row]()
+        size = 0
+        for row in source:
+            if row.number > after:
+                size += len(row.frames)
+                if row.number > last or (rows and size > size_bytes):
+                    break
+                rows.append(row)
+        return rows
+
+    async def replace(self, rows: list[Row]) -> None:
+        """Keep resealed rows in place of the earlier ones, so that a repeat has the same bytes.
+
+        A disk that fails or hangs keeps the earlier ones.
+        It must not hold up the sending, which is what makes room on it.
+        """
+        by_number = {row.number: row for row in rows}
+        self._recent = deque(by_number.get(row.number, row) for row in self._recent)
+        with contextlib.suppress(TimeoutError, StoreUnavailable):
+            async with asyncio.timeout(REPLACE_S):
+                await self.until(lambda: self.written >= rows[-1].number)
+                await self.rows.replace(rows)
+
+    async def evict(self, retention: Retention, now_ms: int, *, may_wait: bool = False) -> None:
+        """Delete confirmed rows that the broker need not keep any more, or that take the space for new ones.
+
+        :param may_wait: as for `LocalStore.evict`
+        """
+        size_bytes = min(retention.size_bytes, self.limit_bytes * 3 // 4)
+        excess = OutboxTotals(
+            self.confirmed, self.events - (retention.events or self.events), self.size_bytes - size_bytes
+        )
+        before_ms = 0 if retention.age_s is None else now_ms - int(retention.age_s * 1000)
+        self._evicted(await self.rows.store.evict(self.rows.name, excess, before_ms, may_wait=may_wait))
+
+    async def evict_up_to(self, number: int) -> None:
+        """Delete rows that a confirmed snapshot replaces."""
+        self._evicted(
+            await self.rows.store.evict(self.rows.name, OutboxTotals(number, 0, self.size_bytes), 0)
+        )
+
+    def _evicted(self, gone: OutboxTotals) -> None:
+        self.events -= gone.events
+        self.size_bytes -= gone.size_bytes
+        self.rows.note_evicted(gone)
+        if gone.last and not self.size_bytes:
+            self.rows.release(gone.last)
+        self.notify()

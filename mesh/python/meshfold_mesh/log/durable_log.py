@@ -1,0 +1,582 @@
+"""`DurableLog`: stores and reads the batches of durable routes, without a graph."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, Literal
+
+from msgspec import structs
+
+from meshfold_consensus import Token
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import (
+    MeshfoldError,
+    StoreDamaged,
+    WiringError,
+)
+from meshfold_core.logs import get_logger
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_mesh.base.converters import outline_of, sent_description
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.live.sealing_rule import SealingRule
+from meshfold_mesh.log.client.earlier_keys import EarlierKeys
+from meshfold_mesh.log.client.entry_reader import RETRY_S, EntryReader
+from meshfold_mesh.log.client.jetstream import JetStream
+from meshfold_mesh.log.client.last_entries import LastEntries
+from meshfold_mesh.log.client.proofs import Proofs
+from meshfold_mesh.log.client.puller import Downlink
+from meshfold_mesh.log.client.quota_tracker import Allowance
+from meshfold_mesh.log.client.schemas import StoredSchemas
+from meshfold_mesh.log.client.vouchers import Vouchers
+from meshfold_mesh.log.disk.local_rows import LocalOutboxes
+from meshfold_mesh.log.disk.resealer import CurrentKeys
+from meshfold_mesh.log.entry import EntryHeader, Origin, Sealable, events_in, fill_entries, pack
+from meshfold_mesh.log.offset import Position
+from meshfold_mesh.log.reading.broker_batches import MeshBatches
+from meshfold_mesh.log.reading.frame_opener import StoredOpener
+from meshfold_mesh.log.reading.log_reader import Follower, MergedBatches
+from meshfold_mesh.log.reading.site_frames import SiteFrames
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.consumer_names import JOURNALS
+from meshfold_mesh.member.diagnostics import Diagnostics
+from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.member.route_claims import parse_address
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.site_names import account_of
+from meshfold_mesh.protocol.store import (
+    DURABLE_ACKNOWLEDGE,
+    DURABLE_DECLARE,
+    DURABLE_FOLLOW,
+    DURABLE_GENERATION,
+    DURABLE_PULL,
+    DURABLE_QUOTA,
+    DURABLE_ROUTES,
+    DURABLE_STATE,
+    DURABLE_TRIM,
+    Acknowledge,
+    AcknowledgingPartitions,
+    Anchor,
+    AskGeneration,
+    AskState,
+    Declare,
+    Declared,
+    Following,
+    FollowRoutes,
+    ListedRoute,
+    Retention,
+    RouteState,
+    Trim,
+    WantedRetention,
+    list_routes,
+)
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_security.seal import BatchFields
+from meshfold_security.stored import stored_address
+
+__all__ = ("DurableLog",)
+
+#: A larger batch is stored in chunks.
+INLINE_BYTES_MAX: Final = 640 * 1024
+#: The voters are asked for the generation at most once in this time, however many routes there are.
+GENERATION_MS: Final = 2_000
+#: Declarations that are under way at once. The voters answer one after the other,
+#: so more would only time out.
+DECLARING_MAX: Final = 16
+#: What an entry takes in the stream besides its route's address and its data, at most.
+ENTRY_OVERHEAD_BYTES: Final = 384
+
+_log = get_logger("meshfold.mesh")
+
+
+@dataclass
+class _KnownGeneration:
+    """The last answer of the voters, which all routes share."""
+
+    text: str = ""
+    asked_ms: int = -GENERATION_MS
+    asking: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+@dataclass
+class _LocalParts:
+    """What a log has on its own node."""
+
+    #: for the tasks of followers
+    scope: Scope
+    outboxes: LocalOutboxes
+    #: takes the acknowledgements of this node's consumers
+    on_acknowledged: Callable[[Acknowledge], bool] | None = None
+    declaring: asyncio.Semaphore = field(default_factory=partial(asyncio.Semaphore, DECLARING_MAX))
+
+
+class DurableLog:
+    """The durable routes of a mesh, as one node uses them. Call it in the node's event loop."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        diagnostics: Diagnostics,
+        requester: Requester,
+        voters: VoterClient,
+        policy_sync: PolicySync,
+        rule: SealingRule,
+        scope: Scope,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
+        self._diagnostics = diagnostics
+        self._requester = requester
+        self._voters = voters
+        self.policy_sync = policy_sync
+        self._rule = rule
+        earlier_keys = EarlierKeys(me, trust, sealing.keyring, voters)
+        self.current_keys = CurrentKeys(me, sealing, earlier_keys)
+        self.jetstream = JetStream(me, connection)
+        self.downlink = Downlink(connection.transport, partial(voters.ask_once, DURABLE_PULL))
+        self.proofs = Proofs(me.clock, trust.directory, trust.book, trust.starts, voters)
+        #: of `append`
+        self.last_entries = LastEntries(self.jetstream, self.proofs, me.identity.tag)
+        self.opener = StoredOpener(
+            me,
+            trust,
+            sealing,
+            policy_sync,
+            self.proofs,
+            diagnostics.problems,
+            StoredSchemas(voters),
+            earlier_keys,
+        )
+        self._sites = SiteFrames(trust.directory, sealing, Vouchers(voters))
+        #: the last query `durable_declare` of each route, and its answer
+        self._declared: dict[str, tuple[Declare, Declared]] = {}
+        self._generation = _KnownGeneration()
+        self._local = _LocalParts(scope, LocalOutboxes(me, sealing))
+        #: that of this node, and in a link's node one for each site
+        self._allowances: dict[str, Allowance] = {}
+
+    def _allowance(self, address: str) -> Allowance:
+        account = account_of(address, self._me.name)
+        if account not in self._allowances:
+            self._allowances[account] = Allowance(
+                account, lambda address: self._voters.ask(DURABLE_QUOTA, AskGeneration(address))
+            )
+        return self._allowances[account]
+
+    @property
+    def outboxes(self) -> LocalOutboxes:
+        """The outboxes of this node, which its followers read."""
+        return self._local.outboxes
+
+    def on_acknowledged(self, take: Callable[[Acknowledge], bool]) -> None:
+        """Let a function take what `acknowledge` has for this node itself."""
+        self._local.on_acknowledged = take
+
+    @property
+    def reachable(self) -> bool:
+        """Whether the broker can still be reached, now or later."""
+        return not self._connection.transport.closed
+
+    async def declare(
+        self,
+        route: Route[Any],
+        delivery: str,
+        retention: Retention,
+        token: Token | None = None,
+    ) -> Declared:
+        """Tell the voters that this node stores a route, and how long it should be kept.
+
+        That never shortens its retention.
+
+        :raises GrantDenied: if this node holds no grant with OWN on the route
+        :raises ConfigError: if the server has no JetStream
+        :raises StoreUnavailable: if it cannot create the stream
+        :raises WiringError: if the route is stored with a delivery guarantee or election that does not fit
+        :raises SchemaMismatch: if its schema is not compatible with an earlier one of the same version
+        :raises Fenced: if a writer has shown a newer token
+        :raises TooLarge: if the records of this member would exceed its quota at the voters
+        :raises TransportTimeout, NoQuorum: if the voters or the broker do not answer
+        """
+        await self._connection.wait_for_login()
+        await self._rule.declare_keys(route)
+        description = sent_description(route.schema)
+        query = Declare(
+            route.address,
+            delivery,
+            WantedRetention(*structs.astuple(retention)),
+            description or outline_of(route.schema.descriptor()),
+            route.secrecy,
+            token="" if token is None else str(token),
+            proof=b"" if token is None else token.proof,
+            large_schema_id=None if description else route.schema.id,
+        )
+        return await self._declare(query)
+
+    async def _declare(self, query: Declare) -> Declared:
+        async with self._local.declaring:
+            declared = await self._voters.ask(DURABLE_DECLARE, query)
+        if declared.quota is not None:
+            self._allowance(query.route).learn(declared.quota)
+        if query.route not in self._declared:
+            _warn_of_other_retention(query, declared)
+        self._declared[query.route] = query, declared
+        self._generation.text = declared.generation
+        self._generation.asked_ms = self._me.clock.mono_ms()
+        return declared
+
+    def _is_declared(self, route: Route[Any]) -> bool:
+        declaration = self._declared.get(route.address)
+        return declaration is not None and declaration[1].schema_id == route.schema.id
+
+    def _declaration(self, route: Route[Any]) -> tuple[Declare, Declared]:
+        if route.address not in self._declared:
+            raise WiringError(f"{route.text} is not declared", fix="call declare first", item=route.text)
+        return self._declared[route.address]
+
+    def stamp(self, route: Route[Any]) -> int | None:
+        """Return a timestamp for `seal`, or None while keys are missing or the policy is too old."""
+        stamp = self._me.clock.stamp()
+        return stamp if self.may_seal(route, stamp) else None
+
+    def may_seal(self, route: Route[Any], stamp: int) -> bool:
+        """Return whether the policy is recent enough, and the keys for a timestamp are here."""
+        return self._rule.may_seal(route, stamp >> 16)
+
+    async def wait_for_stamp(self, route: Route[Any]) -> int:
+        """Return a timestamp for `seal` as soon as there is one.
+
+        :raises GrantDenied: if this node does not own the route any more
+        """
+        while (stamp := self.stamp(route)) is None:
+            self.require_ownership(route)
+            await asyncio.sleep(RETRY_S)
+        return stamp
+
+    def require_only_copy(self) -> None:
+        """:raises FrameRejected: while this node runs twice, and if an operator has refused this copy"""
+        self._trust.require_only_copy()
+
+    def require_ownership(self, route: Route[Any]) -> None:
+        """:raises GrantDenied: if this node does not own the route any more"""
+        self._trust.require(Action.OWN, route)
+
+    def seal(
+        self,
+        route: Route[Any],
+        batch: Sealable,
+        stamp: int,
+        envelope: EntryHeader,
+        schema_id: bytes | None = None,
+        address: Address | None = None,
+        *,
+        as_draft: bool = False,
+        link: bytes = b"",
+    ) -> list[bytes]:
+        """Return the frames of a batch. They are always signed, also on a route with secrecy `group`.
+
+        :param address: what the frames are bound to, if they hold no events
+        :param as_draft: encrypts them for this node alone, which is always possible.
+            `current_keys` reseals them
+        :param link: to the frame before it, if that is small
+        :raises TooLarge: if it has more than 64 MiB
+        """
+        fields: BatchFields = {
+            "schema_id": schema_id or route.schema.id,
+            "first_seq": batch.first_seq,
+            "count": batch.count,
+            "hlc": stamp,
+            "policy_epoch": self._trust.policy_epoch,
+            "compress": route.compress and not getattr(batch, "mixed_sources", True),
+            "secrecy": "none" if route.secrecy == "none" else "sealed",
+        }
+        if address is None and fields["schema_id"] == route.schema.id and not self._is_declared(route):
+            # The frame may wait in the outbox until a later program, with another schema, sends it.
+            envelope = envelope._replace(description=sent_description(route.schema))
+        sealer = self._sealing.draft_sealer if as_draft and route.secrecy != "none" else self._sealing.sealer
+        address = stored_address(address or route.addr)
+        meta = envelope.wrap(batch.meta)
+        payload = batch.payload
+        if len(meta) + len(payload) <= INLINE_BYTES_MAX:
+            return [sealer.events(address, meta=meta, payload=payload, link=link, **fields).whole()]
+        frames = sealer.chunks(address, meta=meta, payload=payload, **fields)
+        if len(meta) <= INLINE_BYTES_MAX:
+            frames.append(sealer.events(address, meta=meta, payload=b"", **fields))
+        return [frame.whole() for frame in frames]
+
+    async def require_room(self, route: Route[Any], sizes: Sequence[int]) -> None:
+        """Return if entries of these sizes fit into this node's quota together.
+
+        Raises as `Allowance.require`.
+        """
+        await self._allowance(route.address).require(
+            route.address, sum(_stored_bytes(route, size) for size in sizes)
+        )
+
+    async def store(
+        self, route: Route[Any], data: bytes, events: int, declared: Declared, subject: str = ""
+    ) -> tuple[int, bytes]:
+        """Try once to store an entry with so many events. Return its number and digest.
+
+        :raises GrantDenied: if this node does not own the route any more
+        :raises MeshfoldError: as `JetStream.request` and `Allowance.require`
+        """
+        self.require_ownership(route)
+        size_bytes = _stored_bytes(route, len(data))
+        allowance = self._allowance(route.address)
+        await allowance.require(route.address, size_bytes)
+        subject = subject or self._connection.subjects.route("s", route.addr)
+        seq = 0
+        allowance.begin(size_bytes)
+        try:
+            seq, digest = await self.jetstream.uplink.send(
+                len(data), partial(self.jetstream.store, subject, data, events, declared)
+            )
+        finally:
+            allowance.end(size_bytes, seq)
+        return seq, digest
+
+    async def store_patiently(
+        self, route: Route[Any], frames: Sequence[bytes], declared: Declared, subject: str = ""
+    ) -> tuple[int, bytes]:
+        """Try until the broker takes frames as one entry, or refuses them. Returns and raises as `store`."""
+        while True:
+            try:
+                return await self.store(route, pack(frames), events_in(frames), declared, subject)
+            except MeshfoldError as error:
+                if not error.retryable or error.fields.get("because") in ("full", "closed"):
+                    raise
+                await asyncio.sleep(RETRY_S)
+
+    async def append(
+        self, route: Route[Any], batch: Sealable, *, origin: Origin | None = None, token: int = 0
+    ) -> int:
+        """Seal and store a batch.
+
+        Return the number of its first entry when the broker has acknowledged all of it.
+
+        It tries until it is cancelled. No copy is kept: see `generation` and `last_entries`.
+        The payload section must not be empty.
+
+        :param origin: the producer of the events, if that is not this node
+        :param token: a fencing token for the readers
+        :raises StoreDamaged: once, if the broker has lost its stream; the next call writes to the new one
+        :raises StoreUnavailable: if the store is full, or this node is at its quota
+        :raises GrantDenied: if this node does not own the route any more
+        :raises TooLarge: if the batch has more than 64 MiB
+        :raises WiringError: if the route was not declared, or the payload section is empty
+        """
+        query, declared = self._declaration(route)
+        if not batch.payload:
+            raise WiringError("a stored batch needs a payload section", item=route.text)
+        stamp = await self.wait_for_stamp(route)
+        entries = list(fill_entries(self.seal(route, batch, stamp, EntryHeader(token, origin))))
+        if len(entries) > 1:
+            await self.require_room(route, [sum(len(frame) + 4 for frame in frames) for frames in entries])
+        numbers: list[int] = []
+        try:
+            for frames in entries:
+                seq, digest = await self.store_patiently(route, frames, declared)
+                self.last_entries.add(route, seq, digest)
+                numbers.append(seq)
+        except StoreDamaged:
+            with contextlib.suppress(MeshfoldError):
+                await self._declare(query)
+            raise
+        return numbers[0]
+
+    def entries(self, routes: Sequence[Route[Any]], position: Position | None = None) -> EntryReader:
+        """Return a reader of the entries of routes as they are stored: sealed, and not verified."""
+        start = position or Position()
+
+        async def create(inbox: str, after: Anchor) -> Following:
+            matches = await self._states_of_matches(routes)
+            addresses = [route.address for route in routes]
+            query = FollowRoutes(addresses, inbox, after, start.since_ns, pushed_max=0)
+            if (puller := reader.puller) is not None:
+                query = structs.replace(query, pushed_max=puller.pushed_max, replaces=puller.inbox)
+            following = await self._voters.ask(DURABLE_FOLLOW, query)
+            start.since_ns = following.since_ns
+            for writer in following.writers:
+                self.proofs.learn(writer)
+            return structs.replace(following, routes=matches | following.routes)
+
+        reader = EntryReader(
+            self._me,
+            self._connection,
+            self._diagnostics.problems,
+            self.jetstream,
+            create,
+            start.anchor,
+            downlink=self.downlink,
+        )
+        return reader
+
+    async def _states_of_matches(self, routes: Sequence[Route[Any]]) -> dict[str, RouteState]:
+        """Return the stored routes that placeholders match, by address. Their keys are fetched meanwhile."""
+        states: dict[str, RouteState] = {}
+        ask = partial(self._voters.ask, DURABLE_ROUTES)
+        for route in (route for route in routes if route.placeholders):
+            for listed in await list_routes(ask, route.addr.pattern, states=True):
+                if listed.state is not None:
+                    states[listed.address] = listed.state
+                    self._trust.wildcard_routes.want("m", parse_address(listed.address))
+        return states
+
+    def follow(
+        self, routes: Sequence[Route[Any]], position: Position | None = None, *, own: bool = True
+    ) -> Follower:
+        """Return a reader of the batches of up to 64 routes, which may have placeholders.
+
+        It changes `position` as it reads.
+
+        :param position: None reads from the first entry at the broker, for a caller that saves no position
+            and counts no missing events
+        :param own: whether this node's events are read from its outboxes, which needs neither broker nor
+            voter. Each producer's events keep their order. False reads all in the order of the stream, which
+            is the same for every reader
+        """
+        start = position or Position()
+        broker = MeshBatches(
+            self.opener,
+            self._sites,
+            self.proofs,
+            self._diagnostics.refusals,
+            self.entries(routes, start),
+            routes,
+            start,
+            lasting=position is not None,
+            reads_outboxes=own,
+        )
+        if position is None or not own:
+            return Follower(broker)
+        merged = MergedBatches(
+            self._local.scope,
+            self.outboxes,
+            self.opener,
+            broker,
+            routes,
+            lambda: self.policy_sync.hears_voters,
+            self._me.clock.now_ms,
+        )
+        return Follower(broker, merged)
+
+    async def state(self, route: Route[Any]) -> RouteState | None:
+        """Return what the voters know of a route; None if it is not durable. Raises as `VoterClient.ask`."""
+        return (await self._voters.ask(DURABLE_STATE, AskState(route.address))).state
+
+    async def awaits_newer_program(self, batch: Batch) -> bool:
+        """Return whether a reader should wait before a batch whose schema it cannot read,
+        instead of giving it up.
+
+        It should while the producers have a higher version,
+        and the writer of the batch is still one of them. Raises as `state`.
+        """
+        route = batch.route
+        if batch.sender == self._me.identity.tag and not self.policy_sync.hears_voters:
+            # The writer runs this program now.
+            return False
+        state = await self.state(route)
+        return (
+            state is not None
+            and state.is_newer_than(route.schema.version)
+            and (route.addr.site is not None or self.proofs.owns(route.addr, batch.sender))
+        )
+
+    async def routes(self, patterns: Sequence[str] = (">",)) -> list[ListedRoute]:
+        """Return the durable routes that match patterns, and that this node may read.
+
+        Raises as `VoterClient.ask`.
+        """
+        ask = partial(self._voters.ask, DURABLE_ROUTES)
+        return [listed for pattern in patterns for listed in await list_routes(ask, pattern)]
+
+    async def generation(self, route: Route[Any]) -> str:
+        """Return a text that changes when the voters find that the broker has lost data.
+
+        Raises as `VoterClient.ask`.
+        """
+        known = self._generation
+        async with known.asking:
+            now_ms = self._me.clock.mono_ms()
+            if now_ms - known.asked_ms >= GENERATION_MS:
+                answer = await self._voters.ask(DURABLE_GENERATION, AskGeneration(route.address))
+                known.text = answer.generation
+                known.asked_ms = now_ms
+                if answer.quota is not None:
+                    self._allowance(route.address).learn(answer.quota)
+            return known.text
+
+    async def trim(
+        self, route: Route[Any], before_seq: int, generation: str | None = None, mark: int = 0
+    ) -> bool:
+        """Remove the entries of a `latest` route or a journal before a number.
+
+        Return False, and remove none, if the broker has lost data.
+
+        :param generation: the one that the number is from; None takes that of the last declaration
+        :param mark: see `RouteState.mark`
+        :raises MeshfoldError: as `declare`
+        """
+        query, declared = self._declaration(route)
+        trim = Trim(route.address, before_seq, generation or declared.generation, mark)
+        done = (await self._voters.ask(DURABLE_TRIM, trim)).done
+        if not done:
+            await self._declare(query)
+        return done
+
+    async def acknowledge(
+        self,
+        route: Route[Any],
+        producer: bytes,
+        incarnation: bytes,
+        seq: int,
+        level: Literal["read", "processed", "replicated"],
+        snapshot: int = 0,
+        partitions: AcknowledgingPartitions | None = None,
+    ) -> bool:
+        """Tell a producer that its events up to a number have reached a level.
+
+        Nothing happens if it is not a node.
+
+        :param snapshot, partitions: see `Acknowledge`
+        :returns: `Acknowledged.is_awaited`
+        :raises TransportTimeout: if it does not answer
+        """
+        identity = self._trust.directory.lookup(producer)
+        query = Acknowledge(route.address, incarnation, seq, level, snapshot, partitions)
+        take = self._local.on_acknowledged
+        if producer == self._me.identity.tag and level != "replicated" and take is not None:
+            return take(query)
+        return (
+            identity is not None
+            and (await self._requester.ask(identity, DURABLE_ACKNOWLEDGE, query)).is_awaited
+        )
+
+
+def _stored_bytes(route: Route[Any], size_bytes: int) -> int:
+    return ENTRY_OVERHEAD_BYTES + len(route.address) + size_bytes
+
+
+def _warn_of_other_retention(query: Declare, declared: Declared) -> None:
+    kept = declared.retention
+    differs = kept is not None and structs.astuple(kept) != structs.astuple(query.retention)
+    if kept is not None and differs and not query.route.startswith(JOURNALS):
+        _log.warning(
+            "%s is kept %s, and not %s; `meshfold route retention` changes that",
+            Address.parse(query.route).short,
+            kept.text,
+            query.retention.text,
+        )

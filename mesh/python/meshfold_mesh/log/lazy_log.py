@@ -1,0 +1,145 @@
+"""`LazyStore`: assembles the durable routes of a node when they are first used.
+
+A node that uses none starts faster.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.model.event import Event
+from meshfold_mesh.live.bridges import Bridges
+from meshfold_mesh.live.factory import BridgeFactory
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.diagnostics import Diagnostics
+from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.live import ChunkPart, ChunkQuery
+from meshfold_mesh.protocol.route_rows import OutboxRow
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.rpc.voter_client import VoterClient
+
+if TYPE_CHECKING:
+    from meshfold_mesh.log.routes import DurableRoutes
+    from meshfold_mesh.log.writing.attribution import RouteAttribution
+    from meshfold_mesh.log.writing.outgoing import DurableShare
+
+__all__ = ("LazyStore",)
+
+
+class LazyStore:
+    """The store as one node uses it. Only `routes`, `resume` and `fetch_chunk` load it."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        connection: BrokerConnection,
+        diagnostics: Diagnostics,
+        requester: Requester,
+        responder: Responder,
+        voter_client: VoterClient,
+        policy_sync: PolicySync,
+        bridges: Bridges,
+        live: BridgeFactory,
+        scope: Scope,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._sealing = sealing
+        self._connection = connection
+        self._diagnostics = diagnostics
+        self._requester = requester
+        self._responder = responder
+        self._voter_client = voter_client
+        self._policy_sync = policy_sync
+        self._bridges = bridges
+        self._live = live
+        self._scope = scope
+        self._routes: DurableRoutes | None = None
+        self._creating = threading.Lock()
+
+    @property
+    def routes(self) -> DurableRoutes:
+        """The durable routes.
+
+        The first use loads their modules, and creates them. Any thread may be the first.
+        """
+        if self._routes is None:
+            with self._creating:
+                self._routes = self._routes or self._create()
+        return self._routes
+
+    def _create(self) -> DurableRoutes:
+        from meshfold_mesh.log.durable_log import DurableLog
+        from meshfold_mesh.log.payloads import StoredPayloads
+        from meshfold_mesh.log.routes import DurableRoutes
+
+        log = DurableLog(
+            self._me,
+            self._trust,
+            self._sealing,
+            self._connection,
+            self._diagnostics,
+            self._requester,
+            self._voter_client,
+            self._policy_sync,
+            self._live.rule,
+            self._scope.child("followers"),
+        )
+        payloads = StoredPayloads(
+            self._me.graph, self._connection.subjects, self._diagnostics.refusals, self._voter_client, log
+        )
+        return DurableRoutes(
+            self._me,
+            self._trust,
+            self._sealing.keyring,
+            self._diagnostics,
+            self._scope,
+            self._responder,
+            self._bridges,
+            self._live,
+            log,
+            payloads,
+        )
+
+    def resume(self) -> None:
+        """Send what the outboxes of the last run still have.
+
+        Call it if this process owns the node's folder.
+        """
+        if self._me.store.restart_state.outboxes_path.exists():
+            self.routes.earlier.start()
+
+    def shared(self, address: str) -> DurableShare | None:
+        """See `DurableRoutes.shared`."""
+        return None if self._routes is None else self._routes.shared(address)
+
+    async def fetch_chunk(self, event: Event[Any], query: ChunkQuery, timeout_s: float) -> ChunkPart | None:
+        """See `StoredPayloads.fetch`."""
+        return await self.routes.payloads.fetch(event, query, timeout_s)
+
+    async def wait_for_earlier_outboxes(self) -> None:
+        """See `EarlierOutboxes.wait_until_sent`."""
+        if self._routes is not None:
+            await self._routes.earlier.wait_until_sent()
+
+    def attributions(self) -> list[RouteAttribution]:
+        """See `DurableRoutes.attributions`."""
+        return [] if self._routes is None else self._routes.attributions()
+
+    async def wait_for_outputs(self, addresses: Collection[str], *, at_broker: bool) -> None:
+        """See `DurableRoutes.wait_for_outputs`."""
+        if self._routes is not None:
+            await self._routes.wait_for_outputs(addresses, at_broker=at_broker)
+
+    def outbox_rows(self) -> list[OutboxRow]:
+        """See `DurableRoutes.outbox_rows`."""
+        return [] if self._routes is None else self._routes.outbox_rows()

@@ -1,0 +1,294 @@
+"""`MeshBatches`: the batches of durable routes in the order of the stream: verified, opened, and each once.
+
+History and new entries come from the same consumer, so there is no switch between them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, Final
+
+from meshfold_core.errors import FrameRejected
+from meshfold_core.model.registry import Action, FrameKind
+from meshfold_core.model.route import Route
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log.client.entry_reader import EntryReader, Lag, StreamMessage
+from meshfold_mesh.log.client.proofs import Proofs
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.log.offset import Position
+from meshfold_mesh.log.reading.coalescer import Runs
+from meshfold_mesh.log.reading.deduplicator import Numbering
+from meshfold_mesh.log.reading.frame_opener import StoredOpener
+from meshfold_mesh.log.reading.frames import Crossing, StoredFrame, StoredFrames
+from meshfold_mesh.log.reading.missing_events import MissingEvents
+from meshfold_mesh.log.reading.site_frames import SiteFrames
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.protocol.store import Following
+from meshfold_security import Header, Opened
+
+__all__ = ("MeshBatches",)
+
+#: Seconds that the voters have to say why events are missing.
+ASK_S: Final = 1.0
+#: A new run of a producer makes a reader ask them again, but only once in this many seconds.
+NEW_RUN_S: Final = 1.0
+#: A reader that has read something and caught up asks this often, and gives them less time.
+CAUGHT_UP_S: Final = 30.0
+CAUGHT_UP_ASK_S: Final = 0.25
+#: Own frames whose copies are recognised by their headers.
+#: Further copies are opened, and dropped by their numbers.
+COPIES_MAX: Final = 16_384
+
+
+def _name_of(header: Header) -> tuple[bytes, bytes, int, int]:
+    """What tells a frame of one node from its others, also after it was resealed."""
+    return header.address_tag, header.incarnation, header.hlc, header.first_seq
+
+
+class MeshBatches:
+    """The batches that nodes of this mesh have stored, and those that links have brought."""
+
+    def __init__(
+        self,
+        opener: StoredOpener,
+        sites: SiteFrames,
+        proofs: Proofs,
+        refusals: Refusals,
+        entries: EntryReader,
+        routes: Sequence[Route[Any]],
+        position: Position,
+        *,
+        lasting: bool,
+        reads_outboxes: bool,
+    ) -> None:
+        self._opener = opener
+        self._sites = sites
+        self.reject = refusals.reject
+        self._proofs = proofs
+        self.entries = entries
+        self.numbering = Numbering(position, refusals.reject, lasting=lasting)
+        self.missing = MissingEvents(position, routes, reads_outboxes=reads_outboxes)
+        self._lasting = lasting
+        self._routes = RouteFinder(routes)
+        #: those without placeholders
+        self._singles = [route for route in routes if not route.placeholders]
+        self._frames = StoredFrames(
+            entries, routes, self.numbering, refusals.reject, self.missing.count if lasting else None
+        )
+        #: what this node needs for each route; it stays the same, so that a lost grant stops the reader
+        self._actions = {route.address: opener.action_for(route) for route in routes}
+        self._runs = Runs(opener, self._frames)
+        self._following: Following | None = None
+        self._now = asyncio.get_running_loop().time
+        #: when the voters were asked last, and the last entry that was read by then
+        self._asked_at = self._now()
+        self._asked_seq = 0
+        #: the last entry that `_look_ahead` has seen
+        self._looked_seq = 0
+        #: the frames that were read from this node's outboxes, and that the broker has not delivered yet
+        self._copies: set[tuple[bytes, bytes, int, int]] = set()
+        self._read_until_s: float | None = None
+
+    @property
+    def caught_up(self) -> bool:
+        """See `Follower.caught_up`."""
+        return self._frames.caught_up
+
+    def lag(self) -> Lag:
+        """See `Follower.lag`."""
+        return self._frames.lag()
+
+    @property
+    def read_until_s(self) -> float | None:
+        """See `Follower.read_until_s`."""
+        if self.caught_up and self.entries.is_open and not self.entries.has_more:
+            self._read_until_s = self.entries.heard_at
+        return self._read_until_s
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether something has arrived for `poll`."""
+        return self._frames.is_ready
+
+    def action_for(self, route: Route[Any]) -> Action:
+        """Return the right with which a route, or a match of one, is read."""
+        return self._actions[self._routes.given(route).address]
+
+    def has_new_consumer(self) -> bool:
+        """Return whether a consumer was created since the last call or `poll`."""
+        following = self._following
+        self._check_consumer()
+        return following is not self._following
+
+    def expect_copies(self, frames: Sequence[StoredFrame]) -> None:
+        """Note frames that were read from an outbox, so that their copies need not be opened."""
+        if len(self._copies) >= COPIES_MAX:
+            self._copies.clear()
+        self._copies.update(_name_of(Header.parse(frame.data)) for frame in frames)
+
+    def _is_copy(self, frame: StoredFrame) -> bool:
+        """Chunks are always opened, because the first ones may have come before their row was read."""
+        header = Header.parse(frame.data)
+        name = _name_of(header)
+        is_known = name in self._copies and frame.route.address in self.numbering.position.first_keys
+        if not is_known or header.kind is not FrameKind.EVENT or header.sender_tag != self._opener.tag:
+            return False
+        self._copies.remove(name)
+        self.missing.count_copies(frame.route, frame.entry, header.n_events)
+        return True
+
+    def _add(
+        self, entry: StreamMessage, route: Route[Any], opened: Opened, description: bytes
+    ) -> Batch | None:
+        numbering = self.numbering
+        duplicates = numbering.duplicates
+        batch = numbering.add(entry, route, opened, description)
+        # A position that has moved to the broker may have events from the outboxes of another node.
+        if opened.header.sender_tag == self._opener.tag or not self.missing.reads_outboxes:
+            copies = self.missing.count_copies(route, entry, numbering.duplicates - duplicates)
+            numbering.duplicates -= copies
+            if batch is not None:
+                self.missing.count_repeated(route, entry, batch.count - batch.seen)
+        return batch
+
+    async def close(self) -> None:
+        """See `Follower.close`."""
+        await self.entries.close()
+
+    async def poll(self, *, join: bool, wait: bool = True) -> Batch | None:
+        """See `Follower.poll`.
+
+        :param wait: False takes only what has arrived
+        """
+        self._check_consumer()
+        if join and (joined := self._take_run()) is not None:
+            return joined
+        batch = await self._frames.poll(self._take, wait=wait)
+        self._check_consumer()
+        if batch is None and self._lasting and self.entries.is_idle:
+            await self._check_end()
+        return batch
+
+    def _take_run(self) -> Batch | None:
+        """The next `poll` takes a single frame again, which gives other tasks a turn."""
+        run = self._runs.next()
+        if run is None:
+            return None
+        first = run.frames[0]
+        last = run.frames[-1]
+        batch = self._add(last.entry, last.route, run.opened, run.description)
+        self.missing.reach(first.route, first.entry.seq)
+        self._frames.pass_over(len(run.frames))
+        return batch
+
+    async def _check_end(self) -> None:
+        """Count what has expired behind the last entry, while the reader was slow."""
+        if self.numbering.entry_seq != self._asked_seq and self._now() - self._asked_at >= CAUGHT_UP_S:
+            for route in self._singles:
+                await self._ask(route, CAUGHT_UP_ASK_S)
+                if self.entries.is_idle:
+                    self.missing.reach(route)
+
+    def _check_consumer(self) -> None:
+        """Learn from the answer that has created a new consumer.
+
+        If that has nothing to deliver, all before has expired.
+        """
+        following = self.entries.following
+        if self._lasting and following is not self._following and self.entries.is_open:
+            self._following = following
+            self.missing.begin(following)
+            for route in self.missing.routes_in(following) if self.caught_up else ():
+                self.missing.reach(route)
+
+    async def _ask(self, route: Route[Any], timeout_s: float, gap_after: int | None = None) -> None:
+        state = await self._proofs.state(route.address, timeout_s, gap_after)
+        self._asked_at = self._now()
+        self._asked_seq = self.numbering.entry_seq
+        if state is not None:
+            self.missing.learn(route, state)
+
+    def _may_skip(self, route: Route[Any]) -> bool:
+        """The values of a `latest` route, and the journal of a task, are wrong without their beginning."""
+        state = self.entries.following.routes.get(route.address)
+        return route.addr.layer != "internal" and state is not None and state.delivery != "latest"
+
+    def _look_ahead(self) -> None:
+        """Ask for the keys of all new routes that wait, so that they come in one answer."""
+        for entry in self.entries.waiting():
+            if entry.seq > self._looked_seq:
+                self._looked_seq = entry.seq
+                route = self._routes.get(entry.subject.split(".", 4)[-1])
+                if route is not None and route.address not in self.numbering.position.first_keys:
+                    self._opener.want_key(route)
+
+    async def _take(self, frame: StoredFrame) -> Batch | None:
+        self._runs.forget()
+        if self._copies and frame.crossing is None and self._is_copy(frame):
+            return None
+        route = frame.route
+        given = self._routes.given(route)
+        if given.placeholders and route.address not in self.numbering.position.first_keys:
+            self._look_ahead()
+        action = self._actions[given.address]
+        if frame.crossing is not None:
+            self._opener.require(action, route)
+            return await self._take_original(frame, frame.crossing)
+        opened = await self._opener.open(frame, action, self.numbering, may_skip=self._may_skip(route))
+        if opened is None:
+            return None
+        if route.addr.site is not None:
+            if (whole := self.numbering.whole(route, opened)) is not None:
+                self._frames.insert(self._sites.inside(frame, whole))
+            return None
+        await self._ask_if_missing(route, opened)
+        description = await self._opener.schemas.describe(route, opened.header.schema_id)
+        whole = self.numbering.whole(route, opened)
+        if whole is None:
+            return None
+        batch = self._add(frame.entry, route, whole, description)
+        if batch is not None and whole is opened and self._may_begin_run(batch):
+            self._runs.note(frame, opened, batch)
+        return self._explained(batch)
+
+    def _may_begin_run(self, batch: Batch) -> bool:
+        seen = self.numbering.position.sources.get(batch.source)
+        is_newest = seen is not None and seen.last == batch.last_seq
+        return is_newest and self._lasting and batch.schema_id != SNAPSHOT_SCHEMA
+
+    async def _take_original(self, frame: StoredFrame, crossing: Crossing) -> Batch | None:
+        """One frame that is refused says nothing about the others in its entry."""
+        route = frame.route
+        try:
+            opened = await self._sites.open(frame, crossing)
+            if opened is None:
+                return None
+            await self._ask_if_missing(route, opened)
+            whole = self.numbering.whole(route, opened)
+            if whole is None:
+                return None
+            self._sites.check_token(whole, crossing)
+            batch = self.numbering.add(frame.entry, route, whole, crossing.voucher.description)
+            return self._explained(batch and self._sites.moved(batch, crossing))
+        except FrameRejected as error:
+            self.reject(error.reason, route.text)
+            return None
+
+    def _explained(self, batch: Batch | None) -> Batch | None:
+        if batch is None or not self._lasting or batch.schema_id == SNAPSHOT_SCHEMA:
+            return batch
+        self.missing.reach(batch.route, batch.seq)
+        return self.missing.explain(batch)
+
+    async def _ask_if_missing(self, route: Route[Any], opened: Opened) -> None:
+        """Ask the voters if events may be missing before a frame. At a gap they also check the route."""
+        if opened.header.schema_id == SNAPSHOT_SCHEMA:
+            return
+        seen = self.numbering.previous(route, opened)
+        if seen is not None and seen.last:
+            if opened.header.first_seq > seen.last + 1:
+                await self._ask(route, ASK_S, seen.entry_seq)
+        elif self._lasting and self._now() - self._asked_at >= NEW_RUN_S:
+            await self._ask(route, ASK_S)

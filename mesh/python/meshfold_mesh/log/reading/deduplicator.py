@@ -1,0 +1,195 @@
+"""`Numbering`: turns opened frames into batches, each once, and moves a position behind them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from meshfold_core.errors import FrameRejected
+from meshfold_core.model.registry import FrameKind
+from meshfold_core.model.route import Route
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log.client.entry_reader import StreamMessage
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader
+from meshfold_mesh.log.offset import TIMES, Position, Seen
+from meshfold_security import Header, Opened
+from meshfold_security.chunks import Chunk, Reassembly
+from meshfold_security.frame import Flags
+
+__all__ = ("Numbering", "chunk_of")
+
+#: Entries for which the position stays before a batch whose chunks are incomplete.
+CHUNK_ENTRIES_MAX: Final = 65_536
+
+
+def chunk_of(route: Route[Any], opened: Opened) -> tuple[tuple[bytes, bytes, bytes, int], Chunk]:
+    """Return the arguments of `Reassembly.add` for a chunk."""
+    header = opened.header
+    # The metadata of a chunk ends with the name of its batch.
+    key = route.addr.digest, opened.sender.tag, opened.meta[-32:], header.first_seq
+    return key, Chunk(opened.meta, opened.payload or b"", bool(header.flags & Flags.LAST))
+
+
+class Numbering:
+    """What one reader has had of the stream.
+
+    :param reject: counts a refusal, by its reason and its route
+    :param lasting: whether the position is saved, so that it must not grow with the runs of a producer
+    """
+
+    def __init__(
+        self, position: Position, reject: Callable[[str, str], object], *, lasting: bool = True
+    ) -> None:
+        #: after the last batch that was returned
+        self.position = position
+        self._reject = reject
+        self._lasting = lasting
+        #: the number of the last entry that was read
+        self.entry_seq = 0
+        #: by source: the numbers among which an earlier run has left events unfinished
+        self._unfinished = {
+            source: range(seen.unfinished, seen.last + 1)
+            for source, seen in position.sources.items()
+            if seen.unfinished
+        }
+        self._chunks = Reassembly()
+        self._entries_since_chunk = 0
+        #: events that were skipped because the reader had them, and because it gets no key for them
+        self.duplicates = 0
+        self.unreadable = 0
+        #: called with the header of each frame whose key has never existed
+        self.on_forged_key: Callable[[Header], object] | None = None
+        #: called for each frame of events whose key this node does not get
+        self.on_unreadable: Callable[[Route[Any], Header], object] | None = None
+
+    def finish(self, entry: StreamMessage) -> None:
+        """Move the position behind an entry, unless a reader that resumes there would miss chunks."""
+        self.entry_seq = entry.seq
+        self._entries_since_chunk += 1
+        if self._entries_since_chunk == CHUNK_ENTRIES_MAX:
+            self._chunks = Reassembly()
+        if not len(self._chunks):
+            self.position.anchor = entry.anchor
+
+    def has_numbers(self, route: Route[Any], header: Header) -> bool:
+        """Return whether the reader has the events of a frame that has no origin."""
+        source = route.addr.tag + header.sender_tag + header.incarnation
+        last = header.first_seq + header.n_events - 1
+        if header.schema_id != SNAPSHOT_SCHEMA and self.position.has(source, header.first_seq, last):
+            return True
+        return self.position.is_of_earlier_run(source, header.hlc)
+
+    def has(self, route: Route[Any], header: Header) -> bool:
+        """Return whether the reader has the events of a frame, as far as its header tells."""
+        if self.has_numbers(route, header):
+            return True
+        # An output of a consumer that was stored again. Its origin is sealed, so its time has to tell.
+        return self.position.has(route.addr.tag + TIMES + header.sender_tag, header.hlc, header.hlc)
+
+    def add_unreadable(self, route: Route[Any], header: Header, *, is_forged: bool) -> None:
+        """Pass the events of a frame whose key this node does not get.
+
+        :param is_forged: whether the key has never existed
+        """
+        if header.schema_id != SNAPSHOT_SCHEMA:
+            source = route.addr.tag + header.sender_tag + header.incarnation
+            self.position.touch(source).add(header.first_seq, header.first_seq + header.n_events - 1)
+            self.unreadable += header.n_events
+            self.position.missed += header.n_events
+            if self.on_unreadable is not None:
+                self.on_unreadable(route, header)
+            if is_forged and self.on_forged_key is not None:
+                self.on_forged_key(header)
+
+    def previous(self, route: Route[Any], opened: Opened) -> Seen | None:
+        """Return what the reader has of the run that a frame belongs to. A chunk does not show its origin."""
+        header = opened.header
+        origin = None if header.kind is FrameKind.CHUNK else EntryHeader.unwrap(opened.meta)[0].origin
+        ids = (
+            header.sender_tag + header.incarnation if origin is None else origin.producer + origin.incarnation
+        )
+        return self.position.sources.get(route.addr.tag + ids)
+
+    def whole(self, route: Route[Any], opened: Opened) -> Opened | None:
+        """Return a frame that has a whole batch. For a chunk, return its batch if that is complete now."""
+        header = opened.header
+        if header.kind is not FrameKind.CHUNK:
+            return opened
+        self._entries_since_chunk = 0
+        try:
+            whole = self._chunks.add(*chunk_of(route, opened))
+        except FrameRejected as error:
+            # Usually it was stored twice. The other frames of its entry may still be new.
+            self._reject(error.reason, route.text)
+            return None
+        return None if whole is None else Opened(header, opened.sender, *whole)
+
+    def add(
+        self, entry: StreamMessage, route: Route[Any], opened: Opened, description: bytes
+    ) -> Batch | None:
+        """Add a batch to the position, and return it unless it was there.
+
+        :param description: of its schema, if that is known without the frame
+        """
+        header = opened.header
+        sender = opened.header.sender_tag
+        (token, origin, inline), meta = EntryHeader.unwrap(opened.meta)
+        ids = (sender, header.incarnation) if origin is None else (origin.producer, origin.incarnation)
+        first = header.first_seq
+        last = header.first_seq + header.n_events - 1
+        make_batch = partial(
+            Batch,
+            seq=entry.seq,
+            route=route,
+            sender=sender,
+            producer=ids[0],
+            incarnation=ids[1],
+            first_seq=first,
+            count=header.n_events,
+            schema_id=header.schema_id,
+            meta=meta,
+            payload=opened.payload,
+            token=token,
+            description=description or inline,
+            stored_ns=entry.time_ns,
+        )
+        if header.schema_id == SNAPSHOT_SCHEMA:
+            return make_batch()
+        if origin is not None:
+            times = self.position.touch(route.addr.tag + TIMES + sender)
+            times.add(min(times.last or header.hlc, header.hlc), header.hlc)
+        source = route.addr.tag + b"".join(ids)
+        if self.position.is_of_earlier_run(source, header.hlc):
+            self.duplicates += header.n_events
+            return None
+        seen = self._touch(source, header.hlc)
+        known = seen.leading(first, last)
+        highest = 0 if seen.is_skipped else seen.last
+        # Events that came from an outbox have no entry.
+        previous_seq = seen.entry_seq or min(highest, 1)
+        self.duplicates += known
+        if known == header.n_events:
+            return None
+        # A reader that began in the middle does not want the earlier events, even if they are stored again.
+        seen.add(1 if self.position.since_ns and not highest else first, last)
+        seen.entry_seq = entry.seq
+        seen.is_skipped = False
+        missed = max(0, first - highest - 1) if highest else 0
+        return make_batch(
+            seen=known,
+            missed=missed,
+            previous_seq=previous_seq,
+            late=last < highest,
+            is_recovered=last < highest and last not in self._unfinished.get(source, ()),
+            hlc=header.hlc,
+        )
+
+    def _touch(self, source: bytes, hlc: int) -> Seen:
+        is_new = source not in self.position.sources
+        seen = self.position.touch(source)
+        seen.first_hlc = min(seen.first_hlc or hlc, hlc)
+        seen.last_hlc = max(seen.last_hlc, hlc)
+        if is_new and self._lasting:
+            self.position.forget_earlier_runs(source)
+        return seen

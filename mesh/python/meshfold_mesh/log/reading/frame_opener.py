@@ -1,0 +1,267 @@
+"""`StoredOpener`: verifies and opens the stored frames of this mesh.
+
+It waits for proofs and keys that can still come.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final, Literal
+
+from meshfold_core.errors import FrameRejected, KeyMissing
+from meshfold_core.logs import get_logger
+from meshfold_core.model.address import Address
+from meshfold_core.model.problems import Problems
+from meshfold_core.model.registry import Action, FrameKind
+from meshfold_core.model.route import Route
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log.client.earlier_keys import EarlierKeys
+from meshfold_mesh.log.client.proofs import Proofs
+from meshfold_mesh.log.client.schemas import StoredSchemas
+from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.log.entry import is_for_reader, unpack
+from meshfold_mesh.log.reading.deduplicator import Numbering, chunk_of
+from meshfold_mesh.log.reading.frames import StoredFrame
+from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.rpc.voter_client import TRANSIENT
+from meshfold_security import Header, Identity, Opened
+from meshfold_security.chunks import Reassembly
+from meshfold_security.epochs import unpack_vector
+from meshfold_security.linked_frames import LinkedFrame
+from meshfold_security.outbox_keys import OutboxKeys
+
+__all__ = ("StoredOpener",)
+
+#: Seconds between two attempts to open a frame whose key is missing.
+KEY_POLL_S: Final = 0.1
+#: Attempts before an epoch that is ahead counts as one that does not exist.
+NEXT_KEY_ATTEMPTS: Final = 900
+#: Seconds after which a missing key is a problem.
+PROBLEM_S: Final = 5.0
+#: An attempt counts only if the voters were heard within this time.
+VOTERS_HEARD_MS: Final = 15_000
+
+_NoKey = Literal["before_permission", "gone"]
+
+_log = get_logger("meshfold.mesh")
+
+
+class StoredOpener:
+    """Opens frames for all readers of one node."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealing: Sealing,
+        policy_sync: PolicySync,
+        proofs: Proofs,
+        problems: Problems,
+        schemas: StoredSchemas,
+        earlier_keys: EarlierKeys,
+    ) -> None:
+        self._me = me
+        #: of this node
+        self.tag = me.identity.tag
+        self._trust = trust
+        self._sealing = sealing
+        self._policy_sync = policy_sync
+        self._proofs = proofs
+        self._problems = problems
+        self.schemas = schemas
+        self.earlier_keys = earlier_keys
+        #: An unknown epoch in an entry from before this time has never existed,
+        #: because the voters were heard long enough since.
+        self._settled_ns = 0
+
+    def action_for(self, route: Route[Any]) -> Action:
+        """Return the right with which this node can read the most of a route."""
+        allowed = (
+            action for action in (Action.PAYLOAD_OPEN, Action.OWN) if self._trust.allows(action, route)
+        )
+        return next(allowed, Action.META_READ)
+
+    def require(self, action: Action, route: Route[Any]) -> None:
+        """:raises GrantDenied: if this node does not have a right"""
+        self._trust.require(action, route)
+
+    def may_own(self, route: Route[Any]) -> bool:
+        """Return whether this node may publish on a route."""
+        return self._trust.allows(Action.OWN, route)
+
+    def open_row(self, route: Route[Any], row: Row, action: Action, keys: OutboxKeys) -> Opened | None:
+        """Open the batch in a row of this node's outbox.
+
+        Return None if it has nothing for a reader with this right.
+
+        :raises KeyMissing: if its key is not here
+        :raises FrameRejected: if it is damaged
+        """
+        payloads = action is not Action.META_READ
+        chunks = None
+        for frame in unpack(row.frames):
+            if is_for_reader(Header.parse(frame), payloads=payloads):
+                opened = self._sealing.opener.open_stored(
+                    route.addr, frame, self._me.identity, route.secrecy, payloads=payloads, key_of=keys.key_of
+                )
+                if opened.header.kind is not FrameKind.CHUNK:
+                    return opened
+                chunks = Reassembly() if chunks is None else chunks
+                if (whole := chunks.add(*chunk_of(route, opened))) is not None:
+                    return Opened(opened.header, opened.sender, *whole)
+        return None
+
+    def want_key(self, route: Route[Any]) -> None:
+        """Have the key of a route fetched before it is needed, if it has to be asked for by name."""
+        self._trust.wildcard_routes.want("m", route.addr)
+
+    async def take(self, frame: StoredFrame, action: Action, numbering: Numbering) -> Batch | None:
+        """Return the batch of a frame, if it is whole and new to a reader with this right.
+
+        Raises as `open`.
+        """
+        opened = await self.open(frame, action, numbering)
+        if opened is None:
+            return None
+        description = await self.schemas.describe(frame.route, opened.header.schema_id)
+        whole = numbering.whole(frame.route, opened)
+        return None if whole is None else numbering.add(frame.entry, frame.route, whole, description)
+
+    async def open(
+        self, frame: StoredFrame, action: Action, numbering: Numbering, *, may_skip: bool = False
+    ) -> Opened | None:
+        """Open a frame, and wait for its key if that can still come.
+
+        Return None if it is not needed or never will.
+
+        :param may_skip: whether a reader begins behind the events from before its right, and counts them.
+            Once it has begun, it stops at such events, so that a right that had a break loses nothing
+        :raises GrantDenied: if this node does not have the right,
+            or got it after the frame's key was replaced
+        :raises FrameRejected: if the frame is not valid, or its writer was not entitled
+        """
+        route = frame.route
+        self._trust.require(action, route)
+        header = Header.parse(frame.data)
+        payloads = action is not Action.META_READ
+        if not is_for_reader(header, payloads=payloads):
+            return None
+        sender = await self._proofs.writer(route.addr, header.sender_tag, header.incarnation, frame.entry)
+        try:
+            opened = self._sealing.opener.open_stored(
+                route.addr, frame.data, sender, route.secrecy, payloads=payloads
+            )
+        except KeyMissing:
+            if numbering.has(route, header):
+                return None
+            result = await self._open_later(
+                route, route.addr, frame.data, sender, payloads, frame.entry.time_ns
+            )
+            if isinstance(result, str):
+                self._pass(route, header, numbering, result, may_skip)
+                return None
+            opened = result
+        numbering.position.first_keys.setdefault(route.address, header.key_epochs)
+        return opened
+
+    def open_run(
+        self, previous: StoredFrame, sender: Identity, frames: Sequence[StoredFrame]
+    ) -> list[LinkedFrame]:
+        """Open the frames that continue one whose payload was just opened.
+
+        There are none if a right has ended since.
+
+        :raises FrameRejected, KeyMissing: as `Opener.open_linked`
+        """
+        route = previous.route
+        incarnation = Header.parse(previous.data).incarnation
+        if self.action_for(route) is Action.META_READ or not self._proofs.is_entitled(
+            route.addr, sender.tag, incarnation
+        ):
+            return []
+        return self._sealing.opener.open_linked(
+            route.addr, previous.data, [frame.data for frame in frames], sender
+        )
+
+    def _pass(
+        self, route: Route[Any], header: Header, numbering: Numbering, why: _NoKey, may_skip: bool
+    ) -> None:
+        """Count the events of a frame without a key. Raises as `open`."""
+        if why == "before_permission":
+            refusal = self.earlier_keys.refusal(route, header)
+            first_key = numbering.position.first_keys.get(route.address)
+            if not may_skip or (first_key is not None and first_key <= header.key_epochs):
+                raise refusal
+            if not numbering.unreadable:
+                _log.warning("a reader begins behind some stored events: %s", refusal)
+        is_shredded = self._sealing.keyring.is_shredded(route.addr, unpack_vector(header.key_epochs))
+        numbering.add_unreadable(route, header, is_forged=why == "gone" and not is_shredded)
+
+    async def open_bound(
+        self, route: Route[Any], address: Address, frame: bytes, writer: Identity
+    ) -> Opened | None:
+        """Open a frame that `DurableLog.seal` made for an address.
+
+        Wait for its key, and return None if that is gone.
+
+        :raises GrantDenied: as `open`
+        :raises FrameRejected: if it is not valid
+        """
+        with contextlib.suppress(KeyMissing):
+            return self._sealing.opener.open_stored(address, frame, writer, route.secrecy, payloads=True)
+        result = await self._open_later(route, address, frame, writer, True, None)
+        if result == "before_permission":
+            raise self.earlier_keys.refusal(route, Header.parse(frame))
+        return None if isinstance(result, str) else result
+
+    async def _open_later(
+        self,
+        route: Route[Any],
+        address: Address,
+        frame: bytes,
+        sender: Identity,
+        payloads: bool,
+        stored_ns: int | None,
+    ) -> Opened | _NoKey:
+        """Fetch the key of an earlier epoch, or wait for that of a later one.
+
+        A writer that invents many makes a reader wait once.
+        """
+        clock = self._me.clock
+        header = Header.parse(frame)
+        began_ns = clock.now_ms() * 10**6
+        is_settled = stored_ns is not None and stored_ns < self._settled_ns
+        subject = f"key for {id(frame)}"
+        what = f"a reader of {route.text} waits for the key of events that {sender.name} has stored"
+        report = partial(self._problems.report, subject, what, fix="check that this node reaches the voters")
+        timer = asyncio.get_running_loop().call_later(PROBLEM_S, report)
+        attempts = 0
+        try:
+            while True:
+                # A forged answer says nothing about the frame.
+                with contextlib.suppress(FrameRejected, *TRANSIENT):
+                    result = await self.earlier_keys.fetch(route, header.key_epochs, payloads=payloads)
+                    if result == "gone" or result == "before_permission":
+                        return result
+                with contextlib.suppress(KeyMissing):
+                    return self._sealing.opener.open_stored(
+                        address, frame, sender, route.secrecy, payloads=payloads
+                    )
+                attempts += self._trust.policy.in_grace(clock.mono_ms(), VOTERS_HEARD_MS)
+                current = self._sealing.keyring.epochs.vector(route.addr.tokens, clock.now_ms())
+                if unpack_vector(header.key_epochs) > current and (
+                    is_settled or attempts >= NEXT_KEY_ATTEMPTS
+                ):
+                    self._settled_ns = max(self._settled_ns, 0 if is_settled else began_ns)
+                    return "gone"
+                self._policy_sync.request_keys()
+                await asyncio.sleep(KEY_POLL_S)
+        finally:
+            timer.cancel()
+            self._problems.clear(subject)

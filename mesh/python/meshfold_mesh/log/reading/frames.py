@@ -1,0 +1,184 @@
+"""`StoredFrames`: the frames of the entries of some routes, in the order of the stream.
+
+Nothing in them is verified.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from itertools import chain
+from typing import Any, Final, NamedTuple, TypeVar
+
+from meshfold_core.errors import FrameRejected
+from meshfold_core.model.route import Route
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.log.client.entry_reader import EntryReader, Lag, StreamMessage
+from meshfold_mesh.log.entry import events_in, unpack
+from meshfold_mesh.log.reading.deduplicator import Numbering
+from meshfold_security.voucher import Voucher
+
+__all__ = ("TURN_FRAMES", "Crossing", "StoredFrame", "StoredFrames")
+
+T = TypeVar("T")
+
+#: Frames and bytes after which other tasks get a turn.
+TURN_FRAMES: Final = 16
+TURN_BYTES: Final = 256 * 1024
+
+
+class Crossing(NamedTuple):
+    """What came with an original frame of another site."""
+
+    voucher: Voucher
+    #: whether the frame has its payload
+    payloads: bool
+    #: see `Mirrored`
+    after_gap: bool
+
+
+class StoredFrame(NamedTuple):
+    """A sealed frame, with its entry and its route."""
+
+    entry: StreamMessage
+    route: Route[Any]
+    data: bytes
+    #: None for a frame of this site
+    crossing: Crossing | None = None
+
+
+class StoredFrames:
+    """Hands out one frame after the other. One task at a time may use it.
+
+    :param reject: counts a refusal, by its reason and its route
+    :param on_read: called with the route, an entry and the number of its events,
+        when that is taken or refused
+    """
+
+    def __init__(
+        self,
+        entries: EntryReader,
+        routes: Sequence[Route[Any]],
+        numbering: Numbering,
+        reject: Callable[[str, str], object],
+        on_read: Callable[[Route[Any], StreamMessage, int], object] | None = None,
+    ) -> None:
+        self.entries = entries
+        self._routes = RouteFinder(routes)
+        self._numbering = numbering
+        self._reject = reject
+        self._frames: deque[StoredFrame] = deque()
+        self._work = 0
+        self._on_read = on_read
+        #: of the present entry
+        self._events = 0
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether nothing was stored behind the last frame when that was sent."""
+        return self.entries.caught_up and not self._frames
+
+    def lag(self) -> Lag:
+        """Return how far the next frame is behind."""
+        return self.entries.lag(sum(frame.crossing is None for frame in self._frames))
+
+    def insert(self, frames: Sequence[StoredFrame]) -> None:
+        """Let frames follow the one that the function of `poll` has now, as a part of the same entry."""
+        present = self._frames.popleft()
+        self._frames.extendleft(reversed([present, *frames]))
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether `poll` has something to work on without waiting."""
+        return bool(self._frames) or self.entries.is_ready
+
+    async def poll(self, take: Callable[[StoredFrame], Awaitable[T]], *, wait: bool = True) -> T | None:
+        """Call a function with the next frame, and return its result.
+
+        Return None if no frame has come for a while.
+
+        If the function raises `FrameRejected`, the rest of the entry is refused.
+        After any other error, or if it is cancelled, the next call has the same frame.
+
+        :param wait: False takes only what has arrived
+        """
+        if self._work >= TURN_BYTES:
+            self._work = 0
+            await asyncio.sleep(0)
+        self._work += TURN_BYTES // TURN_FRAMES
+        if not (wait or self.is_ready):
+            return None
+        if not self._frames and (delivery := await self.entries.poll()) is not None:
+            self._unpack(delivery)
+        if not self._frames:
+            return None
+        frame = self._frames[0]
+        self._work += len(frame.data)
+        try:
+            result = await take(frame)
+        except FrameRejected as error:
+            self._reject(error.reason, frame.route.text)
+            self._frames.clear()
+            self._was_read(frame)
+            return None
+        self._finish_frame()
+        return result
+
+    def look_ahead(self, last: StoredFrame, frames_max: int, bytes_max: int) -> list[StoredFrame]:
+        """Return the next frames that have arrived, as long as they are of the same route as the last one."""
+        if self._frames and self._frames[0].entry.subject != last.entry.subject:
+            return []
+        frames: list[StoredFrame] = []
+        for frame in chain(self._frames, self._upcoming(last)):
+            bytes_max -= len(frame.data)
+            if len(frames) == frames_max or bytes_max < 0:
+                break
+            frames.append(frame)
+        return frames
+
+    def _upcoming(self, last: StoredFrame) -> Iterator[StoredFrame]:
+        with contextlib.suppress(FrameRejected):
+            for entry in self.entries.upcoming():
+                if entry.subject != last.entry.subject:
+                    return
+                for data in unpack(entry.data):
+                    yield StoredFrame(entry, last.route, data)
+
+    def pass_over(self, frames: int) -> None:
+        """Note that so many of the frames of `look_ahead` were read."""
+        self._work = TURN_BYTES
+        for _ in range(frames):
+            if not self._frames:
+                self._unpack(self.entries.take())
+            self._finish_frame()
+
+    def _finish_frame(self) -> None:
+        frame = self._frames.popleft()
+        if not self._frames:
+            self._was_read(frame)
+            self._numbering.finish(frame.entry)
+
+    def _was_read(self, frame: StoredFrame) -> None:
+        if self._on_read is not None:
+            self._on_read(frame.route, frame.entry, self._events)
+
+    def _unpack(self, entry: StreamMessage) -> None:
+        try:
+            route = self._routes.get(entry.subject.split(".", 4)[-1])
+            if route is None:
+                raise FrameRejected("route", "an entry of another route")
+            frames = unpack(entry.data)
+            self._frames.extend(StoredFrame(entry, route, frame) for frame in frames)
+            self._events = _count_events(frames)
+        except FrameRejected as error:
+            self._reject(error.reason, entry.subject)
+
+
+def _count_events(frames: list[bytes]) -> int:
+    """An invalid frame is refused when its turn comes."""
+    try:
+        return events_in(frames)
+    except FrameRejected:
+        return 0

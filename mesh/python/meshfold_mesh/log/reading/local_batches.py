@@ -1,0 +1,336 @@
+"""`OwnBatches`: the batches that a follower takes from the outboxes of its own node.
+
+It needs neither broker nor voter.
+
+They pass the same `Numbering` as those of the broker, so whichever copy comes second is dropped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, Final, NamedTuple
+
+from meshfold_core.errors import FrameRejected, KeyMissing
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_core.model.route_finder import RouteFinder
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log.client.entry_reader import StreamMessage
+from meshfold_mesh.log.disk.local_rows import LocalOutboxes
+from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, unpack
+from meshfold_mesh.log.offset import EARLIER_RUNS, TIMES
+from meshfold_mesh.log.reading.broker_batches import MeshBatches
+from meshfold_mesh.log.reading.coalescer import Runs
+from meshfold_mesh.log.reading.frame_opener import StoredOpener
+from meshfold_mesh.log.reading.frames import StoredFrame
+from meshfold_mesh.log.reading.row_reader import RowReader
+from meshfold_security import Header, Opened
+from meshfold_security.epochs import pack_vector
+from meshfold_security.reseal import DRAFT
+
+__all__ = ("OwnBatches",)
+
+#: Seconds before a row that could not be used is tried again. Meanwhile the broker may deliver it.
+RETRY_S: Final = 1.0
+_DRAFT: Final = pack_vector(DRAFT)
+
+
+class _Resumed(NamedTuple):
+    """A run with unfinished events: when it began, and the first of them."""
+
+    source: bytes
+    first_hlc: int
+    seq: int
+
+
+def _frame(route: Route[Any], row: Row, data: bytes) -> StoredFrame:
+    """A row has no number in the stream."""
+    return StoredFrame(StreamMessage(0, row.at_ms * 10**6, "", b"", {}, 0), route, data)
+
+
+class OwnBatches:
+    """One task at a time may use it.
+
+    :param broker: reads the same routes, with the same position
+    :param woken: is set when there may be something to do
+    """
+
+    def __init__(
+        self,
+        outboxes: LocalOutboxes,
+        opener: StoredOpener,
+        broker: MeshBatches,
+        routes: Sequence[Route[Any]],
+        woken: asyncio.Event,
+    ) -> None:
+        self._outboxes = outboxes
+        self._opener = opener
+        self._broker = broker
+        self._position = broker.numbering.position
+        self._given = routes
+        self._routes = RouteFinder(routes)
+        self._woken = woken
+        self._now = asyncio.get_running_loop().time
+        self._readers: list[RowReader] = []
+        #: those that are not done, and those whose next row could not be used, with the time of that
+        self._active: dict[RowReader, None] = {}
+        self._blocked: dict[RowReader, float] = {}
+        #: how many of the readable outboxes were looked at
+        self._known = 0
+        self._resumed = [
+            _Resumed(source, seen.first_hlc, seen.unfinished)
+            for source, seen in self._position.sources.items()
+            if seen.unfinished
+        ]
+        self._runs = Runs(opener, self)
+        #: the reader of the last row
+        self._last: RowReader | None = None
+        outboxes.watchers.add(woken.set)
+
+    def _on_written(self, reader: RowReader) -> None:
+        self._active[reader] = None
+        self._woken.set()
+
+    @property
+    def _has_all_outboxes(self) -> bool:
+        return not self._outboxes.is_loading and self._known == len(self._outboxes.readable)
+
+    @property
+    def is_done(self) -> bool:
+        """Whether all rows on the disk were passed."""
+        return self._has_all_outboxes and all(reader.is_done for reader in self._active)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all rows on the disk were passed, or are left to the broker."""
+        return self._has_all_outboxes and all(
+            reader.is_done or reader.waits_since is not None or reader in self._blocked
+            for reader in self._active
+        )
+
+    @property
+    def has_outboxes(self) -> bool:
+        """Whether this node writes one of the routes."""
+        return bool(self._readers)
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the broker has all rows."""
+        return all(reader.rows.confirmed >= reader.rows.written for reader in self._readers)
+
+    def oldest_ms(self) -> int | None:
+        """Return when the oldest row was written that waits in memory."""
+        return min((reader.queue[0].at_ms for reader in self._active if reader.queue), default=None)
+
+    def is_only_writer(self, *, or_may_be: bool = False) -> bool:
+        """Return whether this node has an outbox of each route, and the position knows no other writer.
+
+        :param or_may_be: the right to publish on a route counts as an outbox
+        """
+        written = {reader.route.address for reader in self._readers}
+        if not all(
+            route.address in written or (or_may_be and self._opener.may_own(route)) for route in self._given
+        ):
+            return False
+        tag = self._opener.tag
+        sources = self._position.sources
+        for source in sources:
+            if source[8:16] in (TIMES, EARLIER_RUNS):
+                if source[8:16] == TIMES and source[16:] != tag:
+                    return False
+            elif source[8:16] != tag and source[:8] + TIMES + tag not in sources:
+                return False
+        return True
+
+    async def next_reader(self, *, is_cut_off: bool) -> RowReader | None:
+        """Return the reader with the oldest row that may be read now. Raises as `LocalStore`."""
+        if self._outboxes.is_loading:
+            return None
+        self._add_readers()
+        if self._position.since_ns is None and not await self._begin_at_newest(is_cut_off=is_cut_off):
+            return None
+        for reader in list(self._active):
+            if reader.has_to_seek(is_cut_off=is_cut_off):
+                tests = [partial(self._is_before, reader, run) for run in self._resumed_in(reader)]
+                await reader.seek(list(tests), is_cut_off=is_cut_off)
+            await reader.fill()
+            reader.resume(self._broker.read_until_s, is_cut_off=is_cut_off)
+            if reader.is_done:
+                del self._active[reader]
+        retry_before = self._now() - RETRY_S
+        ready = [
+            reader
+            for reader in self._active
+            if reader.head is not None and self._blocked.get(reader, retry_before) <= retry_before
+        ]
+        return min(ready, key=lambda reader: reader.queue[0].at_ms, default=None)
+
+    def _add_readers(self) -> None:
+        readable = self._outboxes.readable
+        for rows in readable[self._known :]:
+            if (route := self._routes.get(rows.address.text)) is not None:
+                reader = RowReader(rows, route, self._position, self._on_written)
+                self._readers.append(reader)
+                self._active[reader] = None
+        self._known = len(readable)
+
+    async def _begin_at_newest(self, *, is_cut_off: bool) -> bool:
+        """The broker knows the newest event of all writers.
+
+        Without it, the newest row counts. Return whether it does.
+        """
+        if not is_cut_off or not self.is_only_writer():
+            for reader in self._readers:
+                reader.wait_for_broker(0)
+            return False
+        times_ms = [0]
+        for rows in (reader.rows for reader in self._readers):
+            newest = await rows.store.rows(rows.name, rows.written - 1, 1)
+            times_ms.append(newest[0].at_ms if newest else rows.evicted[1] + 1)
+        self._position.since_ns = max(times_ms) * 10**6
+        for reader in self._readers:
+            reader.waits_since = None
+        return True
+
+    def _resumed_in(self, reader: RowReader) -> list[_Resumed]:
+        tag = reader.route.addr.tag
+        return [
+            run
+            for run in self._resumed
+            if run.source[:8] == tag and (run.source[8:16] == self._opener.tag) == _is_shared_route(reader)
+        ]
+
+    def _is_before(self, reader: RowReader, run: _Resumed, row: Row) -> bool:
+        header = Header.parse(unpack(row.frames)[0])
+        if header.hlc < run.first_hlc:
+            return True
+        opened = self._opener.open_row(reader.route, row, Action.OWN, reader.rows.keys)
+        is_of_run = opened is not None and _source(reader.route, opened) == run.source
+        return is_of_run and header.first_seq + header.n_events <= run.seq
+
+    def take(self, reader: RowReader, *, join: bool) -> Batch | None:
+        """Work on the next row of a reader, and return its batch if that is new.
+
+        :raises GrantDenied: if this node may no longer read the route
+        """
+        route = reader.route
+        action = self._broker.action_for(route)
+        self._opener.require(action, route)
+        if join and reader is self._last and (run := self._runs.next()) is not None:
+            batch = self._add(run.frames, run.opened, run.description)
+            for _ in run.frames:
+                reader.advance()
+            return batch
+        self._runs.forget()
+        self._last = reader
+        row = reader.queue[0]
+        try:
+            is_passed, batch = self._take_row(reader, row, action)
+        except FrameRejected as error:
+            self._broker.reject(error.reason, route.text)
+            is_passed = True
+            batch = None
+        if is_passed:
+            self._blocked.pop(reader, None)
+            reader.advance()
+        elif row.number <= reader.rows.confirmed:
+            # The broker has this row, and says what is before it.
+            self._blocked.pop(reader, None)
+            reader.leave_to_broker()
+        else:
+            self._blocked[reader] = self._now()
+        return batch
+
+    def _take_row(self, reader: RowReader, row: Row, action: Action) -> tuple[bool, Batch | None]:
+        """Return whether a row can be passed, and its batch."""
+        route = reader.route
+        numbering = self._broker.numbering
+        frames = unpack(row.frames)
+        header = Header.parse(frames[0])
+        if header.schema_id == SNAPSHOT_SCHEMA or (
+            _is_shared_route(reader) and numbering.has_numbers(route, header)
+        ):
+            return True, None
+        try:
+            opened = self._opener.open_row(route, row, action, reader.rows.keys)
+        except KeyMissing:
+            is_shredded = reader.rows.keys.is_shredded(header.key_epochs)
+            if is_shredded and not numbering.has(route, header):
+                numbering.add_unreadable(route, header, is_forged=False)
+            return is_shredded, None
+        if opened is None:
+            return True, None
+        envelope = EntryHeader.unwrap(opened.meta)[0]
+        if (
+            envelope.origin is not None
+            and not reader.follows_gap
+            and self._lacks_earlier_events(route, opened)
+        ):
+            return False, None
+        description = reader.rows.description(header.schema_id) or envelope.description
+        if not description and header.schema_id != route.schema.id:
+            return False, None
+        if header.key_epochs != _DRAFT:
+            self._position.first_keys.setdefault(route.address, header.key_epochs)
+        frame = _frame(route, row, frames[-1])
+        batch = self._add([frame], opened, description)
+        if batch is not None and len(frames) == 1 and not batch.late:
+            self._runs.note(frame, opened, batch)
+        return True, batch
+
+    def _lacks_earlier_events(self, route: Route[Any], opened: Opened) -> bool:
+        """Other nodes may have written a part of the numbers of a logical origin."""
+        position = self._position
+        source = _source(route, opened)
+        seen = position.sources.get(source)
+        if (seen is None or seen.is_skipped) and (
+            position.since_ns or position.is_of_earlier_run(source, opened.header.hlc)
+        ):
+            return False
+        return opened.header.first_seq > (0 if seen is None else seen.last) + 1
+
+    def _add(self, frames: list[StoredFrame], opened: Opened, description: bytes) -> Batch | None:
+        broker = self._broker
+        last = frames[-1]
+        duplicates = broker.numbering.duplicates
+        batch = broker.numbering.add(last.entry, last.route, opened, description)
+        broker.numbering.duplicates = duplicates
+        if batch is None:
+            return None
+        broker.expect_copies(frames)
+        return broker.missing.count_own(batch)
+
+    def look_ahead(self, last: StoredFrame, frames_max: int, bytes_max: int) -> list[StoredFrame]:
+        """Return the frames of the next rows of the last reader, as long as each has one."""
+        reader = self._last
+        assert reader is not None
+        frames: list[StoredFrame] = []
+        for row in islice(reader.queue, frames_max):
+            bytes_max -= len(row.frames)
+            is_single = int.from_bytes(row.frames[:4]) + 4 == len(row.frames)
+            if bytes_max < 0 or row.number > reader.rows.written or not is_single:
+                break
+            frames.append(_frame(last.route, row, row.frames[4:]))
+        return frames
+
+    def close(self) -> None:
+        """Stop listening. Idempotent."""
+        self._outboxes.watchers.discard(self._woken.set)
+        for reader in self._readers:
+            reader.close()
+
+
+def _is_shared_route(reader: RowReader) -> bool:
+    """The frames of that outbox have no origin, so their headers tell whose events they have."""
+    return reader.rows.name == reader.route.address
+
+
+def _source(route: Route[Any], opened: Opened) -> bytes:
+    header = opened.header
+    origin = EntryHeader.unwrap(opened.meta)[0].origin
+    ids = header.sender_tag + header.incarnation if origin is None else origin.producer + origin.incarnation
+    return route.addr.tag + ids

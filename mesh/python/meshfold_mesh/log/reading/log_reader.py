@@ -1,0 +1,295 @@
+"""`Follower`: the batches of durable routes: verified, opened, and each once.
+
+They come from the broker (`MeshBatches`), and those of this node also from its outboxes (`OwnBatches`). Both
+move one position, and only within `poll`. A task of the follower does the waiting for the broker, so that an
+outage does not hold up the outboxes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Any, Final, Self, final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.route import Route
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log.client.entry_reader import HEARTBEAT_S, UNHEARD_S, Lag
+from meshfold_mesh.log.disk.local_rows import LocalOutboxes
+from meshfold_mesh.log.reading.broker_batches import MeshBatches
+from meshfold_mesh.log.reading.frame_opener import StoredOpener
+from meshfold_mesh.log.reading.frames import TURN_FRAMES
+from meshfold_mesh.log.reading.local_batches import OwnBatches
+
+__all__ = ("Follower", "MergedBatches")
+
+#: Seconds that own rows wait for older events in a backlog at the broker:
+#: at the start, and after each of these.
+BACKLOG_S: Final = 1.0
+#: Seconds that a frame of the broker may wait for a key or a proof before own rows get a turn:
+#: with voters, and without.
+STUCK_S: Final = 5.0
+STUCK_ALONE_S: Final = 0.05
+
+
+class MergedBatches:
+    """The batches of the broker and those of this node's outboxes. It has the interface of `MeshBatches`."""
+
+    def __init__(
+        self,
+        scope: Scope,
+        outboxes: LocalOutboxes,
+        opener: StoredOpener,
+        broker: MeshBatches,
+        routes: Sequence[Route[Any]],
+        hears_voters: Callable[[], bool],
+        now_ms: Callable[[], int],
+    ) -> None:
+        self._parent = scope
+        #: that of the waiting task, from the first `poll` on
+        self._scope: Scope | None = None
+        self._tag = opener.tag
+        self._broker = broker
+        self._hears_voters = hears_voters
+        self._now_ms = now_ms
+        self._now = asyncio.get_running_loop().time
+        self._woken = asyncio.Event()
+        self._own = OwnBatches(outboxes, opener, broker, routes, self._woken)
+        #: set while the task waits for the broker, and alone may use its reader
+        self._waiting = asyncio.Event()
+        #: whether a wait has ended since the broker's last turn, and its error
+        self._has_waited = False
+        self._error: MeshfoldError | None = None
+        self._turns = 0
+        #: until when rows wait for the broker's backlog, if they were written after a time in ms
+        self._backlog = (self._now() + BACKLOG_S, 0)
+        #: until when the broker gets no turn, because its next frame is stuck
+        self._stuck_until = 0.0
+        self._read_until_s: float | None = None
+
+    @property
+    def has_own_rows(self) -> bool:
+        """See `Follower.has_own_rows`."""
+        return self._own.has_outboxes and not self._own.is_idle
+
+    @property
+    def _is_cut_off(self) -> bool:
+        entries = self._broker.entries
+        return self._now() - entries.heard_at > UNHEARD_S or not (entries.is_open or self._hears_voters())
+
+    @property
+    def caught_up(self) -> bool:
+        """See `Follower.caught_up`."""
+        own = self._own
+        if self._broker.caught_up:
+            return own.is_idle
+        return self._is_cut_off and own.is_done and own.is_only_writer(or_may_be=not self._hears_voters())
+
+    @property
+    def read_until_s(self) -> float | None:
+        """See `Follower.read_until_s`."""
+        own = self._own
+        if self._is_cut_off and own.is_done and own.is_only_writer():
+            self._read_until_s = self._now()
+        elif own.is_idle and (until_s := self._broker.read_until_s) is not None:
+            self._read_until_s = max(until_s, self._read_until_s or until_s)
+        return self._read_until_s
+
+    def lag(self) -> Lag:
+        """See `Follower.lag`."""
+        own = self._own
+        # What the broker has then are copies.
+        is_local = own.is_only_writer() and (own.is_done or not own.is_idle)
+        lag = Lag() if is_local else self._broker.lag()
+        if (oldest_ms := own.oldest_ms()) is None:
+            return lag
+        return lag._replace(lag_s=max(lag.lag_s, round((self._now_ms() - oldest_ms) / 1e3, 1)))
+
+    async def _wait_for_broker(self) -> None:
+        while True:
+            await self._waiting.wait()
+            try:
+                await self._broker.entries.wait()
+            except MeshfoldError as error:
+                self._error = error
+            self._has_waited = True
+            self._waiting.clear()
+            self._woken.set()
+
+    async def poll(self, *, join: bool) -> Batch | None:
+        """See `Follower.poll`."""
+        if self._scope is None:
+            self._scope = self._parent.child("follower")
+            self._scope.spawn("waiting for the broker", self._wait_for_broker())
+        self._turns += 1
+        if not self._turns % TURN_FRAMES:
+            await asyncio.sleep(0)
+        was_caught_up = self.caught_up
+        for may_wait in (True, False):
+            self._woken.clear()
+            reader = await self._own.next_reader(is_cut_off=self._is_cut_off)
+            pause_s = HEARTBEAT_S
+            if reader is not None and (pause_s := self._backlog_s(reader.queue[0].at_ms)) > 0:
+                reader = None
+            if self._is_brokers_turn() and (reader is None or self._turns % 2):
+                return await self._poll_broker(join=join)
+            if reader is not None:
+                return self._own.take(reader, join=join)
+            if not may_wait or self.caught_up != was_caught_up:
+                break
+            await wait_for_event(self._woken, pause_s)
+        return None
+
+    def _backlog_s(self, written_ms: int) -> float:
+        """Return how long a row still waits for older events of other nodes."""
+        until_s, backlog_ms = self._backlog
+        if written_ms <= backlog_ms or self._broker.caught_up or self._is_cut_off:
+            return 0.0
+        return until_s - self._now()
+
+    def _is_brokers_turn(self) -> bool:
+        """Return whether the broker has something to work on. If it has not, let the task wait for that."""
+        if self._waiting.is_set() or self._now() < self._stuck_until:
+            return False
+        if self._has_waited or self._broker.is_ready:
+            return True
+        self._waiting.set()
+        return False
+
+    async def _poll_broker(self, *, join: bool) -> Batch | None:
+        broker = self._broker
+        self._has_waited = False
+        if (error := self._error) is not None:
+            self._error = None
+            raise error
+        if broker.has_new_consumer():
+            # The caller sees the voters' answer before the first batch.
+            return None
+        stuck_s = STUCK_S if self._hears_voters() else STUCK_ALONE_S
+        try:
+            async with asyncio.timeout(stuck_s if self._own.has_outboxes else None):
+                batch = await broker.poll(join=join, wait=False)
+        except TimeoutError:
+            self._stuck_until = self._now() + HEARTBEAT_S
+            return None
+        if batch is not None and batch.sender != self._tag:
+            self._backlog = self._now() + BACKLOG_S, batch.hlc >> 16
+        elif batch is None and broker.entries.is_idle and self._own.is_done and self._own.is_confirmed:
+            broker.missing.forget_own()
+        return batch
+
+    async def close(self) -> None:
+        """See `Follower.close`."""
+        self._own.close()
+        try:
+            if self._scope is not None:
+                await self._scope.close()
+        finally:
+            await self._broker.close()
+
+
+@final
+class Follower:
+    """Reads durable routes. Made by `DurableLog.follow`. One task at a time may use it."""
+
+    def __init__(self, broker: MeshBatches, merged: MergedBatches | None = None) -> None:
+        self._batches = merged or broker
+        #: whether it also reads the outboxes of its node
+        self.reads_outboxes = merged is not None
+        #: With own rows, only look at it: the follower opens it by itself.
+        self.entries = broker.entries
+        self.numbering = broker.numbering
+        self.missing = broker.missing
+        #: after the last batch that was returned
+        self.position = broker.numbering.position
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether nothing was stored behind the last batch when that was sent.
+
+        Without a broker it is also true at the end of this node's outboxes,
+        if no other writer of the routes is known.
+        """
+        return self._batches.caught_up
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether it has caught up, and nothing has arrived since."""
+        return self.caught_up and not self.entries.has_more
+
+    @property
+    def unreadable(self) -> int:
+        """The events that it has passed because this node gets no key for them."""
+        return self.numbering.unreadable
+
+    def unseen(self, route: Route[Any]) -> int:
+        """See `MissingEvents.unseen`."""
+        return self.missing.unseen(route)
+
+    @property
+    def read_until_s(self) -> float | None:
+        """The time of the event loop before which all that was stored has been returned.
+
+        None until it has caught up.
+
+        Without a broker it advances only if this node has an outbox of each route,
+        and no other writer is known.
+        """
+        return self._batches.read_until_s
+
+    @property
+    def has_own_rows(self) -> bool:
+        """Whether this node's outboxes have events that it has not returned yet."""
+        return isinstance(self._batches, MergedBatches) and self._batches.has_own_rows
+
+    def lag(self) -> Lag:
+        """Return how far the next batch is behind."""
+        return self._batches.lag()
+
+    async def next(self) -> Batch:
+        """Return the next batch.
+
+        It waits for the broker and the voters. Cancelling it loses nothing, and neither does an error.
+
+        :raises GrantDenied: if this node may not read a route,
+            or got its right after the next frame was stored
+        :raises ConfigError: if the server has no JetStream
+        """
+        while (batch := await self.poll()) is None:
+            pass
+        return batch
+
+    async def backlog(self) -> AsyncIterator[Batch]:
+        """Yield batches until `caught_up`. Raises as `next`."""
+        while not self.caught_up:
+            if (batch := await self.poll()) is not None:
+                yield batch
+
+    async def poll(self, *, join: bool = False) -> Batch | None:
+        """Work on the next frame, and return its batch if that is new. Raises as `next`.
+
+        With own rows it returns after about a second at the latest, also without a broker.
+        Their batches have the `seq` 0.
+
+        :param join: a batch may have the events of several frames.
+            Where it ends then differs from one reader to the next
+        """
+        return await self._batches.poll(join=join)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Batch:
+        return await self.next()
+
+    async def close(self) -> None:
+        """Stop reading. Idempotent."""
+        await self._batches.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()

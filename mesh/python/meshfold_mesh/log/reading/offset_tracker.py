@@ -1,0 +1,96 @@
+"""`Progress`: the events that a reader has read, and that the user's code has not finished.
+
+No saved position has them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from typing import Final
+
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log.offset import Position, Unfinished
+from meshfold_mesh.protocol.store import Anchor
+
+__all__ = ("OpenBatch", "Progress")
+
+#: A reader that has so many batches with unfinished events, or so many bytes in them, waits.
+OPEN_BATCHES_MAX: Final = 65_536
+OPEN_BYTES_MAX: Final = 64 * 1024 * 1024
+
+
+@dataclass(eq=False, slots=True)
+class OpenBatch:
+    """A batch with unfinished events."""
+
+    batch: Batch
+    #: the last entry that was read completely before it
+    anchor: Anchor
+    #: the numbers of these events
+    pending: range | set[int]
+    #: in a partition: the numbers of all its events in the batch, in order
+    own: Sequence[int] = ()
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the whole batch."""
+        return len(self.batch.meta) + len(self.batch.payload or b"")
+
+    def part(self, first: int, last: int) -> Batch:
+        """Return the events with these numbers. Raises as `Batch.part`."""
+        return self.batch.part(first - self.batch.first_seq, last - self.batch.first_seq + 1)
+
+    def unfinished(self) -> Iterator[Unfinished]:
+        """Yield the pending events."""
+        pending = self.pending
+        if isinstance(pending, range):
+            spans = [(pending[0], pending[-1])] if pending else []
+        elif self.own:
+            # The events of other partitions in between are included, so that the offset has few gaps.
+            runs = (list(run) for is_pending, run in groupby(self.own, pending.__contains__) if is_pending)
+            spans = [(run[0], run[-1]) for run in runs]
+        else:
+            firsts = sorted(seq for seq in pending if seq - 1 not in pending)
+            spans = list(zip(firsts, sorted(seq for seq in pending if seq + 1 not in pending), strict=True))
+        for first, last in spans:
+            yield Unfinished(self.batch.source, first, last, self.batch.seq)
+
+
+class Progress:
+    """The open batches of one reader, in the order in which they were read."""
+
+    def __init__(self) -> None:
+        self._open: dict[OpenBatch, None] = {}
+        self._size_bytes = 0
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether every event is finished."""
+        return not self._open
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the reader has to wait. One batch of any size is allowed beside the others."""
+        return len(self._open) >= OPEN_BATCHES_MAX or (
+            len(self._open) > 1 and self._size_bytes >= OPEN_BYTES_MAX
+        )
+
+    def add(self, opened: OpenBatch) -> None:
+        """Note that a batch was read."""
+        self._open[opened] = None
+        self._size_bytes += opened.size_bytes
+
+    def remove(self, opened: OpenBatch) -> None:
+        """Note that a batch is finished. Idempotent."""
+        if opened in self._open:
+            del self._open[opened]
+            self._size_bytes -= opened.size_bytes
+
+    def position(self, read: Position) -> Position:
+        """Return the position behind all that was read, without the unfinished events."""
+        stored = [opened for opened in self._open if opened.pending]
+        if not stored:
+            return read
+        return read.without(stored[0].anchor, [events for opened in stored for events in opened.unfinished()])

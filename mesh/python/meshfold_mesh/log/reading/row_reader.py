@@ -1,0 +1,234 @@
+"""`RowReader`: the place of one follower in one outbox of its own node.
+
+Invariants
+- It offers only rows that are on the disk, in their order.
+- It offers no row behind one that it lacks, until the broker has delivered what it has,
+  or that row has expired.
+- `Position.rows` only saves time. The event numbers decide what is new,
+  and the broker delivers whatever is left out here.
+- `Position.since_ns` is a time of the broker, and a row has only that of its node. So the broker delivers the
+  rows that it has from that time on. The times of the rows decide only while the node is cut off.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final
+
+from meshfold_core.errors import FrameRejected, KeyMissing
+from meshfold_core.model.route import Route
+from meshfold_mesh.log.disk.local_rows import LocalRows
+from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.log.offset import Position
+
+__all__ = ("RowReader",)
+
+#: Bytes of new rows that wait in memory, and bytes that are read from the disk at once.
+QUEUED_BYTES_MAX: Final = 4 * 1024 * 1024
+READ_BYTES: Final = 512 * 1024
+#: Seconds that a reader which begins at a time waits for the acknowledgements of rows.
+#: After a crash, the broker may have them already.
+UNSENT_S: Final = 5.0
+
+
+class RowReader:
+    """Implements `RowListener`. Calls raise as those of `LocalStore`.
+
+    :param on_written: called when it has something new
+    """
+
+    def __init__(
+        self, rows: LocalRows, route: Route[Any], position: Position, on_written: Callable[[RowReader], None]
+    ) -> None:
+        self.rows = rows
+        self.route = route
+        self._position = position
+        self._on_written = on_written
+        self._now = asyncio.get_running_loop().time
+        #: the last row that was passed; None until `seek`
+        self.after: int | None = None
+        self._after_ms = 0
+        #: the next rows. The last ones may not be on the disk yet
+        self.queue: deque[Row] = deque()
+        self._queued_bytes = 0
+        #: since when it waits for the broker, by the clock of the event loop
+        self.waits_since: float | None = None
+        #: when the newest of the rows was written that the broker has to deliver
+        self._lacks_ms = 0
+        #: whether the events that are missing before the next row will not come any more
+        self.follows_gap = False
+        #: whether it waits because only the broker knows which rows are before `Position.since_ns`
+        self._awaits_beginning = False
+        #: until when it waits for the acknowledgements of those rows; None if it has all
+        self._unsent_until: float | None = None
+        rows.listeners.add(self)
+
+    def added(self, row: Row) -> None:
+        """See `RowListener`."""
+        last = self.queue[-1].number if self.queue else self.after
+        if last == row.number - 1 and self._queued_bytes < QUEUED_BYTES_MAX:
+            self.queue.append(row)
+            self._queued_bytes += len(row.frames)
+
+    def written(self) -> None:
+        """See `RowListener`."""
+        self._on_written(self)
+
+    def reopened(self) -> None:
+        """See `RowListener`."""
+        self.queue.clear()
+        self._queued_bytes = 0
+
+    @property
+    def is_done(self) -> bool:
+        """Whether it has passed all rows that are on the disk, and lacks none."""
+        return self.after is not None and self.after >= self.rows.written and self.waits_since is None
+
+    @property
+    def _is_overdue(self) -> bool:
+        return self._unsent_until is not None and self._now() > self._unsent_until
+
+    def has_to_seek(self, *, is_cut_off: bool) -> bool:
+        """Return whether `seek` has to be called:
+        at first, and again if the broker cannot decide where it begins.
+        """
+        return self.after is None or (self._awaits_beginning and (is_cut_off or self._is_overdue))
+
+    async def seek(self, tests: list[Callable[[Row], bool]], *, is_cut_off: bool) -> None:
+        """Find the row at which the position continues.
+
+        :param tests: for each run with unfinished events: whether a row is before these
+        """
+        rows = self.rows
+        if self._awaits_beginning:
+            self._awaits_beginning = False
+            self.after = None
+            self.waits_since = None
+            self.reopened()
+        after, at_ms = self._position.rows.get(rows.name, (0, 0))
+        if after > rows.evicted[0]:
+            stored = await rows.store.rows(rows.name, after - 1, 1)
+            if not stored or (stored[0].number, stored[0].at_ms) != (after, at_ms):
+                # The position is from another node, or the file was replaced.
+                after = 0
+        for is_before in tests:
+            after = await self._last_row(is_before, after)
+        since_ms = (self._position.since_ns or 0) // 10**6
+        is_undecided = bool(since_ms) and not after
+        if is_undecided and not is_cut_off:
+            after = min(rows.sent, rows.written) if self._is_overdue else rows.written
+        elif is_undecided and rows.evicted[1] < since_ms:
+            after = await self._last_row(lambda row: row.at_ms < since_ms, rows.written)
+            after = max(after, rows.evicted[0])
+        stored = await rows.store.rows(rows.name, after - 1, 1) if after else []
+        self.after = after
+        self._after_ms = stored[0].at_ms if stored else 0
+        if is_undecided and after and not is_cut_off:
+            self._awaits_beginning = True
+            self._unsent_until = self._now() + UNSENT_S if rows.sent < after else None
+            self._position.rows.pop(rows.name, None)
+            self.wait_for_broker(0)
+        else:
+            self._position.rows[rows.name] = after, self._after_ms
+
+    async def _last_row(self, is_before: Callable[[Row], bool], high: int) -> int:
+        """Return the last row up to a number that passes a test, as all before it do.
+
+        Evicted rows count as passed.
+        """
+        rows = self.rows
+        low = min(high, rows.evicted[0])
+        while low < high:
+            middle = (low + high + 1) // 2
+            stored = await rows.store.rows(rows.name, middle - 1, 1)
+            passes = False
+            with contextlib.suppress(FrameRejected, KeyMissing):
+                passes = bool(stored) and is_before(stored[0])
+            if passes:
+                low = middle
+            else:
+                high = middle - 1
+        return low
+
+    def wait_for_broker(self, lacks_ms: int) -> None:
+        """Offer no row until the broker has delivered what it has now,
+        or the rows up to a time have expired.
+        """
+        self.waits_since = self._now()
+        self._lacks_ms = max(self._lacks_ms, lacks_ms)
+
+    def resume(self, broker_until_s: float | None, *, is_cut_off: bool) -> None:
+        """End the wait if its reason has ended.
+
+        :param broker_until_s: the broker has delivered all that it had before this time
+        """
+        if self.waits_since is None:
+            return
+        if self._awaits_beginning and self._unsent_until is not None:
+            if self.rows.sent >= (self.after or 0):
+                self._unsent_until = None
+                self.waits_since = self._now()
+            return
+        has_expired = is_cut_off and self.rows.has_expired(self._lacks_ms)
+        if has_expired or (broker_until_s is not None and broker_until_s > self.waits_since):
+            self.waits_since = None
+            self._lacks_ms = 0
+            self.follows_gap = True
+            self._awaits_beginning = False
+            if self.after is not None and self._position.rows.get(self.rows.name, (0, 0))[0] < self.after:
+                self._position.rows[self.rows.name] = self.after, self._after_ms
+
+    async def fill(self) -> None:
+        """Read the next rows from the disk, unless they are in memory.
+
+        Step over those that are evicted or expired.
+        """
+        rows = self.rows
+        while self.after is not None and self.after < rows.written:
+            if not self.queue:
+                written = rows.written
+                stored = await rows.store.rows(rows.name, self.after, READ_BYTES)
+                self.reopened()
+                self.queue.extend(row for row in stored if row.number <= written)
+                self._queued_bytes = sum(len(row.frames) for row in self.queue)
+                before = self.queue[0].number - 1 if self.queue else written
+                if before > self.after:
+                    # A gap that is not at the start has rows that were sent and never written.
+                    # Nobody waits for those.
+                    if self.after < rows.evicted[0]:
+                        self.wait_for_broker(rows.evicted[1])
+                    self.after = before
+            elif self.queue[0].number <= rows.confirmed and rows.has_expired(self.queue[0].at_ms):
+                self.leave_to_broker()
+            else:
+                return
+
+    @property
+    def head(self) -> Row | None:
+        """The next row, if it may be read now."""
+        is_ready = self.queue and self.waits_since is None and self.queue[0].number <= self.rows.written
+        return self.queue[0] if is_ready else None
+
+    def _pop(self) -> Row:
+        row = self.queue.popleft()
+        self._queued_bytes -= len(row.frames)
+        self.after = row.number
+        self._after_ms = row.at_ms
+        return row
+
+    def advance(self) -> None:
+        """Move the position behind `head`."""
+        row = self._pop()
+        self.follows_gap = False
+        self._position.rows[self.rows.name] = row.number, row.at_ms
+
+    def leave_to_broker(self) -> None:
+        """Step over `head`, and wait until the broker has delivered it."""
+        self.wait_for_broker(self._pop().at_ms)
+
+    def close(self) -> None:
+        """Stop listening. Idempotent."""
+        self.rows.listeners.discard(self)

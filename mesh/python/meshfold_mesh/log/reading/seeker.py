@@ -1,0 +1,45 @@
+"""`Seeking`: finds the first event of a reader that begins at the `last` event, or at a number."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec.structs import replace
+
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log.options import ReadOptions
+from meshfold_mesh.log.reading.log_reader import Follower
+from meshfold_mesh.protocol.store import Anchor
+
+__all__ = ("Seeking",)
+
+
+class Seeking:
+    """One search."""
+
+    def __init__(self, since: Literal["last"] | int) -> None:
+        self._since: Literal["last"] | int = since
+        #: the batch with the first event, and the entry before it.
+        #: The earlier events of the batch count as seen
+        self.start: tuple[Batch, Anchor] | None = None
+
+    @classmethod
+    def of(cls, options: ReadOptions) -> Seeking | None:
+        """Return the search for `since`, or None if the broker finds that place by itself."""
+        since = options.since
+        if isinstance(since, int):
+            return cls(since)
+        return cls("last") if since == "last" else None
+
+    async def poll(self, follower: Follower) -> bool:
+        """Read on. Return whether the search is over. Raises as `Follower.poll`."""
+        since = self._since
+        if since == "last" and follower.caught_up:
+            return True
+        anchor = follower.position.anchor
+        batch = await follower.poll()
+        if batch is not None and (since == "last" or batch.last_seq >= since):
+            first = batch.last_seq if since == "last" else since
+            self.start = replace(batch, seen=max(batch.seen, first - batch.first_seq), missed=0), anchor
+            return since != "last"
+        return False

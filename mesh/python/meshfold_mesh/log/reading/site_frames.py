@@ -1,0 +1,119 @@
+"""`SiteFrames`: opens the original frames in the mirror of another site's route.
+
+The reader itself checks each signature.
+
+An event that has crossed belongs to the route with the site's name, so its id has that route's tag.
+All else is unchanged.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from meshfold_core.errors import DecodeError, FrameRejected
+from meshfold_core.model.route import Route
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log.client.vouchers import Vouchers
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, is_for_reader
+from meshfold_mesh.log.reading.frames import Crossing, StoredFrame
+from meshfold_mesh.log.reading.latest_table import SnapshotPart
+from meshfold_mesh.log.reading.mirrored import unwrap
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.member.sealing import Sealing
+from meshfold_mesh.protocol.site_names import mirror_of
+from meshfold_mesh.protocol.vouchers import OpenVoucher
+from meshfold_native import move_batch
+from meshfold_security import Header, Opened
+
+__all__ = ("SiteFrames",)
+
+
+class SiteFrames:
+    """Serves all readers of one node."""
+
+    def __init__(self, directory: Directory, sealing: Sealing, vouchers: Vouchers) -> None:
+        self._directory = directory
+        self._sealing = sealing
+        self._vouchers = vouchers
+
+    def inside(self, outer: StoredFrame, whole: Opened) -> list[StoredFrame]:
+        """Return the original frames in a whole batch of a mirror.
+
+        :raises FrameRejected: if it is malformed, or its voucher is invalid or about another route
+        """
+        mirrored = unwrap(EntryHeader.unwrap(whole.meta)[1], whole.payload)
+        voucher = self._vouchers.check(mirrored.voucher)
+        address = outer.route.addr
+        if voucher.address.site is not None or mirror_of(voucher.address, address.variant).addr != address:
+            raise FrameRejected("route", "the voucher is about another route")
+        crossing = Crossing(voucher, whole.payload is not None, mirrored.after_gap)
+        return [outer._replace(data=frame, crossing=crossing) for frame in mirrored.frames]
+
+    async def open(self, frame: StoredFrame, crossing: Crossing) -> Opened | None:
+        """Open an original frame. Return None if this reader does not need it. It waits for the voters.
+
+        :raises FrameRejected: if it is not valid, or not from the site of its route
+        :raises GrantDenied: as `Vouchers.open`
+        """
+        voucher, payloads, _ = crossing
+        route = frame.route
+        if not is_for_reader(Header.parse(frame.data), payloads=payloads):
+            return None
+        keys = await self._vouchers.open(
+            OpenVoucher(route.address, voucher.raw, payloads), frame.entry.time_ns
+        )
+        opened = self._sealing.opener.open_stored(
+            voucher.address,
+            frame.data,
+            voucher.producer,
+            route.secrecy,
+            payloads=payloads,
+            key_of=partial(voucher.key_of, keys),
+            form="d" if payloads else "m",
+        )
+        self._directory.note_foreign(voucher.producer, route.addr.variant)
+        return opened
+
+    @staticmethod
+    def check_token(whole: Opened, crossing: Crossing) -> None:
+        """:raises FrameRejected: if a batch names a fencing token that the voters of its site
+        have not seen
+        """
+        highest = crossing.voucher.token
+        if highest is not None and EntryHeader.unwrap(whole.meta)[0].token > highest:
+            raise FrameRejected("fence", "nobody has won that token")
+
+    @staticmethod
+    def moved(batch: Batch, crossing: Crossing) -> Batch:
+        """Return a batch as its route has it here.
+
+        :raises FrameRejected: if it is a malformed snapshot
+        """
+        home_tag = crossing.voucher.address.tag
+        if batch.schema_id == SNAPSHOT_SCHEMA:
+            meta = _moved_snapshot(batch, home_tag)
+        else:
+            meta = _moved_events(batch.meta, (home_tag, batch.producer, batch.incarnation), batch.route)
+        reason = "site_expired" if crossing.after_gap else batch.loss_reason
+        return msgspec.structs.replace(batch, meta=meta, loss_reason=reason)
+
+
+def _moved_events(meta: bytes, source: tuple[bytes, bytes, bytes], route: Route[Any]) -> bytes:
+    # The reader refuses and counts a malformed batch, as it does one of this site.
+    with contextlib.suppress(DecodeError):
+        return move_batch(meta, source, route.tag)
+    return meta
+
+
+def _moved_snapshot(batch: Batch, home_tag: bytes) -> bytes:
+    part, _ = SnapshotPart.of(batch)
+    part.position.sources = {
+        batch.route.tag + source[8:]: seen for source, seen in part.position.sources.items()
+    }
+    for row in part.rows:
+        row.meta = _moved_events(row.meta, (home_tag, row.producer, row.incarnation), batch.route)
+    return msgspec.msgpack.encode(part)

@@ -1,0 +1,323 @@
+"""`DurableRoutes`: creates and closes the durable bridges of a node."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from meshfold_consensus import Fence
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.errors import WiringError
+from meshfold_core.graph import Graph
+from meshfold_core.model.address import Address
+from meshfold_core.model.event import Event
+from meshfold_core.model.policy import FlowPolicy
+from meshfold_core.model.registry import Action
+from meshfold_core.model.route import Route
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.live import Bridge, Publisher
+from meshfold_mesh.live.bridges import Bridges
+from meshfold_mesh.live.factory import BridgeFactory
+from meshfold_mesh.log.disk.committer import Committer
+from meshfold_mesh.log.disk.local_store import LocalStore
+from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.options import ReadOptions, ShareOptions
+from meshfold_mesh.log.payloads import StoredPayloads
+from meshfold_mesh.log.subscriptions.graph_reader import GraphReader, StreamReader
+from meshfold_mesh.log.subscriptions.incoming import DurableRead
+from meshfold_mesh.log.subscriptions.latest import LatestRead
+from meshfold_mesh.log.writing.attribution import RouteAttribution
+from meshfold_mesh.log.writing.outbox_recovery import EarlierOutboxes
+from meshfold_mesh.log.writing.outgoing import DurableShare
+from meshfold_mesh.log.writing.writer import RouteWriter
+from meshfold_mesh.member.diagnostics import Diagnostics
+from meshfold_mesh.member.enrolment.link_grants import carries
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.route_rows import OutboxRow
+from meshfold_mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge, Acknowledged
+from meshfold_mesh.rpc.responder import Handlers
+from meshfold_security import Identity, Keyring
+
+if TYPE_CHECKING:
+    from meshfold_core.history.gap import Gap
+    from meshfold_mesh.log.subscriptions.history_gaps import TimeSpan
+    from meshfold_mesh.log.subscriptions.history_reader import TakeEvents
+
+__all__ = ("DurableRoutes",)
+
+#: Live readers never hold a durable route up.
+LIVE_FLOW: Final = FlowPolicy("isolate", None, "none", "queued", "drop_oldest")
+
+
+class DurableRoutes:
+    """The durable routes of one node. It is created when the first one is used."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        keyring: Keyring,
+        diagnostics: Diagnostics,
+        scope: Scope,
+        handlers: Handlers,
+        bridges: Bridges,
+        live: BridgeFactory,
+        log: DurableLog,
+        payloads: StoredPayloads,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._keyring = keyring
+        self._diagnostics = diagnostics
+        self._bridges = bridges
+        self._live = live
+        self.log = log
+        self.payloads = payloads
+        self.committer = Committer(scope, LocalStore(me.store.restart_state.database_path))
+        self.earlier = EarlierOutboxes(me, scope.child("earlier outboxes"), log, self.committer)
+        self._shares: dict[str, DurableShare] = {}
+        self._reads: dict[str, DurableRead] = {}
+        self._merges: dict[str, Bridge] = {}
+        self._replays = itertools.count()
+        self._scope = scope.child("bridges")
+        # The readers close first, and then what they have caused is stored.
+        for table in (self._shares, self._reads, self._merges):
+            scope.defer(partial(_close_together, table))
+        log.on_acknowledged(self._note_acknowledged)
+        handlers.serve(DURABLE_ACKNOWLEDGE, self._acknowledge)
+
+    def share(
+        self,
+        route: Route[Any],
+        options: ShareOptions,
+        flow: FlowPolicy | None,
+        *,
+        express: bool,
+        fence: Fence | None,
+    ) -> Publisher:
+        """Share a route, or return its open bridge. See `Node.share`."""
+        known = self._shares.get(route.address)
+        if known is not None and known.state != "closed":
+            if known.options != options:
+                raise _in_use(route, "shared")
+            return known
+        self.require_folder(route)
+        overflow = (flow and flow.overflow) or "reject"
+        if overflow not in ("block", "reject") or (flow is not None and flow.backpressure == "isolate"):
+            raise WiringError(
+                "a durable route drops no events", fix="use the overflow block or reject", item=route.text
+            )
+        policy = FlowPolicy("propagate", flow.credit_class if flow else None, "none", "queued", overflow)
+        # Readers of an earlier bridge do not ask again.
+        is_first = route.address not in self._bridges.outgoing
+        # This also checks the grant.
+        beside = self._live.share(route, express, fence, LIVE_FLOW, on_demand=is_first, stored=True)
+        bridge = DurableShare(
+            self._me,
+            self._keyring,
+            self._diagnostics.refusals,
+            self._scope,
+            self.log,
+            self.committer,
+            self.earlier,
+            route,
+            options,
+            policy,
+            beside,
+        )
+        self._shares[route.address] = bridge
+        return bridge
+
+    def shared(self, address: str) -> DurableShare | None:
+        """Return the open bridge of a route that is shared durably."""
+        known = self._shares.get(address)
+        return None if known is None or known.state == "closed" else known
+
+    def tail(self, route: Route[Any], graph: Graph, since: datetime) -> Bridge | None:
+        """Read a route into a graph that has only streams.
+
+        Return None if that is done already. Call it in the node's event loop.
+        """
+        key = f"{route.address} for streams"
+        known = self._bridges.stored.get(key)
+        if not self._scope.closing and (not isinstance(known, StreamReader) or known.is_closing):
+            options = ReadOptions("at_least_once", since)
+            bridge = self._bridges.stored[key] = StreamReader(
+                graph, self._me.clock, self._diagnostics.refusals, self._scope, self.log, route, options
+            )
+            bridge.start()
+            return bridge
+        return None
+
+    def replay(self, scope: Scope, route: Route[Any], graph: Graph) -> StreamReader:
+        """Read a route from its first stored event into a graph that has one pipeline,
+        until the scope closes.
+        """
+        options = ReadOptions("at_least_once", None)
+        key = f"{route.address} for pipeline {next(self._replays)}"
+        scope.defer(partial(self._bridges.stored.pop, key, None))
+        bridge = self._bridges.stored[key] = StreamReader(
+            graph, self._me.clock, self._diagnostics.refusals, self._scope, self.log, route, options
+        )
+        scope.defer(bridge.close)
+        bridge.start()
+        return bridge
+
+    def read_latest(self, scope: Scope, route: Route[Any], graph: Graph) -> Bridge:
+        """Read the latest values of a route into a graph of one pipeline, until the scope closes."""
+        options = ReadOptions("latest", None)
+        options.check_fit(route)
+        bridge = LatestRead(
+            graph, self._me.clock, self._diagnostics.refusals, scope, self.log, route, options
+        )
+        bridge.start()
+        return bridge
+
+    def read(self, route: Route[Any], options: ReadOptions) -> Bridge:
+        """Read a route from the store, or return its open bridge. See `Node.read`."""
+        me = self._me
+        options.check_fit(route)
+        key = route.address
+        known = self._reads.get(key)
+        live = self._bridges.incoming.get(key) or self._bridges.matching.get(key)
+        if known is not None and known.state != "closed":
+            if known.options != options:
+                raise _in_use(route, "read")
+            return known
+        if live is not None and live.state != "closed":
+            raise _in_use(route, "read")
+        self._bridges.require_apart(route, from_store=True)
+        self._trust.require(Action.META_READ, route)
+        bridge = self._bridges.stored[key] = self._reads[key] = (
+            LatestRead(me.graph, me.clock, self._diagnostics.refusals, self._scope, self.log, route, options)
+            if options.delivery == "latest"
+            else GraphReader(
+                me.graph, me.clock, self._diagnostics.refusals, self._scope, self.log, route, options
+            )
+        )
+        if route.placeholders:
+            self._bridges.stored_patterns[key] = bridge
+        bridge.start()
+        return bridge
+
+    async def read_past(
+        self, route: Route[Any], span: TimeSpan, take: TakeEvents, timeout_s: float
+    ) -> list[Gap]:
+        """Give a function the stored events of a span of time, and return the gaps. See `Node.history`."""
+        from meshfold_mesh.log.subscriptions.history_reader import PastRead
+
+        if not self._trust.allows(Action.OWN, route):
+            self._trust.require(Action.PAYLOAD_OPEN, route)
+        for share in list(self._shares.values()):
+            if share.state != "closed" and route.addr.covers(share.route.addr):
+                # So a node finds what it has just published.
+                await share.reached("broker", timeout_s)
+        return await PastRead(self.log, self._diagnostics.refusals.reject, route, span).run(take, timeout_s)
+
+    def attributions(self) -> list[RouteAttribution]:
+        """Return those of the shared routes. Any thread may call it."""
+        return [share.attribution for share in list(self._shares.values())]
+
+    async def wait_for_outputs(self, addresses: Collection[str], *, at_broker: bool) -> None:
+        """Return when what this node has published on some routes before the call is on its disk,
+        and perhaps at the broker.
+        """
+        shares = [self._shares[address] for address in addresses if address in self._shares]
+        for share in shares:
+            if share.pending or share.staged:
+                await share.wait_until_written()
+        if at_broker:
+            rows = {share: share.outbox.last for share in shares}
+            await poll_until(
+                lambda: all(
+                    share.state == "closed" or share.outbox.sent >= row for share, row in rows.items()
+                )
+            )
+
+    async def store_payload(self, event: Event[Any], timeout_s: float) -> None:
+        """See `Node.store_payload`."""
+        shared = self._shares.get(event.route.address)
+        if shared is None or shared.state == "closed" or shared.options.delivery == "latest":
+            raise WiringError(
+                f"{event.route.text} does not store its events",
+                fix='declare the route with retention="7d", and share it',
+                item=event.route.text,
+            )
+        await shared.reached("broker", timeout_s)
+        await self.payloads.store(event, shared.options, timeout_s)
+
+    def writer(
+        self, scope: Scope, route: Route[Any], options: ShareOptions, key: str, *, send_early: bool = True
+    ) -> RouteWriter:
+        """Return a writer for batches that do not come from the node's graph.
+
+        :raises WiringError: if this process does not own the node's folder
+        """
+        self.require_folder(route)
+        return RouteWriter(
+            self._me, scope, self.log, self.committer, route, options, key, send_early=send_early
+        )
+
+    def outbox_rows(self) -> list[OutboxRow]:
+        """Return the counters of the open outboxes, with one row for each route."""
+        sums: dict[str, Counter[str]] = {}
+        for output in self.committer.outputs:
+            writer = output.writer if isinstance(output, DurableShare) else output
+            if isinstance(writer, RouteWriter):
+                backlog = writer.outbox.backlog(self._me.clock.now_ms())
+                sums.setdefault(writer.route.text, Counter()).update(
+                    writer.counters, events=writer.events, backlog=backlog
+                )
+        return [OutboxRow(route=route, **counters) for route, counters in sums.items()]
+
+    def merge(self, into: Route[Any], create: Callable[[Scope], Bridge]) -> Bridge:
+        """Create the bridge that merges into a route. See `Node.merge`."""
+        if (known := self._merges.get(into.address)) is not None and known.state != "closed":
+            raise _in_use(into, "merged")
+        bridge = self._merges[into.address] = create(self._scope)
+        return bridge
+
+    def require_folder(self, route: Route[Any]) -> None:
+        """:raises WiringError: if this process does not own the node's folder, which the route needs"""
+        if self._me.start_record is None:
+            raise WiringError(
+                f"{route.text} needs the folder of {self._me.name}, which this process does not own",
+                fix="open a node with a name of its own",
+                item=route.text,
+            )
+
+    async def _acknowledge(self, sender: Identity, query: Acknowledge) -> Acknowledged:
+        # A reader of metadata does not have the events, and only a link knows what another site has.
+        book = self._trust.book
+        address = Address.parse(query.route)
+        allowed = carries(book.grants_of(sender.tag), address.text) or (
+            query.level != "replicated" and book.probe(sender.tag, Action.PAYLOAD_OPEN, address).allowed
+        )
+        return Acknowledged(allowed and self._note_acknowledged(query))
+
+    def _note_acknowledged(self, query: Acknowledge) -> bool:
+        """Return `Acknowledged.is_awaited`."""
+        share = self._shares.get(query.route)
+        if share is None or query.incarnation != self._me.graph.incarnation:
+            return False
+        if query.level == "read":
+            return share.awaits_stored(query.seq)
+        share.acknowledged(query.level, query.seq, query.snapshot, query.partitions)
+        return False
+
+
+async def _close_together(bridges: Mapping[str, Bridge]) -> None:
+    """Each may wait some seconds for the broker."""
+    await all_of([bridge.close() for bridge in list(bridges.values())])
+
+
+def _in_use(route: Route[Any], how: str) -> WiringError:
+    return WiringError(
+        f"{route.text} is {how} already, with other options", fix="close that bridge first", item=route.text
+    )

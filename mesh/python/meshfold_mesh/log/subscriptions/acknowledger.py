@@ -1,0 +1,122 @@
+"""`Acknowledger`: tells the producers of a route up to which event a reader's saved position has no gap."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from itertools import compress
+from typing import Any, Final, NamedTuple
+
+from meshfold_core.concurrency.tasks import all_of, wait_for_event
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.route import Route
+from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.offset import Position, Seen
+from meshfold_mesh.member.route_claims import parse_address
+from meshfold_mesh.protocol.store import AcknowledgingPartitions
+
+__all__ = ("Acknowledger",)
+
+#: Seconds between two acknowledgements.
+PAUSE_S: Final = 0.1
+#: An acknowledgement is tried so often, with this pause in seconds.
+ACKNOWLEDGE_ATTEMPTS: Final = 150
+ACKNOWLEDGE_S: Final = 2.0
+#: Producers of one route that are acknowledged: those that were heard last.
+ACKNOWLEDGED_MAX: Final = 256
+#: Acknowledgements that are sent at once, and in a second.
+#: So a reader of a large fleet spends little time on them.
+AT_ONCE_MAX: Final = 256
+PER_S: Final = 50
+
+
+class _Producer(NamedTuple):
+    address: str
+    tag: bytes
+
+
+class _Mark(NamedTuple):
+    incarnation: bytes
+    seq: int
+    partitions: AcknowledgingPartitions | None
+
+
+class Acknowledger:
+    """Acknowledges for one reader.
+
+    :param on_awaited: with this, the positions are not saved yet. It is called if a producer waits for that
+    """
+
+    def __init__(
+        self, log: DurableLog, route: Route[Any], on_awaited: Callable[[], object] | None = None
+    ) -> None:
+        self._log = log
+        self._on_awaited = on_awaited
+        self._route = route
+        self._saved = Position()
+        self._others: Sequence[Position] = ()
+        self._partitions: AcknowledgingPartitions | None = None
+        self._was_saved = asyncio.Event()
+
+    def saved(
+        self, position: Position, *others: Position, partitions: AcknowledgingPartitions | None = None
+    ) -> None:
+        """Note that a position is saved, or one for each of some partitions."""
+        self._saved = position
+        self._others = others
+        self._partitions = partitions
+        self._was_saved.set()
+
+    async def run(self) -> None:
+        """Acknowledge until cancelled."""
+        told: dict[_Producer, _Mark] = {}
+        attempts = 0
+        while True:
+            if await wait_for_event(self._was_saved, ACKNOWLEDGE_S if attempts else None):
+                attempts = ACKNOWLEDGE_ATTEMPTS
+            self._was_saved.clear()
+            marks = self._marks()
+            told = {producer: mark for producer, mark in told.items() if marks.get(producer) == mark}
+            due = [producer for producer in marks if producer not in told]
+            for start in range(0, len(due), AT_ONCE_MAX):
+                some = due[start : start + AT_ONCE_MAX]
+                answered = await all_of(self._tell(producer, marks[producer]) for producer in some)
+                told |= {producer: marks[producer] for producer in compress(some, answered)}
+                await asyncio.sleep(max(0.0, len(some) / PER_S - PAUSE_S))
+            attempts = attempts - 1 if len(told) < len(marks) else 0
+            await asyncio.sleep(PAUSE_S)
+
+    def _marks(self) -> dict[_Producer, _Mark]:
+        sources = list(self._saved.sources.items())
+        routes = {self._route.tag: self._route.address}
+        if self._route.placeholders:
+            routes = {
+                parse_address(address).tag: address
+                for address in (*self._saved.first_keys, *self._saved.ahead)
+            }
+        return {
+            _Producer(routes.get(source[:8], self._route.address), source[8:16]): _Mark(
+                source[16:], seq, self._partitions
+            )
+            for source, seen in sources[-ACKNOWLEDGED_MAX * max(1, len(routes)) :]
+            if (
+                seq := min(
+                    [seen.gapless, *(other.sources.get(source, Seen()).gapless for other in self._others)]
+                )
+            )
+        }
+
+    async def _tell(self, producer: _Producer, mark: _Mark) -> bool:
+        route = self._route
+        if producer.address != route.address:
+            route = route.at(parse_address(producer.address))
+        try:
+            if self._on_awaited is None:
+                await self._log.acknowledge(
+                    route, producer.tag, mark.incarnation, mark.seq, "processed", partitions=mark.partitions
+                )
+            elif await self._log.acknowledge(route, producer.tag, mark.incarnation, mark.seq, "read"):
+                self._on_awaited()
+        except MeshfoldError:
+            return False
+        return True

@@ -1,0 +1,172 @@
+"""`GraphReader`: reads every event of a durable route into a graph, for `Node.read`, `Node.stream` and the
+streams of pipelines.
+
+It saves nothing. It delivers a batch in steps, so that slow observers do not block the event loop for long,
+and waits while a queue is full.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from msgspec.structs import replace
+
+from meshfold_core.errors import DecodeError, SchemaMismatch
+from meshfold_core.kernel.queue_note import QueueNote
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.log.offset import Position
+from meshfold_mesh.log.reading.log_reader import Follower
+from meshfold_mesh.log.reading.seeker import Seeking
+from meshfold_mesh.log.subscriptions.incoming import DurableRead
+from meshfold_mesh.protocol.route_rows import FlowRow
+
+__all__ = ("GraphReader", "StreamReader")
+
+#: Seconds that a step should take in the event loop, and that the node's other tasks get after so much work.
+STEP_S: Final = 0.05
+TURN_S: Final = 0.002
+#: A step is at most so many times as large as the one before, and has at most so many events.
+GROWTH: Final = 8
+STEP_EVENTS_MAX: Final = 65_536
+#: Seconds that a full queue may give up no event before that is a problem.
+STALLED_S: Final = 5.0
+#: Seconds between two checks whether a `StreamReader` still has a stream.
+UNREAD_S: Final = 10.0
+
+
+class GraphReader(DurableRead):
+    """It is ready when it has delivered the first batch, or found that there is none."""
+
+    #: it has delivered all that was stored before this time of the event loop. None until it has caught up
+    read_until_s: float | None = None
+    _seeking: Seeking | None = None
+    _step_events = 1
+    _worked_s = 0.0
+
+    async def _read(self) -> None:
+        if self._follower is None:
+            self._seeking = Seeking.of(self.options)
+            self._follower = self._log.follow(
+                [self.route], Position(since_ns=self.options.since_ns), own=True
+            )
+        follower = self._follower
+        is_checked = False
+        while True:
+            if not is_checked and follower.entries.is_open:
+                is_checked = True
+                self._check_delivery(follower)
+            if follower.caught_up:
+                self._working()
+                self.read_until_s = follower.read_until_s or self.read_until_s
+            await self._wait_for_room()
+            batch = await self._next(follower)
+            if batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
+                await self._take(batch)
+
+    async def _next(self, follower: Follower) -> Batch | None:
+        seeking = self._seeking
+        if seeking is None:
+            return await follower.poll(join=True)
+        if not await seeking.poll(follower):
+            return None
+        self._seeking = None
+        return None if seeking.start is None else seeking.start[0]
+
+    async def _take(self, batch: Batch) -> None:
+        """Deliver the new events of a batch, or count them as dropped.
+
+        :raises SchemaMismatch: if the route does not read their schema
+        """
+        if batch.missed:
+            self._drop(batch, batch.loss_reason, batch.missed)
+        if batch.late:
+            self._drop(batch, "link_loss", -batch.count)
+        done = batch.seen
+        try:
+            while done < batch.count:
+                await self._wait_for_room()
+                stop = min(batch.count, done + self._step_events)
+                await self._step(batch.part(done, stop))
+                done = stop
+        except SchemaMismatch as error:
+            if not self.route.placeholders:
+                raise
+            # One of the routes that match must not stop the others.
+            self._drop(batch, "schema", batch.count - done)
+            self._scope.report("schema", f"events of {batch.route.text} are dropped: {error}")
+        except DecodeError:
+            self._refusals.reject("batch", self.route.text)
+            self._drop(batch, "link_loss", batch.count - done)
+
+    async def _step(self, part: Batch) -> None:
+        began_s = self._loop.time()
+        await self._deliver(part)
+        took_s = self._loop.time() - began_s
+        fitting = int(part.count * STEP_S / took_s) if took_s > 0 else STEP_EVENTS_MAX
+        if took_s > STEP_S:
+            self._step_events = max(1, min(self._step_events, fitting))
+        else:
+            self._step_events = max(
+                self._step_events, min(fitting, GROWTH * self._step_events, STEP_EVENTS_MAX)
+            )
+        self._worked_s += took_s
+        if self._worked_s >= STEP_S:
+            self._worked_s = 0.0
+            await asyncio.sleep(TURN_S)
+
+    async def _wait_for_room(self) -> None:
+        while full := self._queues.full():
+            if await _is_stalled(full[0]):
+                self._scope.report(
+                    "queues", f"the reader of {self.route.text} waits, because {_stall_text(full[0])}"
+                )
+            else:
+                self._scope.clear("queues")
+
+
+async def _is_stalled(queue: QueueNote) -> bool:
+    """Wait until a queue gives up an event or is closed. Return True after `STALLED_S` instead."""
+    taken = queue.levels().taken
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(STALLED_S):
+            await poll_until(
+                lambda: queue.levels().taken != taken or queue.closed or queue.levels().kept < queue.capacity
+            )
+            return False
+    return True
+
+
+def _stall_text(queue: QueueNote) -> str:
+    if queue.kind == "observer":
+        return f"the observer {queue.name} has not returned for {STALLED_S:g} s: find out what it waits for"
+    return f"nothing was taken from {queue.name} for {STALLED_S:g} s: read that stream"
+
+
+class StreamReader(GraphReader):
+    """Feeds a graph that has only streams, so it is independent of other readers of the route,
+    which may be far behind.
+
+    It closes itself when the last stream of its route has gone. Use it in the node's event loop.
+    """
+
+    def start(self) -> None:
+        """Begin to read."""
+        super().start()
+        self._scope.every("looking for streams", UNREAD_S, self._close_if_unread, at_once=False)
+
+    @property
+    def is_closing(self) -> bool:
+        """Whether a further stream needs a new reader."""
+        return self._scope.closing
+
+    def _close_if_unread(self) -> None:
+        if all(edge.route.address != self.route.address for edge in self._graph.flow.edges()):
+            self._scope.close_soon()
+
+    def flow(self, reader: str) -> list[FlowRow]:
+        """The accounting, as that of a task named `streams`."""
+        return [replace(row, task="streams") for row in super().flow(reader)]

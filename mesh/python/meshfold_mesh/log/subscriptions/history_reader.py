@@ -1,0 +1,154 @@
+"""`PastRead`: reads what is stored of a route once, from its first entry to the one that is last now.
+
+The store is in the order in which entries have arrived, and a producer that was away stores old events late.
+So the time of the events can only be selected after all entries were opened.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from msgspec.structs import replace
+
+from meshfold_core.errors import (
+    DecodeError,
+    GrantDenied,
+    MeshfoldError,
+    SchemaMismatch,
+    TransportTimeout,
+    WiringError,
+)
+from meshfold_core.history.gap import Gap
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.live.intake import Intake
+from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.log.reading.log_reader import Follower
+from meshfold_mesh.log.subscriptions.history_gaps import PastGaps, TimeSpan
+from meshfold_security import Header
+
+__all__ = ("PastRead", "TakeEvents")
+
+#: Gets the events of a batch that are in the span, which may be none,
+#: and the share of the store that is read, from 0 to 1.
+TakeEvents = Callable[[list[Event[Any]], float], Awaitable[None]]
+
+
+class PastRead:
+    """One reading. Its events do not enter the graph.
+
+    :param reject: counts a refusal, by its reason and its route
+    """
+
+    def __init__(
+        self, log: DurableLog, reject: Callable[[str, str], object], route: Route[Any], span: TimeSpan
+    ) -> None:
+        self._log = log
+        self._reject = reject
+        self._route = route
+        self._span = span
+        self._intake = Intake(route, reject)
+        self._gaps = PastGaps()
+        self._has_events = False
+        #: why events could not be used
+        self._refusal: MeshfoldError | None = None
+
+    async def run(self, take: TakeEvents, timeout_s: float) -> list[Gap]:
+        """Read to the end, and return the gaps. Raises as `Node.history`."""
+        await self._require_stored()
+        async with self._log.follow([self._route]) as follower:
+            follower.numbering.on_unreadable = self._note_unreadable
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await follower.entries.open()
+                following = follower.entries.following
+                await self._read(follower, take, timeout_s)
+            except TimeoutError:
+                raise TransportTimeout(
+                    f"the store has sent nothing of {self._route.text} for {timeout_s:g} s",
+                    fix="`meshfold status` shows whether the broker and the voters run",
+                    timeout_s=timeout_s,
+                ) from None
+        gaps = self._gaps.within(self._span, following)
+        is_refused = any(gap.reason in ("no_key", "schema") for gap in gaps)
+        if is_refused and not self._has_events:
+            raise self._refusal or GrantDenied(
+                f"this node may read nothing of {self._route.text} in this time,"
+                " because its right began later",
+                fix="add `reads_since` to its role in rules.toml, and run `meshfold apply`",
+                action="REPLAY_READ",
+                route=self._route.text,
+            )
+        return gaps
+
+    async def _require_stored(self) -> None:
+        text = self._route.text
+        state = await self._log.state(self._route)
+        if state is None:
+            raise WiringError(
+                f"nothing is stored of {text}",
+                fix="`meshfold route ls` lists the stored routes; a route is stored if it has `retention`",
+                item=text,
+            )
+        if state.delivery == "latest":
+            raise WiringError(
+                f"{text} keeps only its latest values, so it has no history", fix="read it", item=text
+            )
+
+    async def _read(self, follower: Follower, take: TakeEvents, timeout_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        # A producer may store faster than this reads.
+        entries = follower.entries.following.backlog
+        done = 0
+        deadline = loop.time() + timeout_s
+        while done < entries and not follower.caught_up:
+            entry_seq = follower.numbering.entry_seq
+            async with asyncio.timeout_at(deadline):
+                batch = await follower.poll()
+            has_ended_entry = follower.numbering.entry_seq != entry_seq
+            done += has_ended_entry
+            if batch is not None or has_ended_entry:
+                await take(self._events_of(batch), done / entries)
+                deadline = loop.time() + timeout_s
+
+    def _events_of(self, batch: Batch | None) -> list[Event[Any]]:
+        if batch is None or batch.schema_id == SNAPSHOT_SCHEMA:
+            return []
+        try:
+            events = self._converted(batch)
+        except DecodeError:
+            # The numbers of its producer show the gap.
+            self._reject("batch", batch.route.text)
+            return []
+        if events:
+            self._gaps.note_read(events)
+        usable = list(filter(self._is_usable, self._span.select(events)))
+        self._has_events |= bool(usable)
+        return usable
+
+    def _converted(self, batch: Batch) -> list[Event[Any]]:
+        """Return the events of a batch. Those that cannot be converted have no payload."""
+        try:
+            return self._intake.events(batch)
+        except SchemaMismatch as error:
+            self._refusal = error
+            return self._intake.events(replace(batch, schema_id=self._route.schema.id, payload=None))
+
+    def _is_usable(self, event: Event[Any]) -> bool:
+        if event.payload_reference is not None:
+            return True
+        try:
+            _ = event.value
+        except MeshfoldError as error:
+            self._refusal = self._refusal or error
+            self._gaps.note_unfit(event)
+            return False
+        return True
+
+    def _note_unreadable(self, route: Route[Any], header: Header) -> None:
+        self._gaps.note_unreadable(route, header)
+        self._refusal = self._log.opener.earlier_keys.refusal(route, header)

@@ -1,0 +1,229 @@
+"""`DurableRead`: the base of the bridges that read a route from the store into the graph."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import abstractmethod
+from collections import Counter
+from functools import partial
+from typing import Any, Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import DecodeError, MeshfoldError, SchemaMismatch, TaintExceeded, WiringError
+from meshfold_core.graph import Graph
+from meshfold_core.model.event import Event
+from meshfold_core.model.route import Route
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.live.base import Bridge
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.live.intake import Intake
+from meshfold_mesh.log.client.entry_reader import Lag
+from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.options import ReadOptions
+from meshfold_mesh.log.reading.log_reader import Follower
+from meshfold_mesh.log.subscriptions.accounts import Accounts
+from meshfold_mesh.log.subscriptions.reader_queues import ReaderQueues
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.protocol.route_rows import FlowRow
+from meshfold_native import forget_producer
+
+__all__ = ("DurableRead",)
+
+#: Seconds before a reader that was refused tries again.
+REFUSED_S: Final = 2.0
+
+
+class DurableRead(Bridge):
+    """Delivers batches to the graph as fast as its readers give credit.
+
+    After a refusal it goes on once the cause has ended.
+    """
+
+    def __init__(
+        self,
+        graph: Graph,
+        clock: HybridClock,
+        refusals: Refusals,
+        scope: Scope,
+        log: DurableLog,
+        route: Route[Any],
+        options: ReadOptions,
+    ) -> None:
+        super().__init__(route, scope)
+        self._graph = graph
+        self._clock = clock
+        self._refusals = refusals
+        self._log = log
+        self.options = options
+        self._follower: Follower | None = None
+        self._credit = asyncio.Event()
+        self._queues = ReaderQueues(graph, route)
+        self._intake = Intake(route, refusals.reject)
+        self._accounts = Accounts(route, clock.mono_ns(), partial(forget_producer, graph, route))
+        self._delivered = self._frames = 0
+        #: when the batch in the inlet was sealed; 0 if that is not known
+        self._sealed_ms = 0
+        self._dropped: Counter[str] = Counter()
+        self.rate = self._accounts.rate
+        self._deliver_to(route)
+
+    def _deliver_to(self, route: Route[Any]) -> None:
+        self._inlet = self._graph.links.inlet(route, name="bridge")
+        # Only the node's loop delivers, so that the queues keep all events.
+        self._inlet.on_room = self._on_credit
+        self._queues.route = route
+
+    def start(self) -> None:
+        """Begin to read."""
+        self._scope.defer(self._close)
+        self._scope.spawn_threadsafe("reading", self._run)
+
+    @abstractmethod
+    async def _read(self) -> None:
+        """Read until cancelled. It is called again after an error."""
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                await self._read()
+            except MeshfoldError as error:
+                self._fail(error)
+                self._scope.report("reading", f"{self.route.text} is not read: {error}")
+                if isinstance(error, SchemaMismatch | WiringError | TaintExceeded):
+                    return
+                await asyncio.sleep(REFUSED_S)
+
+    def _working(self) -> None:
+        if self._state != "ready":
+            self._recover()
+            self._scope.clear("reading")
+
+    async def _open(self, follower: Follower) -> None:
+        """Get a consumer.
+
+        :raises WiringError: if the route's delivery guarantee does not give what this reader asks for
+        """
+        await follower.entries.open()
+        self._check_delivery(follower)
+
+    def _check_delivery(self, follower: Follower) -> None:
+        state = follower.entries.following.routes.get(self.route.address)
+        if state is not None and state.delivery == "latest" != self.options.delivery:
+            raise WiringError(
+                f"{self.route.text} keeps only its latest values",
+                fix="declare it with latest=True instead of retention=",
+                item=self.route.text,
+            )
+
+    def _on_credit(self) -> None:
+        self._scope.call_soon_threadsafe(self._credit.set)
+
+    def _drop(self, batch: Batch, reason: str, count: int) -> None:
+        """Count events of a batch's incarnation as dropped. A negative count takes that back."""
+        self._dropped[reason] += self._accounts.of(batch).drop(reason, count)
+
+    async def _deliver(self, batch: Batch, skip: int = 0, *, keep: bool = True) -> None:
+        """Push a batch without its first `skip` events. Return when the graph has processed all.
+
+        :param keep: see `ReaderQueues.delivering`
+        :raises SchemaMismatch: if it has a schema that the route neither has nor converts
+        :raises TaintExceeded: if the route does not allow its taints
+        """
+        graph = self._graph
+        ids = (batch.producer, batch.incarnation)
+        if ids == (graph.producer, graph.incarnation):
+            # The graph got them when this node published them.
+            return
+        account = self._accounts.of(batch)
+        before_seq = batch.first_seq + skip - 1
+        is_match = bool(self.route.addr.placeholders)
+        if is_match:
+            # The graph passes the events on to the route with placeholders.
+            self._deliver_to(batch.route)
+        if is_match or account.last_seq != before_seq:
+            # The position decides what is new, not the inlet.
+            forget_producer(graph, self._queues.route, *ids)
+            self._inlet.expect(*ids, before_seq)
+        async with self._queues.delivering(keep=keep):
+            try:
+                taken = self._intake.push(self._inlet, batch)
+            except DecodeError:
+                self._refusals.reject("batch", self.route.text)
+                self._drop(batch, "link_loss", batch.count - skip)
+                return
+            account.last_seq = taken.last_seq
+            account.offered += batch.count - skip
+            count = account.pending = taken.delivered + taken.held
+            self._delivered += count
+            self._frames += 1
+            self._sealed_ms = batch.hlc >> 16
+        if self.options.delivery != "latest":
+            self._working()
+        while taken.held and self._inlet.held:
+            await self._credit.wait()
+            self._credit.clear()
+            async with self._queues.delivering(keep=keep):
+                self._inlet.go_on()
+        if is_match:
+            forget_producer(graph, batch.route, *ids)
+        account.delivered = account.delivered + count
+        account.pending = 0
+        self.rate.note(self._clock.mono_ns(), count, None)
+
+    def latest(self) -> Event[Any] | None:
+        """The newest event of the route in this graph."""
+        return self._graph.latest(self.route)
+
+    def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
+        """Note that an incarnation of a producer has ended.
+
+        This node learns that only if it gets the producer's heartbeats.
+        """
+        self._accounts.ended(tag, incarnation, clean=clean)
+
+    def flow(self, reader: str) -> list[FlowRow]:
+        """The accounting of the last incarnations, as far as this reader has come."""
+        rows = self._accounts.rows(reader, self._clock.mono_ns(), self._lag(), unseen=self._unseen())
+        return [row for row in rows if row.producer or row.offered or self._state != "closed"]
+
+    def _lag(self) -> Lag:
+        """The follower does not know of the events that wait in the inlet,
+        which may be those of many entries.
+        """
+        if self._follower is None or self._state == "closed":
+            return Lag()
+        lag = self._follower.lag()
+        if not (self._inlet.held and self._sealed_ms):
+            return lag
+        held_s = round((self._clock.now_ms() - self._sealed_ms) / 1e3, 1)
+        return lag._replace(lag_s=max(lag.lag_s, held_s))
+
+    def _unseen(self) -> int:
+        """The expired events of this run whose producer is not known."""
+        return 0 if self._follower is None else self._follower.missing.unseen(self.route)
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """`frames`; the events that were `delivered`, `dropped` by reason, skipped as `duplicates`, or are
+        `held` for credit; and whether the reader has `caught_up`.
+        """
+        follower = self._follower
+        held = self._inlet.held
+        return {
+            "frames": self._frames,
+            "delivered": self._delivered - held,
+            "dropped": dict(
+                self._dropped
+                + Counter(
+                    epoch_unknown=follower.numbering.unreadable if follower else 0, expired=self._unseen()
+                )
+            ),
+            "duplicates": follower.numbering.duplicates if follower else 0,
+            "held": held,
+            "caught_up": follower is not None and follower.caught_up and not held,
+        }
+
+    async def _close(self) -> None:
+        self._become_closed()
+        if self._follower is not None:
+            await self._follower.close()

@@ -1,0 +1,202 @@
+"""`EarlierOutboxes`: sends what earlier runs of a node have left in their outboxes,
+and refills a store that has lost it.
+
+`Node.publish` shares a route when it is first used, which the next run may never do.
+So routes that are declared as durable are noted on the disk, and all that a replica stores.
+
+Invariants
+- A route is noted before its first event is written.
+- An outbox has one writer at a time: this one, until the program shares the route or declares the consumer,
+  and after that consumer is closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.model.address import Address
+from meshfold_core.model.route import Route, Secrecy
+from meshfold_core.schema import Schema
+from meshfold_mesh.base.files import write_private
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.log.disk.committer import Committer
+from meshfold_mesh.log.disk.outbox import load_rows
+from meshfold_mesh.log.disk.sqlite import unavailable
+from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.options import ShareOptions
+from meshfold_mesh.log.writing.writer import IDLE_S, RouteWriter
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.store import Retention
+
+__all__ = ("EarlierOutboxes",)
+
+_PREFIX: Final = "shared/"
+#: Seconds before an outbox that was taken back is opened. Most consumers are closed because their node ends.
+TAKE_BACK_S: Final = 1.0
+
+
+class _NotedRoute(msgspec.Struct):
+    address: str
+    description: bytes
+    secrecy: Secrecy
+    shreddable: bool
+    delivery: str
+    retention: Retention
+    outbox_bytes: int
+    #: the name of the outbox, if it has the output of a consumer
+    output: str = ""
+
+    @property
+    def name(self) -> str:
+        return self.output or self.address
+
+
+class EarlierOutboxes:
+    """The noted routes of one node."""
+
+    def __init__(self, me: ThisNode, scope: Scope, log: DurableLog, committer: Committer) -> None:
+        self._me = me
+        self._scope = scope
+        self._log = log
+        self._committer = committer
+        #: by the name of the outbox: the routes that this run has shared, the scopes of those that are kept
+        #: here, and those with unconfirmed rows
+        self._shared: dict[str, _NotedRoute] = {}
+        self._kept: dict[str, Scope] = {}
+        self._unconfirmed: set[str] = set()
+        #: held while the mark is written, which several routes may want at once
+        self._marking = asyncio.Lock()
+
+    def start(self) -> None:
+        """Keep the events of all noted routes in the store, until they expire."""
+        self._log.outboxes.is_loading = True
+        self._scope.retrying("earlier outboxes", self._load, problem="the outboxes of earlier runs wait")
+
+    async def _load(self) -> None:
+        store = self._committer.store
+        outboxes = self._log.outboxes
+        routes = [msgspec.msgpack.decode(note, type=_NotedRoute) for note in await store.notes(_PREFIX)]
+        for noted in (noted for noted in routes if noted.delivery != "latest"):
+            rows = outboxes.get(store, noted.name, Address.parse(noted.address))
+            await load_rows(rows, noted.retention)
+            outboxes.offer(rows)
+        for noted in routes:
+            if noted.name not in self._shared and noted.name not in self._kept:
+                self._start_keeping(noted, 0.0)
+        outboxes.finish_loading()
+
+    def _start_keeping(self, noted: _NotedRoute, after_s: float) -> None:
+        scope = self._kept[noted.name] = self._scope.child(noted.name)
+        self._unconfirmed.add(noted.name)
+        scope.defer(partial(self._unconfirmed.discard, noted.name))
+        scope.retrying("outbox", partial(self._keep, scope, noted, after_s))
+
+    async def _keep(self, scope: Scope, noted: _NotedRoute, after_s: float) -> None:
+        """A writer declares its route, which the program may have given up.
+
+        So one runs only while the store lacks rows.
+        """
+        if after_s:
+            await asyncio.sleep(after_s)
+        has_rows = True
+        while has_rows:
+            sending = scope.child("sending")
+            writer = self._writer(sending, noted)
+            sending.defer(writer.save)
+            try:
+                has_rows = await self._refill_once(writer)
+            finally:
+                await sending.close()
+        scope.close_soon()
+
+    async def _refill_once(self, writer: RouteWriter) -> bool:
+        """Wait until the store lacks rows, and send them. Return False if all rows have expired instead."""
+        outbox = writer.outbox
+        name = outbox.rows.name
+        await outbox.open()
+        while outbox.confirmed >= outbox.last and not await self._has_lost_data(writer):
+            self._unconfirmed.discard(name)
+            await writer.tidy()
+            if not outbox.size_bytes:
+                return False
+            await asyncio.sleep(IDLE_S)
+        self._unconfirmed.add(name)
+        writer.sender.is_urgent = True
+        writer.start()
+        await outbox.until(lambda: writer.sender.started and outbox.confirmed >= outbox.last)
+        return True
+
+    async def _has_lost_data(self, writer: RouteWriter) -> bool:
+        """Return whether the voters have found a loss since the rows were confirmed,
+        and the route was not purged.
+        """
+        declared = writer.outbox.declared
+        # Without the voters, or without the permission to publish there, nothing could be refilled.
+        if declared is None or not self._log.policy_sync.is_online:
+            return False
+        with contextlib.suppress(MeshfoldError):
+            self._log.require_ownership(writer.route)
+            if await self._log.generation(writer.route) != declared.generation:
+                return await self._log.state(writer.route) is not None
+        return False
+
+    def _writer(self, scope: Scope, noted: _NotedRoute) -> RouteWriter:
+        schema = Schema.from_description(noted.description)
+        route = Route(Address.parse(noted.address), schema, noted.secrecy, noted.shreddable)
+        options = ShareOptions(noted.delivery, noted.retention, noted.outbox_bytes, None)
+        return RouteWriter(self._me, scope, self._log, self._committer, route, options, noted.name)
+
+    async def hand_over(self, route: Route[Any], options: ShareOptions, output: str = "") -> None:
+        """Leave an outbox to a writer that opens it next.
+
+        Note it, because the next run may not use it. Raises as `LocalStore`.
+
+        :param output: the name of the outbox, if it has the output of a consumer
+        """
+        noted = _NotedRoute(
+            route.address,
+            route.schema.description,
+            route.secrecy,
+            route.shreddable,
+            options.delivery,
+            options.retention,
+            options.outbox_bytes,
+            output,
+        )
+        self._shared[noted.name] = noted
+        if (scope := self._kept.pop(noted.name, None)) is not None:
+            await scope.close()
+        if options.token is None:
+            await self._note(noted)
+
+    def take_back(self, name: str) -> None:
+        """Send the rest of an outbox whose writer has ended. Do nothing if it was not handed over."""
+        if (noted := self._shared.pop(name, None)) is not None and not self._scope.closing:
+            self._start_keeping(noted, TAKE_BACK_S)
+
+    async def _note(self, noted: _NotedRoute) -> None:
+        store = self._committer.store
+        key = _PREFIX + noted.name
+        note = msgspec.msgpack.encode(noted)
+        if await store.note(key) != note:
+            mark = self._me.store.restart_state.outboxes_path
+            try:
+                async with self._marking:
+                    if not mark.exists():
+                        await asyncio.to_thread(write_private, mark, b"")
+            except OSError as error:
+                raise unavailable(mark, error) from None
+            await store.write((), {key: note})
+
+    async def wait_until_sent(self) -> None:
+        """Return when the broker has all events that `start` has found,
+        and the voters have confirmed that.
+        """
+        await poll_until(lambda: not self._log.outboxes.is_loading and not self._unconfirmed)

@@ -1,0 +1,400 @@
+"""`DurableShare`: the bridge of a route that is durable and shared."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+import threading
+from collections.abc import AsyncGenerator
+from functools import partial
+from typing import Any, Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import Fenced, MeshfoldError, TransportTimeout, WiringError
+from meshfold_core.logs import get_logger
+from meshfold_core.model.policy import FlowPolicy
+from meshfold_core.model.route import Route
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.base.reply import Reply, is_inside
+from meshfold_mesh.live.base import Level, Publisher
+from meshfold_mesh.log.disk.committer import Committer
+from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.entry import EntryHeader
+from meshfold_mesh.log.options import ShareOptions
+from meshfold_mesh.log.writing.acknowledgements import Acknowledgements
+from meshfold_mesh.log.writing.attribution import RouteAttribution
+from meshfold_mesh.log.writing.linger import Linger
+from meshfold_mesh.log.writing.outbox_recovery import EarlierOutboxes
+from meshfold_mesh.log.writing.sealing_queue import SealingQueue
+from meshfold_mesh.log.writing.snapshots import Snapshots
+from meshfold_mesh.log.writing.waiters import Waiter, Waiters
+from meshfold_mesh.log.writing.writer import CONFIRM_S, IDLE_S, RouteWriter
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.store import AcknowledgingPartitions
+from meshfold_security import Keyring
+
+__all__ = ("DurableShare",)
+
+#: Batches that are sealed for one transaction.
+STAGED_MAX: Final = 8
+#: Seconds that closing waits for the broker. The rest is sent when the route is shared again.
+CLOSE_S: Final = 3.0
+#: The same in a temporary folder, where the rest is lost.
+TEMPORARY_CLOSE_S: Final = 10.0
+
+_log = get_logger("meshfold.mesh")
+
+
+class DurableShare(Publisher):
+    """Stores the events of a route: tap, outbox, broker.
+
+    :param live: the bridge for readers that do not read from the store; it is closed with this one
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        keyring: Keyring,
+        refusals: Refusals,
+        scope: Scope,
+        log: DurableLog,
+        committer: Committer,
+        earlier: EarlierOutboxes,
+        route: Route[Any],
+        options: ShareOptions,
+        flow: FlowPolicy,
+        live: Publisher,
+    ) -> None:
+        super().__init__(route, scope)
+        self._me = me
+        self._log = log
+        self._committer = committer
+        self._live = live
+        self.options = options
+        self.attribution = RouteAttribution(me.graph, route, scope.loop)
+        self._storing = self._scope.child("storing")
+        self.writer = RouteWriter(me, self._storing, log, committer, route, options, route.address)
+        self.staged = self.writer.staged
+        self.outbox = self.writer.outbox
+        self._sender = self.writer.sender
+        self._holding = asyncio.Lock()
+        self._held: list[Row] = []
+        self._envelope = EntryHeader(options.token.number if options.token else 0)
+        self._loop_thread: int | None = None
+        #: the last events that readers have acknowledged
+        self._acknowledged = Acknowledgements()
+        self._snapshots: Snapshots | None = None
+        self._waiters = Waiters(self._scope, self._has_reached, self._late)
+        self.outbox.on_change = self._waiters.answer
+        self._linger = Linger(
+            self._scope,
+            route.linger,
+            lambda: self.pending,
+            lambda: not self.has_staged(self._queue.awaited_seq),
+            committer.wake,
+        )
+        self._queue = SealingQueue(me.graph, log, self.writer, self._envelope, flow, self._on_ready)
+        self._scope.defer(live.close)
+        self._scope.defer(self.writer.save)
+        self._scope.defer(self._close_queue)
+        self._scope.defer(self._storing.close)
+        self._scope.defer(self._flush)
+        committer.outputs.append(self)
+        self._storing.spawn_threadsafe("starting", partial(self._begin, earlier, keyring, refusals))
+
+    def _on_ready(self) -> None:
+        # Called in the publisher's thread.
+        if threading.get_ident() != self._loop_thread:
+            self._scope.call_soon_threadsafe(self._linger.arrived)
+        elif not self._holding.locked():
+            self._linger.arrived()
+
+    async def _open(self, earlier: EarlierOutboxes) -> None:
+        await earlier.hand_over(self.route, self.options)
+        await self.outbox.open()
+
+    async def _begin(self, earlier: EarlierOutboxes, keyring: Keyring, refusals: Refusals) -> None:
+        self._loop_thread = threading.get_ident()
+        problem = f"outbox of {self.route.text}"
+        while error := await self._storing.attempt("outbox", partial(self._open, earlier), problem=problem):
+            self._fail(error)
+            await asyncio.sleep(CONFIRM_S)
+        self._committer.wake()
+        self.writer.start(self._each_round)
+        if self.options.delivery == "latest":
+            snapshots = self._snapshots = Snapshots(
+                self._me,
+                keyring,
+                refusals,
+                self._log,
+                self.route,
+                self.outbox,
+                self._envelope,
+                self.writer.add,
+            )
+            self._storing.spawn("writing snapshots", self._compact(snapshots))
+        await self.outbox.until(lambda: self._is_ready() or self.writer.refusal)
+        self._show_state()
+
+    def _halt(self) -> None:
+        super()._halt()
+        self.outbox.notify()
+
+    def _show_state(self) -> None:
+        if refusal := self.writer.refusal:
+            self._fail(refusal)
+        elif self._is_ready():
+            self._recover()
+
+    def _is_ready(self) -> bool:
+        """Without voters it records, and cannot learn whether they accept the route."""
+        return self._sender.started or not self._log.policy_sync.hears_voters
+
+    async def _each_round(self) -> None:
+        if self.outbox.receipts:
+            await self._storing.attempt("token", self._check_token, problem=f"token of {self.route.text}")
+        self._show_state()
+
+    async def _compact(self, snapshots: Snapshots) -> None:
+        await self.outbox.until(lambda: self._sender.started)
+        while True:
+            failed = await self._storing.attempt(
+                "snapshot", snapshots.write_if_due, problem=f"snapshot of {self.route.text}"
+            )
+            await asyncio.sleep(3 * IDLE_S if failed else CONFIRM_S)
+
+    async def _check_token(self) -> None:
+        token = self.options.token
+        if token is not None and (state := await self._log.state(self.route)) and state.token > token.number:
+            self._sender.verify_soon()
+            await self._live.close()
+            what = f"{self.route.text} has a newer writer than {token}"
+            raise Fenced(what, name=token.election, token=token.number, highest=state.token)
+
+    @property
+    def pending(self) -> int:
+        """The number of events that wait to be sealed."""
+        return self._queue.tap.pending
+
+    def _next_stamp(self) -> int:
+        """Return a timestamp for the next batch.
+
+        Readers tell the runs of a producer apart by it, so it rises even if the clock is set back.
+        """
+        return max(self._me.clock.stamp(), self.outbox.stamp + 1)
+
+    def stage(self, events: int, writing: int = 0) -> bool:
+        """Seal so many waiting events into `staged`. Return False if that is not possible now."""
+        left = events
+        if not left or self._linger.holds or self._holding.locked():
+            return True
+        if not self.outbox.is_open or self.outbox.is_full:
+            return False
+        while (
+            left > 0 and len(self.staged) < STAGED_MAX + min(writing, STAGED_MAX) and not self.outbox.is_full
+        ):
+            taken = self._seal(left, self.staged)
+            if taken is None:
+                return False
+            if not taken:
+                break
+            left -= taken
+        if writing or self._queue.tap.pending:
+            self._committer.wake()
+        return True
+
+    def _seal(self, events_max: int, rows: list[Row]) -> int | None:
+        """Seal one batch, and return the number of its events. None if that has to wait for keys."""
+        stamp = self._next_stamp()
+        as_draft = not self._log.may_seal(self.route, stamp)
+        if as_draft and self.route.shreddable and self._log.policy_sync.hears_voters:
+            # Its keys are on their way, and shredding would not erase the key of a draft.
+            return None
+        return self._queue.seal(events_max, stamp, rows, as_draft=as_draft)
+
+    @contextlib.asynccontextmanager
+    async def holding(self) -> AsyncGenerator[None]:
+        """Keep new events from the disk during a block, which one caller at a time may be in.
+
+        What `seal_held` has sealed is staged at its end, and so is in one transaction.
+        From now on, rows are sent only after they are written.
+        """
+        async with self._holding:
+            self.outbox.send_early = False
+            try:
+                yield
+            finally:
+                self.staged += self._held
+                self._held.clear()
+                self._committer.wake()
+
+    def seal_held(self) -> bool:
+        """Seal all waiting events, even if the outbox is full.
+
+        Return False if that is not possible now. Only within `holding`.
+        """
+        left = self.pending
+        while left > 0:
+            taken = self._seal(left, self._held) if self.outbox.is_open else None
+            if not taken:
+                return taken is not None
+            left -= taken
+        return True
+
+    def hurry(self) -> int:
+        """Let `stage` take the events that linger. Return the number of the last one that was published."""
+        self._queue.awaited_seq = self._queue.last_seq()
+        self._linger.hurry()
+        return self._queue.awaited_seq
+
+    def has_staged(self, seq: int) -> bool:
+        """Return whether no event up to a number waits to be sealed."""
+        return self._state == "closed" or self._queue.sealed_seq >= seq or not self.pending
+
+    async def wait_until_written(self) -> None:
+        """Return when all events that were published before the call are on the disk,
+        or the bridge is closed.
+        """
+        await poll_until(partial(self.has_staged, self.hurry()))
+        await self.writer.wait_until_written()
+
+    def awaits_stored(self, seq: int) -> bool:
+        """Return whether a call of `reached` would return if a consumer had stored the events up
+        to a number.
+        """
+        return self._waiters.has("processed", seq)
+
+    def acknowledged(
+        self, level: str, seq: int, snapshot: int = 0, partitions: AcknowledgingPartitions | None = None
+    ) -> None:
+        """Note that a reader, a link or some partitions have the events up to a number,
+        or so many parts of a snapshot.
+        """
+        if snapshot:
+            seq = self._snapshots.replaced(snapshot, seq) if self._snapshots else 0
+        self._acknowledged.add(level, min(seq, self._queue.sealed_seq), partitions)
+        self.outbox.notify()
+
+    def _reached(self, level: Level, timeout_s: float | None) -> Reply[None]:
+        seq = self._queue.last_seq()
+        if is_inside(self._loop) and self.options.token is None:
+            # A task would add a tenth to the time of a single event.
+            return Reply(self._when(level, seq, timeout_s), self._loop)
+        return Reply(self._wait(level, seq, timeout_s), self._loop)
+
+    async def _wait(self, level: Level, seq: int, timeout_s: float | None) -> None:
+        try:
+            async with asyncio.timeout(timeout_s):
+                if self.options.token is not None and level != "local":
+                    await self._when("broker", seq, None)
+                    await self._check_token()
+                    if level == "broker":
+                        return
+                await self._when(level, seq, None)
+        except TimeoutError:
+            raise self._late(level, timeout_s) from None
+
+    def _when(self, level: Level, seq: int, timeout_s: float | None) -> asyncio.Future[None]:
+        outbox = self.outbox
+        self.hurry()
+        if self._queue.tap.pending == 1 and outbox.written == outbox.sent == outbox.last:
+            # Nothing is under way, so the disk and the broker both get the event in the next
+            # step of the loop.
+            self.stage(1)
+        return self._waiters.add(level, seq, timeout_s)
+
+    def _has_reached(self, waiter: Waiter) -> bool:
+        """Raises as `reached`."""
+        outbox = self.outbox
+        sending = waiter.level != "local"
+        if waiter.row is None:
+            self._queue.raise_for_lost()
+            if self._queue.sealed_seq >= waiter.seq and outbox.is_open:
+                waiter.row = outbox.last
+        row = waiter.row
+        is_acknowledged = self._acknowledged.levels.get(waiter.level, waiter.seq) >= waiter.seq
+        # A consumer on this node has the events without the broker.
+        needs_broker = sending and not (waiter.level == "processed" and is_acknowledged)
+        arrived = row is not None and outbox.written >= row and (not needs_broker or outbox.sent >= row)
+        if arrived and is_acknowledged:
+            return True
+        if error := self._error(sending and not arrived):
+            raise error.with_traceback(None)
+        return False
+
+    def _late(self, level: Level, timeout_s: float | None) -> TransportTimeout:
+        return TransportTimeout(
+            f"the events of {self.route.text} have not reached the level `{level}` after {timeout_s} s:"
+            f" {self._obstacle(level)}",
+            fix="they are still on their way, so do not publish them again",
+            subject=self.route.text,
+            timeout_s=timeout_s,
+        )
+
+    def _obstacle(self, level: Level) -> object:
+        if self._queue.tap.pending:
+            return "the outbox is full" if self.outbox.is_full else "they wait for keys or for the disk"
+        if self.outbox.written < self.outbox.last and (level == "local" or not self._sender.error):
+            return "they wait for the disk"
+        if self.outbox.sent < self.outbox.last:
+            return self._sender.obstacle or "the broker has not acknowledged them"
+        return (
+            "no link to another site has them" if level == "replicated" else "no consumer has processed them"
+        )
+
+    def _error(self, sending: bool) -> MeshfoldError | None:
+        if self._state == "closed":
+            return WiringError(f"the bridge of {self.route.text} is closed", item=self.route.text)
+        if self._broken and sending:
+            what = f"the bridge of {self.route.text} has failed: {self._failure!r}"
+            return WiringError(what, fix="close it, and share the route again", item=self.route.text)
+        return self._committer.error or (self.writer.refusal if sending else None)
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """Events: `offered`, `delivered` (to the outbox), `dropped` by reason, `pending`, `too_large`,
+        `refilled`. Batches: `unsent` and `unconfirmed`. Also `entries`, `outbox_bytes` and
+        `outbox_limit_bytes`.
+        """
+        counters = self._queue.counters()
+        return {
+            "offered": counters.offered,
+            "delivered": counters.delivered,
+            "dropped": dict(counters.dropped),
+            "pending": counters.pending,
+            "too_large": self._queue.too_large,
+            **self.writer.counters,
+        }
+
+    async def _flush(self) -> None:
+        # Events that still wait in memory would be lost, so the outbox takes them even if it is full.
+        self.outbox.limit_bytes += sys.maxsize
+        self._committer.wake()
+        with contextlib.suppress(MeshfoldError):
+            await self._reached("local", CLOSE_S)
+        if self._me.context.temporary_state:
+            await self._flush_temporary()
+        elif self._log.reachable:
+            with contextlib.suppress(MeshfoldError):
+                await self._reached("broker", CLOSE_S)
+
+    async def _flush_temporary(self) -> None:
+        with contextlib.suppress(MeshfoldError):
+            await self._reached("broker", TEMPORARY_CLOSE_S)
+        if unsent := self.writer.counters["unsent"]:
+            _log.error(
+                "%s was closed with %d unsent batches, which will be lost with the temporary folder",
+                self.route.text,
+                unsent,
+            )
+
+    def _close_queue(self) -> None:
+        self._become_closed()
+        lost = self._queue.close()
+        self._committer.remove_output(self)
+        if lost:
+            _log.warning("%s was closed with %d events that are not on the disk", self.route.text, lost)
+        self._waiters.close()

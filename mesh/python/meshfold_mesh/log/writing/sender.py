@@ -1,0 +1,325 @@
+"""`OutboxSender`: brings the rows of an outbox to the broker, and keeps them there.
+
+One entry is under way at a time, so a lost one is never overtaken. Rows that wait meanwhile share the next
+entry. Nothing is sent outside the grace period, under a key that this node knows to be replaced, or while it
+knows that it has a clone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from meshfold_core.errors import (
+    FrameRejected,
+    GrantDenied,
+    MeshfoldError,
+    StoreDamaged,
+    StoreUnavailable,
+)
+from meshfold_core.model.route import Route
+from meshfold_mesh.log.client.entry_reader import RETRY_S
+from meshfold_mesh.log.client.proofs import attested_by
+from meshfold_mesh.log.disk.outbox import BrokerReceipt, Outbox
+from meshfold_mesh.log.disk.resealer import key_is_late
+from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.entry import ENTRY_BYTES_MAX, events_in, fill_entries, pack, unpack
+from meshfold_mesh.log.offset import Position
+from meshfold_mesh.protocol.store import Declared
+from meshfold_mesh.rpc.voter_client import TRANSIENT
+
+__all__ = ("OutboxSender",)
+
+#: Seconds for which the voters are asked whether the stream is intact.
+#: After that, sending goes on without them.
+VERIFY_S: Final = 3.0
+VERIFY_S_MIN: Final = 0.3
+#: Seconds before the next attempt after a refusal.
+REFUSED_S: Final = 1.0
+#: Seconds before the voters are asked again whether they have saved an attestation.
+UNSAVED_S: Final = 2.0
+#: A refill compares the entries from this long before the oldest row.
+#: With a clock that is further off, some are stored twice.
+CLOCK_SLACK_MS: Final = 3_600_000
+
+
+def _entries(rows: list[Row]) -> list[tuple[bytes, int]]:
+    """Return the entries for rows, each with the number of its events."""
+    if len(rows) == 1 and len(rows[0].frames) <= ENTRY_BYTES_MAX:
+        return [(rows[0].frames, rows[0].events)]
+    entries = fill_entries(frame for row in rows for frame in unpack(row.frames))
+    return [(pack(frames), events_in(frames)) for frames in entries]
+
+
+class OutboxSender:
+    """Sends one outbox.
+
+    :param declare: asks the voters, who check the stream before they answer
+    :param evict: removes the rows that have expired
+    """
+
+    def __init__(
+        self,
+        log: DurableLog,
+        route: Route[Any],
+        writer: bytes,
+        outbox: Outbox,
+        declare: Callable[[], Awaitable[Declared]],
+        evict: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._log = log
+        self._route = route
+        self._writer = writer
+        self._outbox = outbox
+        self._declare = declare
+        self._evict = evict
+        #: `JetStream.outages` when the stream was verified; None if that is due
+        self._verified: int | None = None
+        #: whether the voters have answered since then
+        self._answered = False
+        #: whether the unconfirmed rows have to be sent again,
+        #: and whether the stream is known to have lost data
+        self._unconfirmed = self._damaged = False
+        #: why the last attempt failed
+        self.error: MeshfoldError | None = None
+        self.started = False
+        self.entries = 0
+        #: the last row that the broker has ever acknowledged, as far as that is known
+        self._stored = 0
+        #: the key epochs that the voters have named in this run
+        self._key_epochs: tuple[int, ...] = ()
+        #: events that were stored again because the broker had lost them
+        self.refilled = 0
+        #: whether somebody waits for the confirmation of the rows
+        self.is_urgent = False
+        self._prove_at = 0.0
+
+    def verify_soon(self) -> None:
+        """Declare the route again before the next entry."""
+        self._verified = None
+        self._outbox.notify()
+
+    @property
+    def obstacle(self) -> MeshfoldError | str | None:
+        """Why rows are not sent, if that is known."""
+        if self._outbox.sent < self._outbox.last and not self._log.policy_sync.is_online:
+            return "its events wait on the disk until the broker and a voter answer"
+        return self.error
+
+    def _must_verify(self) -> bool:
+        return self._verified != self._log.jetstream.outages
+
+    async def run(self) -> None:
+        """Send until cancelled."""
+        outbox = self._outbox
+        while True:
+            await outbox.until(lambda: self._must_verify() or outbox.sent < outbox.sendable)
+            await self._log.policy_sync.wait_until_online()
+            self._stored = max(self._stored, outbox.sent)
+            try:
+                await (self._verify() if self._must_verify() else self._send())
+                self.error = None
+                self.started = True
+            except MeshfoldError as error:
+                new_stream = isinstance(error, StoreDamaged) and error.fields.get("path") == "jetstream"
+                self._damaged |= new_stream
+                # Readers may have refused the last entries before a revocation.
+                self._unconfirmed |= isinstance(error, GrantDenied)
+                self.error = None if new_stream else error
+                if not error.retryable:
+                    self._verified = None
+                outbox.notify()
+                passes = new_stream or (error.retryable and error.fields.get("because") != "full")
+                await asyncio.sleep(RETRY_S if passes else REFUSED_S)
+            outbox.notify()
+
+    def _verify_s(self) -> float:
+        """After an outage the time counts from its end.
+
+        A sender that was idle must not begin to wait when the election is over.
+        """
+        since = self._log.jetstream.reconnected_at
+        if since is None or self._verified is None:
+            return VERIFY_S
+        return max(VERIFY_S_MIN, since + VERIFY_S - asyncio.get_running_loop().time())
+
+    async def _verify(self) -> None:
+        outbox = self._outbox
+        outages = self._log.jetstream.outages
+        # A restarted server may have lost entries that the voters have not counted,
+        # or have forgotten in the same power failure.
+        may_lack_entries = not self.started or (self._verified is not None and self._answered)
+        is_admitted = outbox.declared is not None and outbox.declared.schema_id == self._route.schema.id
+        needs_voters = not is_admitted or self._damaged
+        try:
+            async with asyncio.timeout(None if needs_voters else self._verify_s()):
+                declared = await self._declare()
+                may_lack_entries = not await self._has_last_entry()
+        except (TimeoutError, StoreUnavailable, *TRANSIENT) as error:
+            if needs_voters or (
+                isinstance(error, StoreUnavailable) and error.fields.get("because") == "full"
+            ):
+                raise
+            declared = None
+        self._unconfirmed |= may_lack_entries
+        if declared is not None:
+            self._key_epochs = declared.key_epochs
+        if declared and outbox.declared and declared.generation != outbox.declared.generation:
+            self._damaged = self._unconfirmed = True
+            await self._refill(declared)
+        # Also without an answer, so that no new row overtakes one that was lost or refused.
+        if self._unconfirmed:
+            outbox.receipts.clear()
+        outbox.declared = declared or outbox.declared
+        self._verified = outages
+        self._answered = declared is not None
+        self._unconfirmed = self._damaged = False
+
+    async def _has_last_entry(self) -> bool:
+        """Return whether the stream has the last unconfirmed entry. A power failure takes the newest ones."""
+        last = next((receipt for receipt in reversed(self._outbox.receipts) if receipt.seq), None)
+        proofs = self._log.proofs
+        return last is None or await proofs.is_stored(self._route.addr, self._writer, last.seq, last.digest)
+
+    async def _send(self) -> None:
+        outbox = self._outbox
+        assert outbox.declared is not None
+        self._log.require_only_copy()
+        self._require_current_key()
+        sent = outbox.sent
+        last = outbox.sendable
+        rows = await outbox.read(sent, last, self._log.jetstream.uplink.entry_bytes)
+        if not rows:
+            # An earlier run sent them, and ended before they were on the disk.
+            outbox.acknowledged([BrokerReceipt(last, 0, b"")])
+            return
+        *parts, end = await self._store(rows, outbox.declared)
+        outbox.acknowledged(
+            [*(BrokerReceipt(sent, *part) for part in parts), BrokerReceipt(rows[-1].number, *end)]
+        )
+
+    async def _store(self, rows: list[Row], declared: Declared) -> list[tuple[int, bytes]]:
+        if outdated := self._log.current_keys.outdated(self._route, rows, self._stored):
+            rows = await self._reseal(rows, outdated)
+        self._outbox.rows.note_sent(rows[0])
+        entries = _entries(rows)
+        if len(entries) > 1:
+            # Else each attempt at the quota would fill the room that has become free with the first part.
+            await self._log.require_room(self._route, [len(data) for data, _ in entries])
+        stored = [await self._log.store(self._route, *entry, declared) for entry in entries]
+        self.entries += len(stored)
+        return stored
+
+    def _require_current_key(self) -> None:
+        """:raises TransportTimeout: if the key of the route is not here, or the voters know a newer one"""
+        log = self._log
+        route = self._route
+        if log.stamp(route) is None or log.current_keys.epochs(route) < self._key_epochs:
+            log.require_ownership(route)
+            log.policy_sync.request_keys()
+            raise key_is_late(route)
+
+    async def _reseal(self, rows: list[Row], outdated: list[Row]) -> list[Row]:
+        resealed = await self._log.current_keys.reseal(self._route, outdated)
+        await self._outbox.replace(resealed)
+        by_number = {row.number: row for row in resealed}
+        return [by_number.get(row.number, row) for row in rows]
+
+    async def _refill(self, declared: Declared) -> None:
+        """Store the confirmed rows that the stream does not have. They then need an attestation again."""
+        outbox = self._outbox
+        self._log.require_only_copy()
+        self._require_current_key()
+        after = 0
+        await outbox.until(lambda: outbox.written >= outbox.confirmed)
+        # A full disk must not keep the broker from being refilled.
+        with contextlib.suppress(StoreUnavailable):
+            await self._evict()
+        missing = await self._missing()
+        first = None
+        receipts: list[BrokerReceipt] = []
+        while missing and (
+            rows := await outbox.read(after, outbox.confirmed, self._log.jetstream.uplink.entry_bytes)
+        ):
+            lost = [row for row in rows if not missing.isdisjoint(map(hash, unpack(row.frames)))]
+            if lost:
+                first = first or lost[0].number
+                receipts += [
+                    BrokerReceipt(lost[0].number - 1, *row) for row in await self._store(lost, declared)
+                ]
+                self.refilled += sum(row.events for row in lost)
+            after = rows[-1].number
+        if first is not None:
+            outbox.receipts.clear()
+            outbox.receipts.extend((*receipts[:-1], receipts[-1]._replace(number=outbox.confirmed)))
+            outbox.confirmed = first - 1
+            self._unconfirmed = False
+
+    async def _missing(self) -> set[int]:
+        """Return the hashes of the confirmed frames that are not in the stream."""
+        outbox = self._outbox
+        missing = set[int]()
+        after = 0
+        oldest_ms = 0
+        while rows := await outbox.read(after, outbox.confirmed):
+            missing.update(hash(frame) for row in rows for frame in unpack(row.frames))
+            after = rows[-1].number
+            oldest_ms = oldest_ms or rows[0].at_ms
+        reader = self._log.entries(
+            [self._route], Position(since_ns=max(0, oldest_ms - CLOCK_SLACK_MS) * 10**6)
+        )
+        try:
+            while missing and not reader.caught_up:
+                if (entry := await reader.poll()) is not None:
+                    with contextlib.suppress(FrameRejected):
+                        missing.difference_update(map(hash, unpack(entry.data)))
+        finally:
+            await reader.close()
+        return missing
+
+    async def confirm(self) -> None:
+        """Look for attestations of the rows that were sent, and for a new generation.
+
+        Raises as `VoterClient.ask`.
+        """
+        outbox = self._outbox
+        if outbox.declared is None or self._must_verify():
+            outbox.notify()
+            return
+        if not self._answered:
+            # Sending waits for a verification, so find out first whether one is possible again.
+            try:
+                await self._declare()
+            except MeshfoldError as error:
+                if error.retryable:
+                    raise
+        if await self._log.generation(self._route) != outbox.declared.generation or not self._answered:
+            self.verify_soon()
+        await self._confirm_receipts()
+        outbox.notify()
+
+    async def _confirm_receipts(self) -> None:
+        outbox = self._outbox
+        receipts = outbox.receipts
+        now = asyncio.get_running_loop().time
+        is_urgent = self.is_urgent or outbox.is_nearly_full
+        while receipts and not self._must_verify() and (is_urgent or now() >= self._prove_at):
+            oldest = receipts[0]
+            proof = await self._log.proofs.search(
+                self._route.addr, self._writer, oldest.seq, is_urgent=is_urgent
+            )
+            if self._must_verify() or not receipts or receipts[0] is not oldest or proof.result == "pending":
+                break
+            digests = attested_by(proof)
+            if oldest.digest in digests and not proof.is_saved:
+                self._prove_at = now() + UNSAVED_S
+                break
+            expired_seq = proof.after if proof.result == "expired" else 0
+            while receipts and (receipts[0].digest in digests or receipts[0].seq <= expired_seq):
+                outbox.confirmed = receipts.popleft().number
+            if receipts and receipts[0] is oldest:
+                self._unconfirmed = True
+                self.verify_soon()

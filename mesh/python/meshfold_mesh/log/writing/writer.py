@@ -1,0 +1,216 @@
+"""`RouteWriter`: keeps the sealed batches of a route on this node's disk and at the broker.
+
+A shared route writes through one, and so does each output of a consumer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.errors import MeshfoldError
+from meshfold_core.logs import get_logger
+from meshfold_core.model.route import Route
+from meshfold_mesh.base.polling import poll_until
+from meshfold_mesh.log.disk.committer import Committer
+from meshfold_mesh.log.disk.outbox import Outbox, longest_age_s
+from meshfold_mesh.log.disk.write_ahead_log import Row
+from meshfold_mesh.log.durable_log import DurableLog
+from meshfold_mesh.log.entry import EntryHeader, Sealable
+from meshfold_mesh.log.options import ShareOptions
+from meshfold_mesh.log.writing.sender import OutboxSender
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.protocol.store import Declared
+
+__all__ = ("CONFIRM_S", "IDLE_S", "RouteWriter")
+
+#: Seconds between two rounds of confirming and evicting: while rows are unconfirmed, and otherwise.
+CONFIRM_S: Final = 1.0
+IDLE_S: Final = 3.0
+
+_log = get_logger("meshfold.mesh")
+
+
+class RouteWriter:
+    """An outbox with its sender. It is an `Output` of the committer whose batches are sealed already.
+
+    :param scope: for this writer alone
+    :param key: the name of the outbox in the node's file
+    :param send_early: whether a row may be sent while it is being written
+    """
+
+    pending = 0
+
+    def __init__(
+        self,
+        me: ThisNode,
+        scope: Scope,
+        log: DurableLog,
+        committer: Committer,
+        route: Route[Any],
+        options: ShareOptions,
+        key: str,
+        *,
+        send_early: bool = True,
+    ) -> None:
+        self._me = me
+        self._scope = scope
+        self._log = log
+        self._committer = committer
+        self._options = options
+        self.route = route
+        self.staged: list[Row] = []
+        #: the events that were queued in this run
+        self.events = 0
+        rows = log.outboxes.get(committer.store, key, route.addr)
+        self.outbox = Outbox(rows, route, options.outbox_bytes, send_early=send_early)
+        self.sender = OutboxSender(log, route, me.identity.tag, self.outbox, self.declare, self._evict)
+
+    async def declare(self) -> Declared:
+        """Tell the voters that this node stores the route. Raises as `DurableLog.declare`."""
+        options = self._options
+        return await self._log.declare(self.route, options.delivery, options.retention, options.token)
+
+    def stage(self, events: int, writing: int = 0) -> bool:
+        """Do nothing, and return True. The batches of this output are sealed before they are added."""
+        return True
+
+    async def wait_until_written(self) -> None:
+        """Return when the batches that were added before the call are on the disk, or the scope is closed."""
+        row = self.outbox.last
+        await poll_until(lambda: self._scope.closed or self.outbox.written >= row)
+
+    def add(self, frames: list[bytes], events: int = 0) -> None:
+        """Queue the frames of a batch for the disk and the broker."""
+        self.staged.append(self.outbox.add(frames, events, self._me.clock.now_ms()))
+        self.events += events
+        self._committer.wake()
+
+    @property
+    def can_seal(self) -> bool:
+        """Whether `seal` may be called."""
+        return not self.outbox.is_full and not self.awaits_key
+
+    @property
+    def awaits_key(self) -> bool:
+        """Whether nothing may be sealed until keys arrive that are on their way.
+
+        Shredding would not erase the key of a draft.
+        """
+        needs_key = self.route.shreddable and self._log.policy_sync.hears_voters
+        return needs_key and self._log.stamp(self.route) is None
+
+    def seal(self, batch: Sealable, header: EntryHeader, schema_id: bytes) -> Row:
+        """Add a batch to the outbox, as a draft if there is no key.
+
+        The caller writes the row, and then sets `Outbox.written`.
+        """
+        outbox = self.outbox
+        stamp = outbox.stamp = max(self._me.clock.stamp(), outbox.stamp + 1)
+        as_draft = not self._log.may_seal(self.route, stamp)
+        frames = self._log.seal(
+            self.route, batch, stamp, header, schema_id, as_draft=as_draft, link=outbox.link
+        )
+        self.events += batch.count
+        return outbox.add(frames, batch.count, stamp >> 16)
+
+    async def append(self, batch: Sealable, envelope: EntryHeader, schema_id: bytes) -> None:
+        """Seal and queue a batch.
+
+        Return when the broker has it. If the call is cancelled or fails, it may still be sent.
+
+        :raises StoreUnavailable: if the store is full, or the disk fails and the outbox is full
+        :raises GrantDenied: if this node does not own the route any more
+        """
+        outbox = self.outbox
+        await outbox.until(lambda: not outbox.is_full or self._committer.error or self.refusal)
+        if outbox.is_full and (error := self._committer.error or self.refusal):
+            raise error.with_traceback(None)
+        stamp = await self._log.wait_for_stamp(self.route)
+        self.add(self._log.seal(self.route, batch, stamp, envelope, schema_id, link=outbox.link), batch.count)
+        last = outbox.last
+        await outbox.until(lambda: outbox.sent >= last or self.refusal)
+        if outbox.sent < last and (error := self.refusal):
+            raise error.with_traceback(None)
+
+    @property
+    def refusal(self) -> MeshfoldError | None:
+        """The sender's error, unless waiting is enough to end it."""
+        error = self.sender.error
+        return error if error and (not error.retryable or error.fields.get("because") == "full") else None
+
+    def start(self, each_round: Callable[[], Awaitable[object]] | None = None) -> None:
+        """Send, confirm and evict the rows of the open outbox, until the scope closes.
+
+        This node's consumers read them, too.
+        """
+        self._note_retention()
+        if self._options.delivery != "latest":
+            self._log.outboxes.offer(self.outbox.rows)
+        self._scope.spawn("sending", self.sender.run())
+        self._scope.spawn("confirming", self._maintain(each_round))
+
+    async def _maintain(self, each_round: Callable[[], Awaitable[object]] | None) -> None:
+        me = self._me
+        outbox = self.outbox
+        grants = set(me.grants)
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(IDLE_S):
+                    await outbox.until(lambda: outbox.confirmed < outbox.last)
+            await asyncio.sleep(CONFIRM_S)
+            if grants != me.grants.keys():
+                grants = set(me.grants)
+                self.sender.verify_soon()
+            if each_round is not None:
+                await each_round()
+            await self._scope.attempt(
+                "confirming", self.sender.confirm, problem=f"confirmation of {self.route.text}"
+            )
+            await self._scope.attempt("outbox", self.tidy, problem=f"outbox of {self.route.text}")
+            if why := self.sender.obstacle or (outbox.is_full and "its outbox is full"):
+                self._scope.report("sending", f"{self.route.text} is not stored: {why}")
+            else:
+                self._scope.clear("sending")
+
+    async def tidy(self) -> None:
+        """Delete the rows that are no longer needed, and save the progress. Raises as `LocalStore`."""
+        await self._evict(may_wait=True)
+        await self.outbox.save(may_wait=True)
+        self._note_retention()
+        await self.outbox.rows.tidy(is_owner=self._log.opener.may_own(self.route))
+
+    def _note_retention(self) -> None:
+        self.outbox.rows.age_s = longest_age_s(self._options.retention, self.outbox.declared)
+
+    async def _evict(self, *, may_wait: bool = False) -> None:
+        if self._options.delivery != "latest":
+            await self.outbox.evict(self._options.retention, self._me.clock.now_ms(), may_wait=may_wait)
+
+    @property
+    def counters(self) -> dict[str, int]:
+        """Batches that are `unsent` and `unconfirmed`, `entries` that were stored, events that were
+        `refilled`, and bytes.
+        """
+        outbox = self.outbox
+        return {
+            "refilled": self.sender.refilled,
+            "unsent": outbox.last - outbox.sent,
+            "unconfirmed": outbox.last - outbox.confirmed,
+            "entries": self.sender.entries,
+            "outbox_bytes": outbox.size_bytes,
+            "outbox_limit_bytes": outbox.limit_bytes,
+        }
+
+    async def save(self) -> None:
+        """Save how far the rows were sent. Call it after the scope has closed."""
+        try:
+            if self.outbox.is_open:
+                await self.outbox.save()
+        except MeshfoldError as error:
+            _log.warning("some events of %s will be sent again: %s", self.route.text, error)
+        finally:
+            self.outbox.notify()

@@ -1,0 +1,54 @@
+"""Warns of rights that end soon, and that nobody renews: temporary grants, and rules with `until`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from meshfold_mesh.protocol.problem import Problem, ProblemKind
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.policy.policy_rules import loses_permissions
+from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
+from meshfold_security import Grant, Identity
+from meshfold_security.grant import NO_END
+from meshfold_security.identity import utc
+
+__all__ = ("expiring_permissions",)
+
+#: So long before a right ends, `meshfold status` warns of it.
+WARN_MS: Final = 14 * 86_400_000
+
+
+def expiring_permissions(control: Control, now_ms: int) -> Iterator[Problem]:
+    """Yield a warning for each right that a member loses soon, as far as this voter has applied the log.
+
+    A grant does not count if others of its holder allow the same for longer.
+    """
+    revoked = control.policy_store.record.revoked
+    held: dict[bytes, list[Grant]] = {}
+    for saved in control.log.state.snapshot(GRANTS).values():
+        grant = logged_grant(saved.value)
+        if now_ms < grant.not_after_ms and not is_revoked(grant, revoked):
+            held.setdefault(grant.tag, []).append(grant)
+    for tag, grants in held.items():
+        holder = control.members.by_tag(tag)
+        if holder is not None:
+            yield from _of_member(control, holder, grants, now_ms)
+
+
+def _of_member(control: Control, holder: Identity, grants: list[Grant], now_ms: int) -> Iterator[Problem]:
+    ends_ms = {grant.hash: _end_of_permission_ms(control, holder, grant) for grant in grants}
+    # Of the generations of one right, only the newest is named.
+    ordered = sorted(grants, key=lambda grant: (ends_ms[grant.hash], grant.not_after_ms))
+    for place, grant in enumerate(ordered):
+        end_ms = ends_ms[grant.hash]
+        if end_ms - now_ms < WARN_MS and loses_permissions(grant, ordered[place + 1 :]):
+            short_id = grant.hash.hex()[:12]
+            text = f"the grant {short_id} of {holder.name} ends at {utc(end_ms)}, and nobody renews it"
+            fix = "if it is still needed, add the right to the rules, or issue it again"
+            yield Problem(ProblemKind.EXPIRING, holder.name, short_id, text, fix, "warning")
+
+
+def _end_of_permission_ms(control: Control, holder: Identity, grant: Grant) -> int:
+    terms = control.renewal.terms_of(grant, holder)
+    return grant.not_after_ms if terms is None else terms.cut(NO_END)

@@ -1,0 +1,66 @@
+"""Deletes the grants that have ended from the control log, so that it does not grow with each renewal.
+
+Two kinds stay. The newest generation of a right that is renewed stays, because its holder may come back.
+A grant stays while the policy revokes it, because its end tells when that revocation can go.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.rpc.clock_check import ClockCheck
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.grants.former_issuers import COPIES
+from meshfold_mesh.voter.grants.grant_expiry import ENDED
+from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
+from meshfold_mesh.voter.state.renewal_policy import RENEWABLE
+from meshfold_security import Grant
+
+__all__ = ("forget_ended_grants",)
+
+#: A grant is kept so long after it was ended. Until the voters have read what its holder stored,
+#: they need it as proof.
+KEPT_MS: Final = 86_400_000
+#: Grants that are deleted in one round.
+ROUND_MAX: Final = 256
+
+
+async def forget_ended_grants(clock: HybridClock, control: Control, clock_check: ClockCheck) -> None:
+    """Delete the grants that nobody needs any more, if this voter leads.
+
+    Call it regularly. Raises as the log.
+    """
+    log = control.log
+    if not control.leads or clock_check.problem():
+        return
+    now_ms = clock.now_ms()
+    marks = log.state.snapshot(ENDED)
+    names = {key.removeprefix(ENDED) for key, saved in marks.items() if int(saved.value) + KEPT_MS < now_ms}
+    if not names:
+        return
+    await control.policy_store.lead()
+    # A holder shows a valid grant again if it was deleted by a wrong clock.
+    # The terms of a right would be lost.
+    needed = _needed(control, now_ms if clock_check.confirmed else 0)
+    for name in sorted(names - needed)[:ROUND_MAX]:
+        # The mark goes last, so that the next leader finishes this.
+        for key in (RENEWABLE + name, COPIES + name, GRANTS + name, ENDED + name):
+            if key in log.state.values:
+                await log.delete(key)
+
+
+def _needed(control: Control, now_ms: int) -> set[str]:
+    """The hashes, in hex, of the grants that have to stay after their end."""
+    revoked = control.policy_store.record.revoked
+    grants = [logged_grant(saved.value) for saved in control.log.state.snapshot(GRANTS).values()]
+    needed: list[Grant] = []
+    newest: dict[object, Grant] = {}
+    for grant in sorted(grants, key=lambda grant: grant.not_after_ms):
+        if any(link.hash in revoked for link in grant.links):
+            needed.append(grant)
+        holder = control.members.by_tag(grant.tag)
+        terms = None if holder is None else control.renewal.terms_of(grant, holder)
+        if terms is not None and terms.lasts_beyond(now_ms) and not is_revoked(grant, revoked):
+            newest[grant.subject_pub, grant.capabilities, terms] = grant
+    return {grant.hash.hex() for grant in (*needed, *newest.values())}

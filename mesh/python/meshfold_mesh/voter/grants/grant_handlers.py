@@ -1,0 +1,487 @@
+"""Answers the queries about grants and keys of members: hand out keys, list, show, issue and revoke grants.
+
+Each grant is an entry `grant/HASH` of the control log before it is announced.
+The handlers run after this voter has proved that it leads, so what it has applied is current.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+from typing import Final
+
+from meshfold_core.concurrency.tasks import all_of
+from meshfold_core.errors import (
+    ConfigError,
+    FrameRejected,
+    GrantDenied,
+    GrantExpired,
+    GrantRevoked,
+    MeshfoldError,
+    WiringError,
+)
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.authorization import (
+    administers,
+    holds_action,
+    patterns_of,
+    require_action,
+    require_admin,
+)
+from meshfold_mesh.member.route_claims import parse_address
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import GRANTS_SHOWN_MAX, MeshTrust
+from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.credentials import (
+    CHALLENGE,
+    GRANTED,
+    KEYS,
+    KEYS_OF,
+    Challenge,
+    FetchKeys,
+    KeyDelivery,
+    KeysOf,
+    MemberKeys,
+    Possession,
+)
+from meshfold_mesh.protocol.grants import (
+    GRANT_ISSUE,
+    GRANT_LIST,
+    GRANT_REVOKE,
+    GRANT_SHOW,
+    CapabilityRow,
+    GrantDetails,
+    GrantIssued,
+    GrantLink,
+    GrantList,
+    GrantRevocation,
+    GrantRow,
+    GrantSource,
+    IssueGrant,
+    LinkCapability,
+    Opens,
+    RevokeGrant,
+    ShowGrant,
+)
+from meshfold_mesh.protocol.members import MEMBER, MemberIdentity, MemberName
+from meshfold_mesh.protocol.policy import SignedChange
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Handlers, Responder
+from meshfold_mesh.rules.verbs import advice
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.grants.former_issuers import copies_of
+from meshfold_mesh.voter.grants.replica_grants import ReplicaGrants
+from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grants
+from meshfold_mesh.voter.state.renewal_policy import RENEWABLE, RenewalTerms, logged_terms
+from meshfold_security import Capability, Challenges, Grant, Identity, Link, Opener, tag_of
+from meshfold_security.grant import newest_generations
+from meshfold_security.identity import SKEW_MS
+from meshfold_security.key_tree import KEYED, path_of
+
+__all__ = ("GrantHandlers",)
+
+#: Grants that the log may hold. One more is refused as `limit`.
+GRANTS_MAX: Final = 65_536
+
+
+class GrantHandlers:
+    """Answers queries about grants at one voter."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        opener: Opener,
+        requester: Requester,
+        responder: Responder,
+        handlers: Handlers,
+        control: Control,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._opener = opener
+        self._book = trust.book
+        self._requester = requester
+        self._responder = responder
+        self._log = control.log
+        self._store = control.policy_store
+        self._members = control.members
+        self._renewal = control.renewal
+        self._rules = control.rules
+        self._dormancy = control.dormancy
+        self._held_permissions = control.held_permissions
+        self._replica_grants = ReplicaGrants(me.clock, control)
+        #: held while a grant is revoked, so that it is not issued again meanwhile
+        self.revoking = asyncio.Lock()
+        #: tags of the members whose grants have changed,
+        #: and that have neither heard of it nor fetched them since
+        self._unnotified: dict[bytes, None] = {}
+        self._challenges = Challenges(me.context.cluster, me.keys.node_pub)
+        # Every voter answers `challenge`, because a proof of possession is made for one voter.
+        responder.serve(CHALLENGE, self.challenge)
+        handlers.serve(KEYS, self.keys)
+        handlers.serve(KEYS_OF, self.keys_of)
+        handlers.serve(GRANT_LIST, self.listing)
+        handlers.serve(GRANT_SHOW, self.show)
+        handlers.serve(GRANT_ISSUE, self.issue)
+        handlers.serve(GRANT_REVOKE, self.revoke)
+        handlers.serve(MEMBER, self.member)
+
+    # -- members and their keys --
+
+    async def challenge(self, sender: Identity, request: Nothing) -> Challenge:
+        """Answer `challenge`: the challenge that a proof of possession for this voter has to sign."""
+        return Challenge(self._challenges.issue(sender.node_pub, self._me.clock.mono_ms()))
+
+    def _check_possession(self, sender: Identity, request: FetchKeys) -> None:
+        """Return if the sender proves that it holds the key of its grants."""
+        if self._me.is_ours(sender):
+            return
+        possession = request.possession or Possession(b"", b"", b"")
+        self._challenges.check(
+            possession.signature,
+            subject_pub=sender.node_pub,
+            verb=KEYS.name,
+            request=request.signed_part(),
+            challenge=possession.challenge,
+            incarnation=possession.incarnation,
+            now_ms=self._me.clock.mono_ms(),
+        )
+
+    async def keys(self, sender: Identity, request: FetchKeys) -> MemberKeys:
+        """Answer `keys`: register the member, check its grants,
+        and send the keys and credentials that it is entitled to.
+
+        :raises ConfigError: if another member has its name
+        :raises GrantDenied: if it holds no valid grant, and none is renewed; it gets no key then
+        :raises FrameRejected: with reason `pop` if it does not prove that it holds its key
+        """
+        me = self._me
+        trust = self._trust
+        known = {grant.raw: grant for grant in self._book.grants_of(sender.tag)}
+        grants = [known.get(raw) or Grant.parse(raw) for raw in request.grants[:GRANTS_SHOWN_MAX]]
+        refused = ""
+        for grant in grants:
+            try:
+                self._book.show(sender.tag, grant, me.clock.now_ms())
+            except FrameRejected as error:
+                refused = str(error)
+        # A member without a grant is registered, too: its name is taken from now on.
+        self._check_possession(sender, request)
+        # Before anything is awaited, so that a grant which is issued meanwhile is announced.
+        self._unnotified.pop(sender.tag, None)
+        await self._members.note(sender)
+        await self._dormancy.note_seen(sender)
+        await self.copy_to_replica(sender)
+        self._store.named_routes[sender.tag] = [parse_address(route).text for route in request.routes]
+        valid = await self._valid_grants(sender)
+        if not valid and not self._is_entitled(sender):
+            raise self._no_grant(sender, grants, refused)
+        sender = trust.directory.lookup(sender.tag) or sender
+        renewed = self._renewal.renew(sender, valid, self._store.record.grace_ms, login=request.login)
+        if renewed.identity:
+            sender = trust.directory.admit(renewed.identity)
+        await self.note_renewable(renewed.grants)
+        await self._members.note(sender)
+        # A grant may have ended while the log was written.
+        valid = self._store.grants_with_keys(sender.tag)
+        if not valid:
+            raise GrantExpired(
+                f"the grants of {sender.name} have expired",
+                fix="`meshfold grant ls` lists them",
+                principal=sender.name,
+                action="",
+                route="",
+            )
+        return MemberKeys(
+            packet=self._store.packet_for(sender, valid),
+            policy=self._store.record.encode(),
+            voter_state=trust.known_voters.state().encode(),
+            nonce=request.nonce,
+            grants=[grant.raw for grant in newest_generations(valid)],
+            login=renewed.login,
+            # Also without a renewal: the answer with the last one may have been lost.
+            identity=sender.raw,
+            narrow=renewed.narrow,
+            voters=[(trust.directory.lookup(voter.tag) or voter).raw for voter in trust.voters],
+        )
+
+    def _is_entitled(self, member: Identity) -> bool:
+        """Whether a member without a valid grant has a right that has not ended."""
+        now_ms = self._me.clock.now_ms()
+        lapsed = (logged_terms(self._log, grant) for grant in self._renewal.renewable(member.node_pub))
+        return any(terms is not None and terms.lasts_beyond(now_ms) for terms in lapsed) or bool(
+            self._rules.current.grants_of(member.name, now_ms) and not self._trust.is_retired(member)
+        )
+
+    async def keys_of(self, sender: Identity, request: KeysOf) -> KeyDelivery:
+        """Answer `keys_of`: the policy and the key packet of another member,
+        which the sender passes on and cannot open.
+
+        :raises GrantDenied: if one of the two holds no valid grant
+        """
+        trust = self._trust
+        if not self._book.grants_of(sender.tag):
+            raise self._no_grant(sender, [], "")
+        member = trust.directory.admit(request.identity)
+        if request.wrap:
+            trust.directory.take_wrap(member.tag, request.wrap)
+        self._dormancy.require_awake(member)
+        valid = await self._valid_grants(member)
+        if not valid or member.tag in self._opener.starts.fenced:
+            raise self._no_grant(member, [], "")
+        return KeyDelivery(
+            packet=self._store.packet_for(trust.directory.lookup(member.tag) or member, valid),
+            policy=self._store.record.encode(),
+            voter_state=trust.known_voters.state().encode(),
+        )
+
+    def _no_grant(self, sender: Identity, grants: list[Grant], refused: str) -> GrantDenied | GrantRevoked:
+        revoked = self._book.policy.revoked
+        was_revoked = any(link.hash in revoked for grant in grants for link in grant.links)
+        return (GrantRevoked if was_revoked else GrantDenied)(
+            f"{sender.name} holds no valid grant in this mesh" + (f" ({refused})" if refused else ""),
+            fix=advice(sender.name, Action.META_READ, ""),
+            principal=sender.name,
+            action="",
+            route="",
+        )
+
+    async def _valid_grants(self, sender: Identity) -> list[Grant]:
+        """The sender's grants, with those in the log that it does not know yet.
+
+        Those that it has only shown are written to the log, so that their end is noticed. Raises as the log.
+        """
+        for grant in logged_grants(self._log, sender.node_pub):
+            if grant.leaf.issuer_pub not in self._book.policy.revoked:
+                with contextlib.suppress(FrameRejected):
+                    self._book.add(grant, self._me.clock.now_ms())
+        for grant in self._book.grants_of(sender.tag):
+            is_new = GRANTS + grant.hash.hex() not in self._log.state.values
+            if is_new and (terms := self._renewal.terms_of(grant, sender)) is not None:
+                # Such as the first grant of a voter.
+                # Without its terms it would not be given again once it has ended.
+                await self._log.put(RENEWABLE + grant.hash.hex(), terms.encode())
+            await self._note(grant)
+        return self._store.grants_with_keys(sender.tag)
+
+    async def member(self, sender: Identity, request: MemberName) -> MemberIdentity:
+        """Answer `member`: the identity of the member with a name; empty if there is none."""
+        require_action(self._book, sender, Action.KEY_ADMIN, "change grants")
+        identity = self._members.by_name(request.name)
+        return MemberIdentity(b"" if identity is None else identity.raw)
+
+    # -- writing grants --
+
+    async def note_renewable(self, grants: Mapping[Grant, RenewalTerms]) -> None:
+        """Write grants that are renewed before they expire. Raises as the log."""
+        # The book has all of them before anything is awaited,
+        # so that another query does not renew them again.
+        for grant in grants:
+            self._book.add(grant, self._me.clock.now_ms())
+        revision = self._rules.revision
+        self._renewal.being_written.update(grants)
+        try:
+            for grant, terms in grants.items():
+                # The terms come first. Without them,
+                # the next leader would take the grant for one that nobody renews.
+                await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", terms.encode())
+                await self._note(grant)
+        finally:
+            for grant in grants:
+                self._renewal.being_written.pop(grant, None)
+            if grants and self._rules.revision != revision:
+                self._rules.late_grants += 1
+
+    async def copy_to_replica(self, node: Identity) -> None:
+        """Give a replica the grants of its member that the rules do not give.
+
+        Do nothing for another node. Raises as the log.
+        """
+        if not self._replica_grants.uncopied(node):
+            return
+        async with self.revoking:
+            for grant, terms in self._replica_grants.uncopied(node).items():
+                copy = self._replica_grants.copy(grant, node)
+                if terms is None:
+                    await self._note(copy)
+                else:
+                    await self.note_renewable({copy: terms})
+
+    async def _note(self, grant: Grant) -> None:
+        key = f"{GRANTS}{grant.hash.hex()}"
+        if key not in self._log.state.values:
+            if len(self._log.state.snapshot(GRANTS)) >= GRANTS_MAX:
+                raise FrameRejected("limit", f"more than {GRANTS_MAX} grants")
+            await self._held_permissions.note(grant)
+            await self._log.put(key, grant.raw)
+
+    async def issue(self, sender: Identity, request: IssueGrant) -> SignedChange[GrantIssued]:
+        """Answer `grant_issue`: write a grant that the issuer signed, and tell its holder."""
+        grant = Grant.parse(request.grant)
+        require_admin(self._book, sender, "change grants", patterns_of(grant))
+        self._book.add(grant, self._me.clock.now_ms())
+        if request.fresh:
+            for path in sorted({path_of(capability.pattern) for capability in grant.capabilities}):
+                await self._store.rotate(path, lead_ms=0)
+        await self._note(grant)
+        record = self._store.record
+        opens = [
+            self._opens(capability.pattern) for capability in grant.capabilities if capability.actions & KEYED
+        ]
+        holder = self._members.by_tag(grant.tag)
+        replicas = [] if holder is None else self._members.replicas_of(holder)
+        await self.notify(grant.tag)
+        if replicas:
+            await all_of(self.notify(replica.tag) for replica in replicas)
+        return SignedChange(
+            GrantIssued(grant.hash.hex(), record.policy_epoch, opens, grant.not_after_ms),
+            record.encode(),
+        )
+
+    async def notify(self, tag: bytes) -> None:
+        """Have a node whose grants have changed fetch them and a new login.
+
+        If it does not answer, `notify_again` repeats that.
+        """
+        directory = self._trust.directory
+        holder = directory.lookup(tag)
+        if holder is not None and self._me.is_ours(holder):
+            await self._responder.answer_self(GRANTED, NOTHING)
+        else:
+            # Also if it is not known here yet: it may have fetched its grants a moment ago,
+            # from another voter.
+            self._unnotified[tag] = None
+            if holder is not None and directory.alive(tag):
+                with contextlib.suppress(MeshfoldError):
+                    await self._requester.ask(holder, GRANTED, NOTHING)
+                    self._unnotified.pop(tag, None)
+
+    async def notify_again(self) -> None:
+        """Notify the members that were not reached, and are alive now. Call it regularly."""
+        await all_of(self.notify(tag) for tag in list(self._unnotified) if self._trust.directory.alive(tag))
+
+    def _opens(self, pattern: str) -> Opens:
+        """Which past events a grant of this pattern opens:
+        those since the current epoch of its key tree node began.
+        """
+        since_ms, epochs = self._store.record.epochs.timeline(path_of(pattern))[-1]
+        return Opens(pattern, since_ms, list(epochs))
+
+    async def revoke(self, sender: Identity, request: RevokeGrant) -> SignedChange[GrantRevocation]:
+        """Answer `grant_revoke`: revoke a grant and its renewals. The policy epoch rises."""
+        saved = await self._log.get(f"{GRANTS}{request.id}")
+        if saved is None:
+            require_action(self._book, sender, Action.KEY_ADMIN, "change grants")
+            raise GrantDenied(
+                f"no grant {request.id[:16]} is known",
+                fix="`meshfold grant ls` lists them",
+                action="",
+                route="",
+                principal="",
+            )
+        grant = Grant.parse(saved.value)
+        require_admin(self._book, sender, "change grants", patterns_of(grant))
+        if _source(logged_terms(self._log, grant)) == "rules":
+            raise ConfigError(
+                f"the rules give this grant to {self._name_of(grant.subject_pub)},"
+                " so the voters would issue it again",
+                fix="change rules.toml and run `meshfold apply`, or retire the node",
+                item=request.id,
+            )
+        async with self.revoking:
+            generations = self._renewal.generations(grant, self._members.by_tag(grant.tag))
+            generations += self._replica_grants.in_family(grant)
+            now_ms = self._me.clock.now_ms()
+            valid = {other.hash for other in generations if now_ms <= other.not_after_ms + SKEW_MS}
+            record = await self._store.revoke(copies_of(self._log, {grant.hash, *valid}), grant)
+        # The policy drops a revocation when the grant has expired.
+        # Without terms it is not renewed after that.
+        for revoked in generations:
+            await self._log.delete(f"{RENEWABLE}{revoked.hash.hex()}")
+        return SignedChange(GrantRevocation(request.id, record.policy_epoch), record.encode())
+
+    # -- reading grants --
+
+    def _may_see(self, sender: Identity, grant: Grant) -> bool:
+        return grant.tag == sender.tag or administers(self._book, sender, patterns_of(grant))
+
+    async def _visible(self, sender: Identity, prefix: str) -> dict[str, Grant]:
+        """The grants that the sender may see and whose hash begins so, by hash:
+        its own, and those that it administers.
+        """
+        is_admin = holds_action(self._book, sender, Action.KEY_ADMIN)
+        return {
+            key.removeprefix(GRANTS): grant
+            for key, saved in (await self._log.snapshot(f"{GRANTS}{prefix}")).items()
+            if (is_admin or sender.node_pub in saved.value)
+            and self._may_see(sender, grant := Grant.parse(saved.value))
+        }
+
+    async def listing(self, sender: Identity, request: Nothing) -> GrantList:
+        """Answer `grants`: the grants that the sender may see."""
+        visible = await self._visible(sender, "")
+        return GrantList([self._row(grant_id, grant) for grant_id, grant in visible.items()])
+
+    def _row(self, grant_id: str, grant: Grant) -> GrantRow:
+        holder = self._members.by_tag(grant.tag)
+        terms = logged_terms(self._log, grant) if holder is None else self._renewal.terms_of(grant, holder)
+        return GrantRow(
+            id=grant_id,
+            subject=self._name_of(grant.subject_pub),
+            capabilities=[
+                CapabilityRow(capability.actions.name or "", capability.pattern)
+                for capability in grant.capabilities
+            ],
+            not_before_ms=grant.not_before_ms,
+            not_after_ms=grant.not_after_ms,
+            revoked=self._is_revoked(grant),
+            source=_source(terms),
+            ends_ms=grant.not_after_ms if terms is None else terms.until_ms,
+        )
+
+    async def show(self, sender: Identity, request: ShowGrant) -> GrantDetails:
+        """Answer `grant_show`: one grant with its links.
+
+        :raises WiringError: if no grant matches, or several do
+        """
+        matches = await self._visible(sender, request.id)
+        if len(matches) != 1:
+            raise WiringError(
+                f"{request.id!r} names {len(matches)} grants",
+                fix="`meshfold grant ls` lists them",
+                item=request.id,
+            )
+        grant_id, grant = matches.popitem()
+        return GrantDetails(grant_id, self._is_revoked(grant), [self._link(link) for link in grant.links])
+
+    def _is_revoked(self, grant: Grant) -> bool:
+        return is_revoked(grant, self._store.record.revoked)
+
+    def _link(self, link: Link) -> GrantLink:
+        return GrantLink(
+            issuer=self._name_of(link.issuer_pub),
+            subject=self._name_of(link.subject_pub),
+            not_before_ms=link.not_before_ms,
+            not_after_ms=self._book.end_ms(link),
+            policy_epoch=link.policy_epoch,
+            depth_left=link.depth_left,
+            capabilities=[_with_caveats(capability) for capability in link.capabilities],
+        )
+
+    def _name_of(self, node_pub: bytes) -> str:
+        tag = tag_of(node_pub)
+        identity = self._trust.directory.lookup(tag) or self._members.by_tag(tag)
+        return identity.name if identity is not None else node_pub.hex()[:16]
+
+
+def _source(terms: RenewalTerms | None) -> GrantSource:
+    if terms is None:
+        return "temporary"
+    return "rules" if terms.by_rules else "invitation"
+
+
+def _with_caveats(capability: Capability) -> LinkCapability:
+    caveats = [f"{caveat.kind.name} {'..'.join(map(str, caveat.values))}" for caveat in capability.caveats]
+    return LinkCapability(capability.actions.name or "", capability.pattern, caveats)

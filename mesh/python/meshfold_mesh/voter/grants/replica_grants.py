@@ -1,0 +1,86 @@
+"""`ReplicaGrants`: gives replicas those grants of their member that do not come from the rules,
+such as that of its invitation.
+
+The rules need none of this: they know a replica by the name of its member. A grant that another node has
+passed on is not copied, because the copy would outlive the grant that it came from.
+"""
+
+from __future__ import annotations
+
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.state.credential_renewal import is_revoked, logged_grants
+from meshfold_mesh.voter.state.renewal_policy import RenewalTerms, logged_terms
+from meshfold_security import Grant, Identity
+
+__all__ = ("ReplicaGrants",)
+
+
+class ReplicaGrants:
+    """Compares the grants in the control log, as far as this voter has applied it."""
+
+    def __init__(self, clock: HybridClock, control: Control) -> None:
+        self._clock = clock
+        self._control = control
+
+    def _standing(self, node: Identity) -> list[Grant]:
+        revoked = self._control.policy_store.record.revoked
+        grants = logged_grants(self._control.log, node.node_pub)
+        return [grant for grant in grants if not is_revoked(grant, revoked)]
+
+    def _is_copy(self, copy: Grant, grant: Grant, terms: RenewalTerms | None) -> bool:
+        """A copy with terms is renewed by itself. One without them ends with its original."""
+        return (
+            copy.capabilities == grant.capabilities
+            and logged_terms(self._control.log, copy) == terms
+            and (terms is not None or copy.not_after_ms == grant.not_after_ms)
+        )
+
+    def uncopied(self, replica: Identity) -> dict[Grant, RenewalTerms | None]:
+        """Return the valid grants of its member that a replica lacks, with their terms.
+
+        Any other node lacks none.
+        """
+        control = self._control
+        member = control.members.member_for(replica)
+        if member.tag == replica.tag or control.members.is_retired(replica.node_pub):
+            return {}
+        now_ms = self._clock.now_ms()
+        held = self._standing(replica)
+        lacking: dict[Grant, RenewalTerms | None] = {}
+        for grant in self._standing(member):
+            terms = control.renewal.terms_of(grant, member)
+            is_own = len(grant.links) == 2 and not (terms is not None and terms.by_rules)
+            is_copied = any(self._is_copy(copy, grant, terms) for copy in held)
+            if is_own and now_ms < grant.not_after_ms and not is_copied:
+                lacking[grant] = terms
+        return lacking
+
+    def copy(self, grant: Grant, replica: Identity) -> Grant:
+        """Sign a grant of a member for its replica."""
+        return self._control.authority.issuer.issue_grant(
+            replica.node_pub,
+            grant.capabilities,
+            not_before_ms=grant.not_before_ms,
+            not_after_ms=grant.not_after_ms,
+            policy_epoch=grant.policy_epoch,
+            depth_left=grant.leaf.depth_left,
+        )
+
+    def in_family(self, grant: Grant) -> list[Grant]:
+        """Return the same grant as the other nodes in the family of its holder have it.
+
+        They are revoked together.
+        """
+        members = self._control.members
+        holder = members.by_tag(grant.tag)
+        if holder is None:
+            return []
+        member = members.member_for(holder)
+        terms = self._control.renewal.terms_of(grant, holder)
+        return [
+            other
+            for node in (member, *members.replicas_of(member))
+            for other in (self._standing(node) if node.tag != holder.tag else ())
+            if self._is_copy(other, grant, terms)
+        ]

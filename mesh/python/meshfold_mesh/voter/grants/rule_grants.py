@@ -1,0 +1,162 @@
+"""`RuleGrants`: keeps the grants of all members equal to the rules.
+
+It compares the control log with the rules, and remembers nothing. So a new leader finishes what the last
+one began. A member gets its new grants first, and a running one has a moment to show them to others. Then
+the old ones are revoked, and the keys that only those gave are rotated. So the rights that it keeps are
+not interrupted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from meshfold_core.concurrency.tasks import all_of
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.directory import Directory
+from meshfold_mesh.rules import GrantedPermissions, MeshRules
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.grants.former_issuers import copies_of
+from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
+from meshfold_mesh.voter.grants.withdrawn_routes import WithdrawnRoutes
+from meshfold_mesh.voter.policy.policy_rules import Path, lost_paths, topmost
+from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
+from meshfold_mesh.voter.state.renewal_policy import RENEWABLE, logged_terms
+from meshfold_security import Grant, Identity
+from meshfold_security.identity import SKEW_MS
+
+__all__ = ("GrantDifference", "RuleGrants", "rotated_paths")
+
+#: Seconds that running members have to show their new grants, and between two looks.
+HANDOVER_S: Final = 3.0
+LOOK_S: Final = 0.05
+
+
+class GrantDifference(NamedTuple):
+    """How the grants of one member differ from some rules."""
+
+    member: Identity
+    missing: list[GrantedPermissions]
+    #: grants from earlier rules, also those that have expired
+    unwanted: list[Grant]
+    #: the valid ones of those
+    revoked: list[Grant]
+    #: its other valid grants
+    kept: list[Grant]
+
+
+def rotated_paths(differences: Iterable[GrantDifference]) -> list[Path]:
+    """The nodes of the key tree whose keys members have, and would no longer be entitled to."""
+    return topmost(
+        path
+        for difference in differences
+        for grant in difference.revoked
+        for path in lost_paths(grant, difference.kept, difference.missing)
+    )
+
+
+class RuleGrants:
+    """Issues and revokes the grants that follow from the rules, at the voter that leads.
+
+    Its methods raise as the log.
+    """
+
+    def __init__(
+        self, clock: HybridClock, directory: Directory, control: Control, grants: GrantHandlers
+    ) -> None:
+        self._clock = clock
+        self._directory = directory
+        self._control = control
+        self._log = control.log
+        self._grants = grants
+        self.withdrawn = WithdrawnRoutes(control.log, control.rules)
+        self._following = asyncio.Lock()
+        #: for which term, revision and late grants nothing differed
+        self._followed = (0, 0, 0)
+
+    async def differences(self, rules: MeshRules) -> list[GrantDifference]:
+        """Compare the grants of each member that is not retired with some rules."""
+        members = await self._control.members.all()
+        revoked = self._control.policy_store.record.revoked
+        held: dict[bytes, list[Grant]] = {}
+        for saved in self._log.state.snapshot(GRANTS).values():
+            grant = logged_grant(saved.value)
+            held.setdefault(grant.subject_pub, []).append(grant)
+        return [
+            self._compare(rules, member, held.get(member.node_pub, []), revoked)
+            for member in sorted(members, key=lambda member: member.name)
+            if not self._control.members.is_retired(member.node_pub)
+        ]
+
+    def _compare(
+        self, rules: MeshRules, member: Identity, held: Sequence[Grant], revoked: frozenset[bytes]
+    ) -> GrantDifference:
+        now_ms = self._clock.now_ms()
+        wanted = rules.grants_of(member.name, now_ms)
+        difference = GrantDifference(member, list(wanted), [], [], [])
+        for grant in held:
+            terms = logged_terms(self._log, grant)
+            is_valid = now_ms <= grant.not_after_ms + SKEW_MS and not is_revoked(grant, revoked)
+            if terms is not None and terms.by_rules:
+                permissions = GrantedPermissions(grant.capabilities, terms.until_ms)
+                if permissions not in wanted or is_revoked(grant, revoked):
+                    difference.unwanted.append(grant)
+                    if is_valid:
+                        difference.revoked.append(grant)
+                    continue
+                if permissions in difference.missing:
+                    difference.missing.remove(permissions)
+            if is_valid:
+                difference.kept.append(grant)
+        return difference
+
+    async def follow(self) -> None:
+        """Make the grants equal to the rules, if this voter leads and they may differ. Call it regularly."""
+        control = self._control
+        async with self._following:
+            if not control.leads or self._state() == self._followed or not control.rules.revision.revision:
+                return
+            await control.policy_store.lead()
+            state = self._state()
+            await self._issue(await self.differences(control.rules.current))
+            await self._revoke()
+            self._followed = state
+
+    def _state(self) -> tuple[int, int, int]:
+        rules = self._control.rules
+        return self._log.status().term, rules.revision.revision, rules.late_grants
+
+    async def _issue(self, differences: Sequence[GrantDifference]) -> None:
+        grace_ms = self._control.policy_store.record.grace_ms
+        changed = [difference for difference in differences if difference.missing]
+        awaited: list[Grant] = []
+        for difference in changed:
+            fresh = self._control.renewal.missing_by_rules(difference.member, grace_ms)
+            await self._grants.note_renewable(fresh)
+            awaited += fresh
+        await all_of(self._grants.notify(difference.member.tag) for difference in changed)
+        loop = asyncio.get_running_loop()
+        end_s = loop.time() + HANDOVER_S
+        while loop.time() < end_s and not all(map(self._is_shown, awaited)):  # noqa: ASYNC110 - heartbeats have no event
+            await asyncio.sleep(LOOK_S)
+
+    def _is_shown(self, grant: Grant) -> bool:
+        """Whether the holder's heartbeats have the grant, or it sends none."""
+        heartbeat = self._directory.last(grant.tag)
+        return heartbeat is None or not self._directory.alive(grant.tag) or grant.raw in heartbeat.grants
+
+    async def _revoke(self) -> None:
+        control = self._control
+        async with self._grants.revoking:
+            differences = await self.differences(control.rules.current)
+            hashes = {grant.hash for difference in differences for grant in difference.revoked}
+            revision = control.rules.revision.revision
+            paths = topmost([*rotated_paths(differences), *self.withdrawn.unrotated()])
+            if hashes or paths:
+                left = any(difference.revoked and not difference.kept for difference in differences)
+                gone = copies_of(self._log, hashes)
+                await control.policy_store.revoke_and_rotate(gone, paths, members=left)
+            await self.withdrawn.note_rotated(revision)
+            for grant in (grant for difference in differences for grant in difference.unwanted):
+                await self._log.delete(RENEWABLE + grant.hash.hex())

@@ -1,0 +1,221 @@
+"""Answers the queries about the rules: export, plan and apply. All need KEY_ADMIN on `>`.
+
+The control log has the last plans, each as a digest of its text and one of its result.
+Applying a text that was planned fails if the result would now be another one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+from msgspec import structs
+
+from meshfold_core.errors import ConfigError, VersionConflict
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.authorization import require_admin
+from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
+from meshfold_mesh.protocol.call import NOTHING
+from meshfold_mesh.protocol.grants import GrantRow
+from meshfold_mesh.protocol.rules import (
+    EARLIER_MAX,
+    RULES_APPLY,
+    RULES_EXPORT,
+    RULES_PLAN,
+    AskRules,
+    PermissionsChange,
+    Revision,
+    RulesPlan,
+    RulesText,
+)
+from meshfold_mesh.protocol.site_names import LINK_PREFIX
+from meshfold_mesh.rpc.responder import Handlers
+from meshfold_mesh.rules import MeshRules, parse_rules
+from meshfold_mesh.rules.roles import date_text
+from meshfold_mesh.rules.verbs import spell
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
+from meshfold_mesh.voter.grants.rule_grants import RuleGrants, rotated_paths
+from meshfold_mesh.voter.policy.policy_rules import topmost
+from meshfold_security import GrantBook, Identity
+from meshfold_security.epochs import DEPTH
+
+__all__ = ("RuleHandlers",)
+
+PLANS_KEY: Final = "rules-planned"
+#: Plans that are remembered, and temporary grants that one lists.
+PLANS_MAX: Final = 64
+TEMPORARY_MAX: Final = 1024
+
+
+class RuleHandlers:
+    """Answers queries about the rules at one voter."""
+
+    def __init__(
+        self,
+        clock: HybridClock,
+        book: GrantBook,
+        handlers: Handlers,
+        control: Control,
+        grants: GrantHandlers,
+        rule_grants: RuleGrants,
+    ) -> None:
+        self._clock = clock
+        self._book = book
+        self._log = control.log
+        self._rules = control.rules
+        self._grants = grants
+        self._rule_grants = rule_grants
+        self._deciding = asyncio.Lock()
+        handlers.serve(RULES_EXPORT, self.export)
+        handlers.serve(RULES_PLAN, self.plan)
+        handlers.serve(RULES_APPLY, self.apply)
+
+    async def export(self, sender: Identity, request: AskRules) -> Revision:
+        """Answer `rules_export`: the rules in force, or an earlier revision.
+
+        :raises ConfigError: if that is not kept
+        """
+        require_admin(self._book, sender, "see the rules")
+        newest = self._rules.revision
+        revision = newest if request.revision is None else self._rules.find(request.revision)
+        if revision is None:
+            raise ConfigError(
+                f"the mesh has no revision {request.revision} of the rules",
+                fix=f"revision {newest.revision} is in force, and up to {EARLIER_MAX} before it are kept",
+                item="revision",
+            )
+        return revision
+
+    async def plan(self, sender: Identity, request: RulesText) -> RulesPlan:
+        """Answer `rules_plan`: what applying a text would change. Raises as `parse_rules`."""
+        require_admin(self._book, sender, "plan rules")
+        async with self._deciding:
+            plan = await self._plan(sender, parse_rules(request.text))
+            if plan.differs:
+                await self._remember(request.text, _outcome(plan))
+            return plan
+
+    async def apply(self, sender: Identity, request: RulesText) -> RulesPlan:
+        """Answer `rules_apply`: write the next revision, unless the text is in force.
+
+        All grants follow it on return.
+
+        :raises ConfigError: as `parse_rules`
+        :raises VersionConflict: if the text was planned, and the mesh has changed since
+        """
+        require_admin(self._book, sender, "apply rules")
+        async with self._deciding:
+            plan = await self._plan(sender, parse_rules(request.text))
+            if plan.differs:
+                if self._planned().get(_digest(request.text.encode()), _outcome(plan)) != _outcome(plan):
+                    raise VersionConflict(
+                        "the mesh has changed since these rules were planned, so nothing was applied",
+                        fix="run `meshfold plan` again",
+                    )
+                await self._rules.write(
+                    Revision(plan.revision + 1, request.text, sender.name, self._clock.now_ms())
+                )
+                plan = structs.replace(plan, revision=plan.revision + 1)
+                await self._remember(request.text, None)
+            await self._rule_grants.follow()
+            return plan
+
+    def _planned(self) -> dict[str, str]:
+        saved = self._log.state.values.get(PLANS_KEY)
+        return {} if saved is None else msgspec.json.decode(saved.value, type=dict[str, str])
+
+    async def _remember(self, text: str, outcome: str | None) -> None:
+        """Note the outcome that was planned for a text. None forgets it."""
+        known = self._planned()
+        name = _digest(text.encode())
+        if known.get(name) != outcome:
+            plans = [plan for plan in known.items() if plan[0] != name]
+            if outcome is not None:
+                plans.append((name, outcome))
+            await self._log.put(PLANS_KEY, msgspec.json.encode(dict(plans[-PLANS_MAX:])))
+
+    async def _plan(self, sender: Identity, rules: MeshRules) -> RulesPlan:
+        differences = await self._rule_grants.differences(rules)
+        now_ms = self._clock.now_ms()
+        listed = (await self._grants.listing(sender, NOTHING)).grants
+        temporary = [
+            row
+            for row in listed
+            if row.source == "temporary" and not row.revoked and (row.ends_ms or 0) > now_ms
+        ]
+        notes = list(rules.notes)
+        notes += [
+            f"the role {role.name} ended on {date_text(role.until_ms)}"
+            for role in rules.roles
+            if role.until_ms is not None and not role.holds_at(now_ms)
+        ]
+        if self._rules.is_open:
+            notes.append(
+                "this mesh is open: whatever the rules say, every node may read everything and lead"
+                " every election"
+            )
+        notes += [
+            f"{name} administers the mesh by its invitation" for name in _invited_administrators(listed)
+        ]
+        if len(temporary) > TEMPORARY_MAX:
+            notes.append(f"{len(temporary) - TEMPORARY_MAX} more temporary grants are not listed")
+        members = [difference.member.name for difference in differences]
+        notes += [
+            f"the member {name} owns {name}/> by its name, also where the role {role.name} publishes"
+            for name in members
+            if (role := rules.publisher_under(name)) is not None
+        ]
+        withdrawn = self._rule_grants.withdrawn.paths([self._rules.current], rules)
+        paths = topmost([*rotated_paths(differences), *withdrawn])
+        patterns = (".".join(path if len(path) == DEPTH else (*path, ">")) for path in paths)
+        return RulesPlan(
+            revision=self._rules.revision.revision,
+            differs=rules.text != self._rules.revision.text,
+            changes=_changes(self._rules.current, rules, members, now_ms),
+            rotates=list(dict.fromkeys(map(spell, patterns))),
+            temporary=temporary[:TEMPORARY_MAX],
+            notes=notes,
+        )
+
+
+def _changes(old: MeshRules, new: MeshRules, members: Sequence[str], now_ms: int) -> list[PermissionsChange]:
+    """Who gains and loses what. Nodes for which that is the same are named together."""
+    known = set(members)
+    future = dict.fromkeys(
+        name for role in (*old.roles, *new.roles) for name in role.nodes if name not in known
+    )
+    if not any(name.startswith(LINK_PREFIX) for name in members):
+        future[f"{LINK_PREFIX}*"] = None
+    changes: dict[tuple[object, ...], PermissionsChange] = {}
+    for name in (*members, *future):
+        before = old.phrases_of(name, now_ms)
+        after = new.phrases_of(name, now_ms)
+        gains = [phrase for phrase in after if phrase not in before]
+        loses = [phrase for phrase in before if phrase not in after]
+        if gains or loses:
+            change = changes.setdefault((*gains, None, *loses), PermissionsChange([], [], gains, loses))
+            (change.future if name in future else change.members).append(name)
+    return list(changes.values())
+
+
+def _invited_administrators(grants: Iterable[GrantRow]) -> list[str]:
+    """The nodes that were invited with `--operator`. The commands at a voter are left out."""
+    names = {
+        grant.subject
+        for grant in grants
+        if grant.source == "invitation" and not grant.revoked and "KEY_ADMIN" in grant.capabilities[0].actions
+    }
+    return sorted(name for name in names if not re.fullmatch(f"{OPERATOR}(-[0-9a-f]{{12}})?", name))
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:32]
+
+
+def _outcome(plan: RulesPlan) -> str:
+    return _digest(msgspec.json.encode((plan.revision, plan.changes, plan.rotates)))

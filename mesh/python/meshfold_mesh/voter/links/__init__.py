@@ -1,0 +1,3 @@
+"""Admits other sites, and exchanges keys with them."""
+
+__all__ = ()

@@ -1,0 +1,215 @@
+"""Passes keys between sites: the leader writes vouchers for the other site's voters,
+and opens theirs for entitled readers.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+from meshfold_core.errors import FrameRejected, GrantDenied, WiringError
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import Action
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.audit_log import AuditLog
+from meshfold_mesh.member.enrolment.link_grants import carries, selects
+from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.links import AskSite, LinkedSite, SignedRevocations, TellRevocations
+from meshfold_mesh.protocol.site_names import LINK_PREFIX, SPANS, is_mirror, mirror_of
+from meshfold_mesh.protocol.vouchers import Keys, OpenVoucher, Vouch, Vouched
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.links.link_handlers import require_link_node
+from meshfold_mesh.voter.links.link_registry import LinkRegistry
+from meshfold_mesh.voter.state.credential_renewal import is_revoked
+from meshfold_mesh.voter.store.catalog import StoreCatalog
+from meshfold_mesh.voter.store.schemas import description_of
+from meshfold_security import GrantBook, Identity
+from meshfold_security.capability import matches
+from meshfold_security.epochs import unpack_vector
+from meshfold_security.revocations import FORMER_MAX, FormerProducer, Revocations
+from meshfold_security.voucher import Voucher
+
+__all__ = ("SiteHandlers",)
+
+#: The clock of the broker, which dates the entries of a mirror, may be so far ahead of this voter's.
+BROKER_AHEAD_MS: Final = 30_000
+#: Former producers of one site that are remembered. The oldest are forgotten.
+REVOKED_MAX: Final = 2 * FORMER_MAX
+
+
+class SiteHandlers:
+    """Answers the queries about vouchers at the voter that leads."""
+
+    def __init__(self, clock: HybridClock, book: GrantBook, audit: AuditLog, control: Control) -> None:
+        self._clock = clock
+        self._registry = LinkRegistry(control.log)
+        self._book = book
+        self._audit = audit
+        self._control = control
+        self._catalog = StoreCatalog(control.log, control.rules)
+
+    async def vouch(self, sender: Identity, query: Vouch) -> Vouched:
+        """Answer `site_vouch`. See `Vouchers.write`."""
+        address = Address.parse(query.route)
+        recipient = self._recipient(sender, address, query.recipient.decode(errors="replace"))
+        try:
+            if is_mirror(address.text):
+                enrol_keys = self._control.enrol_keys.all()
+                voucher = self._checked(query.voucher, address).forward(
+                    enrol_keys, address, recipient.voters_pub
+                )
+            else:
+                voucher = self._write(address, query, recipient)
+        except FrameRejected as error:
+            return Vouched(refused=error.reason)
+        self._audit.note(sender.name, "export", address.short, True, f"to {recipient.name}")
+        return Vouched(voucher)
+
+    def _leaving(self, site: LinkedSite | None) -> tuple[str, ...]:
+        """Return the patterns of the routes that the rules send to a site."""
+        if site is None or site.removed_at:
+            return ()
+        return self._control.rules.current.sent_to(site.name, site.link)
+
+    def _recipient(self, sender: Identity, address: Address, name: str) -> LinkedSite:
+        """Return a site that the sender may carry a route to."""
+        site = self._registry.site(name)
+        may_carry = carries(self._book.grants_of(sender.tag), address.text)
+        if site is not None and may_carry and selects(self._leaving(site), address.text):
+            return site
+        raise GrantDenied(
+            f"{sender.name} may not carry {address.short} to that site",
+            fix="add it to `sends` of the link in rules.toml",
+            principal=sender.name,
+            action="REPLAY_READ",
+            route=address.short,
+        )
+
+    def _write(self, address: Address, query: Vouch, recipient: LinkedSite) -> bytes:
+        store = self._control.policy_store
+        if store.record.epochs.outside(address.tokens):
+            raise WiringError(
+                "it is shreddable, and a key that has left the site could not be erased", item=address.short
+            )
+        # The key of a later epoch would outlast the revocation of the link.
+        if unpack_vector(query.key_epochs) > store.record.epochs.timeline(address.tokens)[-1][1]:
+            raise FrameRejected("epoch", "that key epoch has not been announced")
+        route = self._catalog.route(address.text)
+        writer = self._catalog.writer(address.text, query.producer)
+        if route is None or writer is None:
+            raise FrameRejected("role", "that node never owned the route")
+        return Voucher.write(
+            self._control.authority.issuer,
+            store.tree,
+            address,
+            writer.identity,
+            query.key_epochs,
+            token=route.token if route.delivery == "latest" else None,
+            voters_pub=recipient.voters_pub,
+            mirror=mirror_of(address, recipient.our_name).addr,
+            description=description_of(query.schema_id, route.schemas),
+        )
+
+    async def open(self, sender: Identity, query: OpenVoucher) -> Keys:
+        """Answer `site_open`. See `Vouchers.open`."""
+        mirror = Address.parse(query.mirror)
+        wanted = {"m": Action.META_READ}
+        if query.payloads:
+            wanted["d"] = Action.PAYLOAD_OPEN
+        for action in wanted.values():
+            self._book.require(sender.tag, action, mirror)
+        if sender.name.startswith(LINK_PREFIX) and mirror.at_home != SPANS:
+            what = f"{sender.name} is the end of a link, and gets no keys of other sites"
+            raise GrantDenied(
+                what,
+                fix="read as another node",
+                principal=sender.name,
+                action="META_READ",
+                route=mirror.short,
+            )
+        try:
+            voucher = self._checked(query.voucher, mirror)
+            keys = voucher.open(self._control.enrol_keys.all(), mirror)
+        except FrameRejected as error:
+            return Keys(refused=error.reason)
+        revoked = self._registry.revoked(mirror.variant).get(
+            _key(voucher.address.text, voucher.producer.tag), ()
+        )
+        revoked_ns = min((at_ns for epochs, at_ns in revoked if voucher.vector < epochs), default=None)
+        return Keys({key_class: keys[key_class] for key_class in wanted}, revoked_ns=revoked_ns)
+
+    def _fingerprints(self, name: str) -> set[str]:
+        """Return those of the meshes that are or were the site with a name."""
+        tables = self._control.rules.current.links
+        pinned = {table.origins[name] for table in tables if name in table.origins}
+        site = self._registry.site(name)
+        return pinned if site is None else {*pinned, site.card.fingerprint, *site.earlier_fingerprints}
+
+    def _checked(self, raw: bytes, mirror: Address) -> Voucher:
+        """Return a voucher that the site of a mirror has signed.
+
+        So no link can pass one site off as another.
+        """
+        voucher = Voucher.check(raw)
+        if voucher.fingerprint not in self._fingerprints(mirror.variant):
+            raise FrameRejected("cluster", "the voucher is from another mesh")
+        return voucher
+
+    async def revocations(self, sender: Identity, query: AskSite) -> SignedRevocations:
+        """Answer `link_revocations`: the former producers of the routes that a site gets."""
+        require_link_node(self._book, sender)
+        leaving = self._leaving(self._registry.site(query.site))
+        epochs = self._control.policy_store.record.epochs
+        former: list[FormerProducer] = []
+        for text in sorted(self._catalog.addresses("")):
+            if selects(leaving, text) and not is_mirror(text):
+                address = Address.parse(text)
+                writers = (Identity.parse(writer.identity) for writer in self._catalog.writers(text).values())
+                former += (
+                    FormerProducer(text, writer.tag, epochs.timeline(address.tokens)[-1][1])
+                    for writer in writers
+                    if not self._still_owns(writer, address)
+                )
+        issuer = self._control.authority.issuer
+        return SignedRevocations(Revocations.write(issuer, former[:FORMER_MAX]) if former else b"")
+
+    def _still_owns(self, writer: Identity, address: Address) -> bool:
+        """A grant that has only expired counts, because it may be renewed."""
+        if self._book.probe(writer.tag, Action.OWN, address).allowed:
+            return True
+        revoked = self._control.policy_store.record.revoked
+        return not self._control.members.is_retired(writer.node_pub) and any(
+            capability.actions & Action.OWN and matches(capability.pattern, address)
+            for grant in self._catalog.grants_of(writer)
+            if not is_revoked(grant, revoked)
+            for capability in grant.capabilities
+        )
+
+    async def revoked(self, sender: Identity, query: TellRevocations) -> Nothing:
+        """Answer `link_revoked`.
+
+        :raises FrameRejected: if that site has not signed the statement
+        """
+        require_link_node(self._book, sender)
+        said = Revocations.check(query.statement)
+        site = self._registry.site(query.site)
+        if site is None or said.fingerprint != site.card.fingerprint:
+            raise FrameRejected("cluster", "the revocations are from another mesh")
+        before = self._registry.revoked(site.name)
+        revoked = dict(before)
+        at_ns = (self._clock.now_ms() + BROKER_AHEAD_MS) * 10**6
+        for route, tag, epochs in said.former:
+            known = revoked.get(_key(route, tag), [])
+            if not known:
+                because = f"{tag.hex()} of {route!r} there"
+                self._audit.note(f"@{site.name}", "revoke", site.name, True, because)
+            if not known or known[-1][0] < epochs:
+                revoked[_key(route, tag)] = [*known[:1], (epochs, at_ns)]
+        if revoked != before:
+            await self._registry.put_revoked(site.name, dict(list(revoked.items())[-REVOKED_MAX:]))
+        return NOTHING
+
+
+def _key(route: str, producer: bytes) -> str:
+    """Return a short name for a producer of a route."""
+    return hashlib.sha256(producer + route.encode()).hexdigest()[:24]

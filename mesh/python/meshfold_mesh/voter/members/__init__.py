@@ -1,0 +1,3 @@
+"""Admits and removes members, and tracks which of them are online."""
+
+__all__ = ()

@@ -1,0 +1,183 @@
+"""Admits nodes at a voter. Every voter receives the join requests, and the one that leads answers them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+import msgspec
+
+from meshfold_core.errors import ConfigError
+from meshfold_mesh.member.authorization import require_admin
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.enrolment.invites import KEPT_MS, Admission, Invite, Invites, describe, named
+from meshfold_mesh.member.enrolment.join_server import JoinServer
+from meshfold_mesh.member.enrolment.voter_state import VoterState
+from meshfold_mesh.member.refusals import Refusals
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.members import (
+    INVITE_LIST,
+    INVITE_PUT,
+    INVITE_WITHDRAW,
+    InviteList,
+    InviteRow,
+    PutInvite,
+    WithdrawInvite,
+)
+from meshfold_mesh.rpc.responder import Handlers
+from meshfold_mesh.rpc.voter_client import VoterClient
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
+from meshfold_mesh.voter.members.invite_log import InviteLog
+from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
+from meshfold_security import Grant, Identity
+
+__all__ = ("Admissions",)
+
+ASK_S: Final = 2.0
+
+
+class Admissions:
+    """The join server of one voter, and its `Registry`."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        connection: BrokerConnection,
+        refusals: Refusals,
+        voter_client: VoterClient,
+        handlers: Handlers,
+        control: Control,
+        grants: GrantHandlers,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._voter_client = voter_client
+        self._control = control
+        self._grants = grants
+        self._files = Invites(control.authority)
+        self.invites = InviteLog(control.log, control.enrol_keys)
+        self.server = JoinServer(
+            control.authority,
+            connection.transport,
+            connection.subjects,
+            me.clock,
+            url=me.context.url,
+            registry=self,
+            reject=refusals.reject,
+        )
+        handlers.serve(INVITE_PUT, self.put)
+        handlers.serve(INVITE_LIST, self.listing)
+        handlers.serve(INVITE_WITHDRAW, self.withdraw)
+
+    async def upload_all(self) -> None:
+        """Copy to the log what was made or withdrawn in this voter's folder."""
+        for token_id in sorted(await asyncio.to_thread(self._files.ids)):
+            await self._upload(token_id)
+
+    async def _upload(self, token_id: bytes) -> None:
+        if self.invites.knows(token_id, withdrawn=True):
+            return
+        invite = withdrawn = self._files.find_withdrawn(token_id)
+        if invite is None and not self.invites.knows(token_id):
+            invite = self._files.find(token_id)
+        if invite is not None and invite.token.expires_ms + KEPT_MS >= self._me.clock.now_ms():
+            if withdrawn is not None:
+                invite.admissions.clear()
+            request = PutInvite(msgspec.msgpack.encode(invite), withdrawn=withdrawn is not None)
+            await self._voter_client.ask(INVITE_PUT, request, ASK_S)
+
+    async def find(self, token_id: bytes) -> Invite | None:
+        """Return the invite of a token with all its uses, or None.
+
+        :raises NotLeader, NoQuorum: if this voter may not decide
+        """
+        await self._upload(token_id)
+        await self._control.policy_store.lead()
+        return self.invites.find(token_id)
+
+    async def record(self, invite: Invite, admission: Admission) -> None:
+        """Record the next use of an invite in the log.
+
+        The folder gets a copy, for `meshfold invite --list` at a single voter.
+        """
+        await self.invites.use(invite, admission)
+        with contextlib.suppress(ConfigError):
+            used = msgspec.structs.replace(invite, admissions=[*invite.admissions, admission])
+            await asyncio.to_thread(self._files.save, used)
+
+    async def register(self, identity: Identity, grants: list[Grant]) -> list[Grant]:
+        """Record an admitted node and its grants, unless that was done.
+
+        Return the grants that the rules add.
+        """
+        members = self._control.members
+        if members.by_name(identity.name) is None and not self._trust.is_retired(identity):
+            await self._grants.note_renewable(dict.fromkeys(grants, FOR_EVER))
+            await members.note(self._trust.directory.admit(identity.raw))
+        if members.by_tag(identity.tag) is None or members.is_retired(identity.node_pub):
+            return []
+        grace_ms = self._control.policy_store.record.grace_ms
+        await self._grants.note_renewable(self._control.renewal.missing_by_rules(identity, grace_ms))
+        return [
+            grant
+            for grant in self._control.policy_store.grants_with_keys(identity.tag)
+            if grant not in grants
+        ]
+
+    def check_name(self, name: str, node_pub: bytes) -> None:
+        """Raise `ConfigError` if another member has the name,
+        or if the rules give its routes to other nodes.
+        """
+        self._control.members.check_free(name, node_pub)
+        role = self._control.rules.current.publisher_under(name)
+        if role is not None:
+            raise ConfigError(
+                f"a node named {name} would own {name}/>, where the role {role.name} publishes",
+                fix=f'choose another name. If it is meant to, write "{name}" under [nodes] in rules.toml',
+                item=name,
+            )
+
+    def voters(self) -> tuple[tuple[bytes, ...], VoterState]:
+        """Return the identity records of the voters, and their list."""
+        return tuple(voter.raw for voter in self._trust.voters), self._trust.known_voters.state()
+
+    async def put(self, sender: Identity, request: PutInvite) -> Nothing:
+        """Answer `invite_put`: record a token that was made or withdrawn in a voter's folder."""
+        if sender.tag not in self._trust.known_voters.replicas:
+            require_admin(self._trust.book, sender, "invite nodes")
+        invite = msgspec.msgpack.decode(request.invite, type=Invite)
+        if request.withdrawn:
+            await self.invites.withdraw(invite)
+        else:
+            self._check_proof(sender, request)
+            await self.invites.add(invite)
+        return NOTHING
+
+    def _check_proof(self, sender: Identity, request: PutInvite) -> None:
+        """Return if an invite comes from a present voter or its folder.
+
+        An administrator without an issuer may not make tokens.
+        """
+        signer = self._files.signer_of(request)
+        if signer is None or not self._trust.known_voters.has_issuer(signer):
+            self._trust.require_voter(sender)
+
+    async def listing(self, sender: Identity, request: Nothing) -> InviteList:
+        """Answer `invite_ls`: the tokens, without their secrets."""
+        require_admin(self._trust.book, sender, "list tokens")
+        return InviteList([describe(invite, self._me.clock.now_ms()) for invite in self.invites.all()])
+
+    async def withdraw(self, sender: Identity, request: WithdrawInvite) -> InviteRow:
+        """Answer `invite_withdraw`: withdraw the token whose id begins so.
+
+        :raises ConfigError: if no token matches, or several do
+        """
+        require_admin(self._trust.book, sender, "withdraw tokens")
+        invite = named(self.invites.all(), request.id)
+        await self.invites.withdraw(invite)
+        return describe(invite, self._me.clock.now_ms())

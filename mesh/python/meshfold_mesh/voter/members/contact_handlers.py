@@ -1,0 +1,238 @@
+"""Answers who is alive and who uses whose routes. A voter knows, because it receives all heartbeats.
+
+Users of a route learn its owner, and the owner learns its users. Any member with a grant may see which
+members are alive. Counters, other grants and other uses are shown to nobody.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import islice, product
+from typing import Final
+
+from meshfold_core.errors import WiringError
+from meshfold_core.model.registry import Action
+from meshfold_mesh.live.bridges import Bridges
+from meshfold_mesh.member.authorization import grants_about, require_action
+from meshfold_mesh.member.directory import HEARTBEAT_S
+from meshfold_mesh.member.member_list import ListedMember
+from meshfold_mesh.member.pattern_uses import is_pattern, uses_among
+from meshfold_mesh.member.route_claims import USES, RouteUse, parse_address
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.contacts import CONTACTS, Contact, ContactPage, FindContacts
+from meshfold_mesh.protocol.discovery import (
+    ALIVE,
+    FIND_MEMBER,
+    FIND_ROUTE,
+    SIMILAR_MAX,
+    FindMember,
+    FindRoute,
+    FoundMember,
+    FoundRoute,
+    ListPosition,
+    MemberChanges,
+)
+from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
+from meshfold_mesh.protocol.records import encode
+from meshfold_mesh.rpc.clock_check import ClockCheck
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.voter.members.expected_members import ExpectedMembers
+from meshfold_mesh.voter.members.member_publisher import MemberPublisher
+from meshfold_mesh.voter.state.member_registry import MemberRegistry
+from meshfold_security import Identity, Opener
+from meshfold_security.capability import pattern_covers
+
+__all__ = ("ContactHandlers",)
+
+#: After this time a voter that started has heard every living node.
+WARM_UP_S: Final = 2.5 * HEARTBEAT_S
+#: An answer takes no further contact once it has so many bytes.
+CONTACTS_BYTES: Final = 128 * 1024
+
+
+class ContactHandlers:
+    """Answers the queries `contacts`, `alive`, `find_member` and `find_route` at one voter."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        opener: Opener,
+        responder: Responder,
+        bridges: Bridges,
+        members: MemberRegistry,
+        expected: ExpectedMembers,
+        clock_check: ClockCheck,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._opener = opener
+        self._bridges = bridges
+        self._members = members
+        self._expected = expected
+        self._clock_check = clock_check
+        self._publisher = MemberPublisher(me.context, me.keys, self._entries)
+        self._warm_ms = me.clock.mono_ms() + int(WARM_UP_S * 1000)
+        responder.serve(CONTACTS, self.contacts)
+        responder.serve(ALIVE, self.alive)
+        responder.serve(FIND_MEMBER, self.find)
+        responder.serve(FIND_ROUTE, self.find_route)
+
+    def _living(self) -> list[Identity]:
+        """Every living node, this one first."""
+        return [self._me.identity, *self._trust.directory.present()]
+
+    def _concerned(self, owns: list[str], uses: list[RouteUse]) -> dict[bytes, list[RouteUse]]:
+        """The living users of some routes and the owners of others, with these routes.
+
+        The form of an owner is empty.
+        """
+        directory = self._trust.directory
+        ours = list(uses_among(self._bridges.uses(), dict.fromkeys(owns)))
+        ours += [RouteUse("", use.address) for use in uses_among(uses, self._bridges.outgoing)]
+        concerned = {self._me.identity.tag: ours[: 2 * PAGE_ROUTES_MAX]} if ours else {}
+        used = {use.address for use in uses}
+        if patterns := list(filter(is_pattern, uses)):
+            used.update(use.address for use in uses_among(patterns, directory.shared_addresses()))
+        for address in sorted(used):
+            for tag in directory.owners(address):
+                if len(concerned.setdefault(tag, [])) < PAGE_ROUTES_MAX:
+                    concerned[tag].append(RouteUse("", address))
+        for address, form in product(sorted(set(owns)), USES):
+            for tag in directory.users(form, address):
+                concerned.setdefault(tag, []).append(RouteUse(form, address))
+        for tag, routes in concerned.items():
+            # So the owner sends its counters at once,
+            # also if the user's heartbeats to it do not name them yet.
+            read = [use.address for use in routes if use.form]
+            routes += [use for use in directory.pattern_uses.of(tag) if any(uses_among([use], read))]
+        return concerned
+
+    async def contacts(self, sender: Identity, query: FindContacts) -> ContactPage:
+        """Answer `contacts`: the owners of what the sender uses, the users of what it owns,
+        and their grants for that.
+
+        :raises FrameRejected: with reason `route` if it names something else than a route
+        """
+        trust = self._trust
+        owns = trust.claims.owned(sender, query.owns)
+        uses = trust.claims.used(sender, query.uses)
+        complete = len(owns) == len(query.owns) and len(uses) == len(query.uses)
+        concerned = self._concerned(owns, uses)
+        rows: list[Contact] = []
+        size = 0
+        last = b""
+        for tag in sorted(tag for tag in concerned if tag > query.after and tag != sender.tag):
+            if (identity := trust.directory.lookup(tag)) is None:
+                continue
+            rows.append(self._contact(identity, concerned[tag]))
+            size += len(encode(rows[-1]))
+            if size >= CONTACTS_BYTES:
+                last = tag
+                break
+        return ContactPage(rows, last, complete, wrong_clock=bool(self._clock_check.problem()))
+
+    def _contact(self, identity: Identity, routes: list[RouteUse]) -> Contact:
+        addresses = [parse_address(use.address) for use in routes]
+        return Contact(
+            identity.raw,
+            grants=grants_about(self._trust.book.grants_of(identity.tag), addresses),
+            owns=sorted(use.address for use in routes if not use.form),
+            uses=[str(use) for use in routes if use.form],
+        )
+
+    async def alive(self, sender: Identity, request: ListPosition) -> MemberChanges:
+        """Answer `alive`: the changes since a version of the member list.
+
+        :raises GrantDenied: if the sender holds no grant
+        """
+        self._require_grant(sender)
+        await self._warm_up()
+        if request.wait and not self._clock_check.problem():
+            await self._publisher.changed(sender.tag, request.list_id, request.version)
+            self._require_grant(sender)
+        changes = self._publisher.changes(request.list_id, request.version)
+        return MemberChanges(changes, wrong_clock=bool(self._clock_check.problem()))
+
+    async def find(self, sender: Identity, request: FindMember) -> FoundMember:
+        """Answer `find_member`: the member with a name, or the living one with an id.
+
+        :raises GrantDenied: if the sender holds no grant
+        """
+        self._require_grant(sender)
+        member = self._find(request)
+        if member is None:
+            await self._warm_up()
+            member = self._find(request)
+        return FoundMember(
+            b"" if member is None else member.raw, wrong_clock=bool(self._clock_check.problem())
+        )
+
+    async def find_route(self, sender: Identity, request: FindRoute) -> FoundRoute:
+        """Answer `find_route`. It tells nothing about a route whose metadata the sender may not read.
+
+        :raises GrantDenied: if the sender holds no grant
+        """
+        self._require_grant(sender)
+        directory = self._trust.directory
+
+        def may_read(address: str) -> bool:
+            try:
+                return self._trust.book.probe(sender.tag, Action.META_READ, parse_address(address)).allowed
+            except WiringError:
+                return False
+
+        if not may_read(request.address):
+            return FoundRoute(False, [])
+        if directory.owners(request.address) or self._bridges.shared(request.address):
+            return FoundRoute(True, [])
+        parts = request.address.split(".")
+        shared = (*self._bridges.outgoing, *directory.shared_addresses())
+        if (wanted := parse_address(request.address)).placeholders:
+            return FoundRoute(any(pattern_covers(wanted.pattern, other) for other in shared), [])
+        near = (other for other in shared if sum(map(str.__ne__, parts, other.split("."))) == 1)
+        return FoundRoute(False, list(filter(may_read, islice(near, SIMILAR_MAX))))
+
+    def _require_grant(self, sender: Identity) -> None:
+        if not self._me.is_ours(sender) and not self._trust.book.grants_of(sender.tag):
+            require_action(self._trust.book, sender, Action.META_READ, "see who is here")
+
+    def _entries(self) -> dict[str, ListedMember]:
+        living = {node.tag.hex(): ListedMember("alive", identity=node.raw) for node in self._living()}
+        return living | {node.tag.hex(): ListedMember("silent", node.name) for node in self._silent()}
+
+    def silent(self) -> list[str]:
+        """The names of members that this voter does not hear any more,
+        and that did not close and are not retired.
+
+        A node with a wrong clock is not silent: it answers, though its heartbeats are refused.
+        Neither is one with two copies.
+        """
+        return [node.name for node in self._silent()]
+
+    def _silent(self) -> list[Identity]:
+        trust = self._trust
+        fenced = self._opener.starts.fenced
+        heard = [
+            trust.directory.lookup(bytes.fromhex(member.id))
+            for member in trust.directory.members()
+            if not member.alive and not member.left
+        ]
+        return [
+            node
+            for node in (*heard, *self._expected.unheard())
+            if node is not None and not trust.is_retired(node)
+            if not self._clock_check.answered(node.tag) and node.tag not in fenced
+        ]
+
+    def _find(self, request: FindMember) -> Identity | None:
+        for member in self._living():
+            if member.name == request.name or member.tag.hex() == request.id:
+                return member
+        # A member may be silent, or send no heartbeats. The sender finds out by sending it a query.
+        return self._members.by_name(request.name) if request.name else None
+
+    async def _warm_up(self) -> None:
+        """Return when every living node has had time for a heartbeat since this voter started."""
+        await asyncio.sleep(max(0.0, (self._warm_ms - self._me.clock.mono_ms()) / 1000))

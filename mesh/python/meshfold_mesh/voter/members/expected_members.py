@@ -1,0 +1,74 @@
+"""The members that are expected to run: they were heard, and have not stopped cleanly since.
+
+The leader keeps them in the control log. So a member is missed even if it failed together with all voters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from meshfold_mesh.member.directory import HEARTBEAT_S
+from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.state.member_registry import PREFIX as MEMBERS
+from meshfold_security import Identity
+
+__all__ = ("ExpectedMembers",)
+
+PREFIX: Final = "expected/"
+#: After a voter has started, every connected member is heard within this time.
+RETURN_S: Final = 2 * HEARTBEAT_S
+
+
+class ExpectedMembers:
+    """The expected members, as one voter has them."""
+
+    def __init__(self, me: ThisNode, trust: MeshTrust, control: Control) -> None:
+        self._me = me
+        self._trust = trust
+        self._control = control
+        self._started_ms = me.clock.mono_ms()
+
+    @property
+    def listened_s(self) -> float:
+        """For how long this voter has received heartbeats."""
+        return (self._me.clock.mono_ms() - self._started_ms) / 1000
+
+    def unheard(self) -> list[Identity]:
+        """Return those that this voter has not heard since it started."""
+        if self.listened_s < RETURN_S:
+            return []
+        tags = self._tags().difference(self._trust.directory.tags(), (self._me.identity.tag,))
+        return sorted(self._members(tags), key=lambda node: node.name)
+
+    async def record(self) -> None:
+        """At the leader: write who has appeared, stopped or was retired.
+
+        :raises NotLeader, NoQuorum: if it could not be logged
+        """
+        log = self._control.log
+        # A local mesh ends with its server, so nobody hears its last nodes stop.
+        if not self._control.leads or self._me.context.embedded:
+            return
+        directory = self._trust.directory
+        recorded = self._tags()
+        present = {node.tag for node in directory.present() if not node.name.startswith(OPERATOR)}
+        silent = {tag for tag in recorded - present if not ((last := directory.last(tag)) and last.closing)}
+        for tag in sorted(recorded - present - {node.tag for node in self._members(silent)}):
+            await log.delete(PREFIX + tag.hex())
+        for tag in sorted(present - recorded):
+            await log.put(PREFIX + tag.hex(), b"")
+
+    def _tags(self) -> set[bytes]:
+        keys = self._control.log.state.values
+        return {bytes.fromhex(key.removeprefix(PREFIX)) for key in keys if key.startswith(PREFIX)}
+
+    def _members(self, tags: set[bytes]) -> Iterator[Identity]:
+        """Yield the identities of those that are still members."""
+        for tag in tags:
+            saved = self._control.log.state.values.get(MEMBERS + tag.hex())
+            if saved is not None and not self._trust.is_retired(identity := Identity.parse(saved.value)):
+                yield identity

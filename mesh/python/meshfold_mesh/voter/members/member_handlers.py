@@ -1,0 +1,168 @@
+"""Answers the queries about members: list, approve, retire, remove.
+
+Retiring revokes the key and every grant of a member. Its consumers are then deleted, and its leases are not
+extended. Removing deletes its record, which is refused unless it was retired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from msgspec import structs
+
+from meshfold_core.errors import ConfigError
+from meshfold_core.model.registry import Action
+from meshfold_mesh.member.authorization import require_action, require_admin
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.call import Nothing
+from meshfold_mesh.protocol.members import (
+    MEMBER_APPROVE,
+    MEMBER_LIST,
+    MEMBER_REMOVE,
+    MEMBER_RETIRE,
+    RecordedMember,
+    RecordedMembers,
+    RetiredMember,
+    WhichMember,
+)
+from meshfold_mesh.protocol.policy import SignedChange
+from meshfold_mesh.rpc.responder import Handlers
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.members.invite_log import InviteLog
+from meshfold_security import Grant, Identity
+
+__all__ = ("MemberHandlers",)
+
+
+class MemberHandlers:
+    """Answers queries about members at one voter.
+
+    :param revoking: held while a grant is revoked
+    """
+
+    def __init__(
+        self, me: ThisNode, trust: MeshTrust, handlers: Handlers, control: Control, revoking: asyncio.Lock
+    ) -> None:
+        self._revoking = revoking
+        self._me = me
+        self._trust = trust
+        self._control = control
+        handlers.serve(MEMBER_LIST, self.members)
+        handlers.serve(MEMBER_APPROVE, self.approve)
+        handlers.serve(MEMBER_RETIRE, self.retire)
+        handlers.serve(MEMBER_REMOVE, self.remove)
+
+    async def members(self, sender: Identity, request: Nothing) -> RecordedMembers:
+        """Answer `members`: every member in the log, by name."""
+        if not self._trust.book.grants_of(sender.tag):
+            require_action(self._trust.book, sender, Action.META_READ, "list members")
+        rows = [self._row(member) for member in await self._control.members.all()]
+        return RecordedMembers(sorted(rows, key=lambda row: (row.name, row.id)))
+
+    async def approve(self, sender: Identity, request: WhichMember) -> RecordedMember:
+        """Answer `member_approve`: let a dormant member come back.
+
+        For any other, its absence counts from now on.
+
+        :raises ConfigError: if no member matches, several do, or it is retired
+        """
+        require_admin(self._trust.book, sender, "approve a member")
+        identity = await self._find(request.node)
+        if self._control.members.is_retired(identity.node_pub):
+            raise ConfigError(
+                f"{identity.name} is retired", fix="let it join again with a token", item=identity.name
+            )
+        await self._control.dormancy.approve(identity)
+        return self._row(identity)
+
+    async def retire(self, sender: Identity, request: WhichMember) -> SignedChange[RetiredMember]:
+        """Answer `member_retire`: revoke the key and every grant of a member, and of its replicas.
+
+        :raises ConfigError: if no member matches, several do, or it is a voter
+        """
+        require_admin(self._trust.book, sender, "retire a member")
+        identity = await self._find(request.node)
+        if identity.tag in self._trust.known_voters.replicas:
+            raise ConfigError(
+                f"{identity.name} is a voter",
+                fix=f"first: meshfold voter remove {identity.name}",
+                item=identity.name,
+            )
+        store = self._control.policy_store
+        # A client repeats a query that takes long.
+        # The second one waits for the first, and then has nothing to do.
+        async with self._revoking:
+            if not self._control.members.is_retired(identity.node_pub):
+                family = [identity, *self._control.members.replicas_of(identity)]
+                grants = [grant for node in family for grant in await self._grants(node)]
+                keys = [node.node_pub for node in family]
+                await store.revoke([*keys, *(grant.hash for grant in grants)], None)
+        record = store.record
+        tokens = InviteLog(self._control.log, self._control.enrol_keys).open_for(
+            identity.name, self._me.clock.now_ms()
+        )
+        retired = RetiredMember(
+            **structs.asdict(self._row(identity)), policy_epoch=record.policy_epoch, tokens=tokens
+        )
+        return SignedChange(retired, record.encode())
+
+    async def remove(self, sender: Identity, request: WhichMember) -> RecordedMember:
+        """Answer `member_rm`: delete the record of a retired member. Its key stays revoked.
+
+        :raises ConfigError: if no member matches, several do, or it is not retired
+        """
+        require_admin(self._trust.book, sender, "remove a member")
+        identity = await self._find(request.node)
+        row = self._row(identity)
+        if not row.retired:
+            raise ConfigError(
+                f"{identity.name} is a member",
+                fix=f"first: meshfold node retire {identity.name}",
+                item=identity.name,
+            )
+        await self._control.members.forget(identity)
+        return row
+
+    async def _find(self, which: str) -> Identity:
+        """Return the member with a name, or with an id that begins so.
+
+        :raises ConfigError: if no member matches, or several do
+        """
+        holder = self._control.members.by_name(which)
+        if holder is not None:
+            return holder
+        known = await self._control.members.all()
+        matches = [member for member in known if member.name == which]
+        if len(matches) != 1 and which:
+            matches = [member for member in known if member.tag.hex().startswith(which)] or matches
+        if len(matches) == 1:
+            return matches[0]
+        ids = ", ".join(member.tag.hex() for member in matches)
+        raise ConfigError(
+            f"{which!r} names {len(matches)} members" + (f": {ids}" if ids else ""),
+            fix="`meshfold node ls` lists them, with their ids",
+            item=which,
+        )
+
+    async def _grants(self, identity: Identity) -> list[Grant]:
+        saved = (await self._control.log.snapshot("grant/")).values()
+        grants = [Grant.parse(entry.value) for entry in saved]
+        revoked = self._control.policy_store.record.revoked
+        return [grant for grant in grants if grant.tag == identity.tag and grant.hash not in revoked]
+
+    def _row(self, identity: Identity) -> RecordedMember:
+        trust = self._trust
+        own = self._me.is_ours(identity)
+        incarnation = self._me.graph.incarnation if own else trust.directory.incarnation(identity.tag)
+        return RecordedMember(
+            name=identity.name,
+            id=identity.tag.hex(),
+            roles=list(identity.roles),
+            alive=own or trust.directory.alive(identity.tag),
+            retired=self._control.members.is_retired(identity.node_pub),
+            dormant=self._control.dormancy.is_dormant(identity),
+            voter=identity.tag in trust.voters_by_tag,
+            incarnation=incarnation.hex() if incarnation is not None else None,
+            not_after_ms=identity.not_after_ms,
+        )

@@ -1,0 +1,102 @@
+"""Notices members that were restored from an older image, for the audit log and `meshfold status`.
+
+The leader keeps the last incarnations of each member in the control log. An incarnation that follows any of
+them but the newest is a restore. Whether its frames are accepted is decided at each node, by its `StartBook`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+from meshfold_mesh.member.audit_log import AuditLog
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.problem import Problem, ProblemKind
+from meshfold_mesh.voter.control import Control
+from meshfold_mesh.voter.state.member_registry import LIVES, RESTORED
+from meshfold_security import Identity, StartBook, StartRecord
+from meshfold_security.identity import utc
+from meshfold_security.starts import LIVES_EACH_MAX
+
+__all__ = ("Restores",)
+
+#: A copy that runs beside the original is known to be a clone within this time.
+SETTLE_MS: Final = 3_000
+#: `status` shows a restore for this time.
+SHOWN_MS: Final = 7 * 86_400_000
+
+
+class Restores:
+    """The restores of members, as one voter has them."""
+
+    def __init__(
+        self, me: ThisNode, trust: MeshTrust, starts: StartBook, audit: AuditLog, control: Control
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._starts = starts
+        self._audit = audit
+        self._control = control
+        #: for each member, the incarnation that the log is known to have
+        self._recorded: dict[bytes, bytes] = {}
+        #: for each member, an incarnation that may be a restore,
+        #: and when it was first heard by the monotonic clock
+        self._suspects: dict[bytes, tuple[bytes, int]] = {}
+
+    async def record(self) -> None:
+        """At the leader: write the incarnations that have appeared.
+
+        Call it regularly. Raises as `PolicyStore.lead`.
+        """
+        if not self._control.leads:
+            return
+        fenced = self._starts.fenced
+        for member in self._trust.directory.present():
+            start = self._starts.newest(member.tag)
+            if (
+                start is not None
+                and self._recorded.get(member.tag) != start.incarnation
+                and member.tag not in fenced
+            ):
+                await self._control.policy_store.lead()
+                await self._record(member, start)
+
+    async def _record(self, member: Identity, start: StartRecord) -> None:
+        log = self._control.log
+        saved = log.state.values.get(LIVES + member.tag.hex())
+        lives = [] if saved is None else msgspec.msgpack.decode(saved.value, type=list[bytes])
+        if start.incarnation not in lives:
+            if start.predecessor in lives[:-1]:
+                if not self._has_settled(start):
+                    return
+                await log.put(RESTORED + member.tag.hex(), b"%d" % self._me.clock.now_ms())
+                because = f"life {start.incarnation.hex()} from an older image replaces {lives[-1].hex()}"
+                self._audit.note(member.name, "restore", "", True, because)
+            # The predecessor counts as new, so that an image that is restored often is not forgotten.
+            earlier = [life for life in lives if life != start.predecessor]
+            lives = [*earlier, start.predecessor, start.incarnation][-LIVES_EACH_MAX:]
+            await log.put(LIVES + member.tag.hex(), msgspec.msgpack.encode(lives))
+        self._recorded[member.tag] = start.incarnation
+        self._suspects.pop(member.tag, None)
+
+    def _has_settled(self, start: StartRecord) -> bool:
+        now_ms = self._me.clock.mono_ms()
+        incarnation, since_ms = self._suspects.get(start.tag, (b"", 0))
+        if incarnation != start.incarnation:
+            self._suspects[start.tag] = start.incarnation, now_ms
+            return False
+        return now_ms - since_ms >= SETTLE_MS
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield a warning for each member that was restored in the last days."""
+        now_ms = self._me.clock.now_ms()
+        for key, saved in self._control.log.state.snapshot(RESTORED).items():
+            member = self._control.members.by_tag(bytes.fromhex(key.removeprefix(RESTORED)))
+            at_ms = int(saved.value)
+            if member is not None and now_ms - at_ms < SHOWN_MS and not self._trust.is_retired(member):
+                text = f"{member.name} was restored from an older image at {utc(at_ms)}"
+                fix = f"if nobody did that, its keys were stolen: `meshfold node retire {member.name}`"
+                yield Problem(ProblemKind.RESTORED, member.name, "", text, fix, "warning")

@@ -1,0 +1,289 @@
+"""How several voters sign one policy record, and hold the same keys.
+
+The voter that leads sends the record and its new keys to the others. Each of them checks that the record
+follows its own log, fetches keys that it misses, and signs. Only voters ask and are answered.
+
+Invariants: a voter signs only for the leader as it knows it, only a record that follows its own log, only if
+it holds the keys that the record names, and at most one record of a rank, over restarts too. A record without
+the signatures of a majority is never used.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from meshfold_consensus import RaftLog
+from meshfold_core.concurrency.scope import Scope
+from meshfold_core.concurrency.tasks import uninterrupted
+from meshfold_core.errors import FrameRejected, KeyMissing, MeshfoldError, NoQuorum, NotLeader
+from meshfold_mesh.member.enrolment.voter_state import VoterState
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.policy import (
+    KEYS_PAGE_MAX,
+    POLICY_SIGN,
+    VOTER_KEYS,
+    KeyNames,
+    PolicySignature,
+    SignPolicy,
+    VoterKeys,
+)
+from meshfold_mesh.protocol.subjects import GROUP
+from meshfold_mesh.rpc.requester import Requester
+from meshfold_mesh.rpc.responder import Responder
+from meshfold_mesh.voter.policy.last_signed import LastSigned, Rank
+from meshfold_mesh.voter.policy.policy_rules import ended_revocations, follows
+from meshfold_mesh.voter.policy.shared_keys import SharedKeys
+from meshfold_mesh.voter.raft.transport import raft_id
+from meshfold_security import Identity, KeyTree, PolicyRecord, voters_hash
+
+__all__ = ("PolicySigning",)
+
+#: How far ahead a rank may be that another voter claims to have signed.
+#: A larger one would use up the epochs of the mesh.
+AHEAD_MAX: Final = 64
+
+
+class _Signature(NamedTuple):
+    tag: bytes
+    signature: bytes
+
+
+class PolicySigning:
+    """One voter's part in signing policy records.
+
+    :param signed: file with the rank that this voter signed last
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        scope: Scope,
+        requester: Requester,
+        responder: Responder,
+        log: RaftLog,
+        tree: KeyTree,
+        shared: SharedKeys,
+        signed: Path,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._requester = requester
+        self._log = log
+        self._tree = tree
+        self._shared = shared
+        self._last_signed = LastSigned(signed)
+        self._signing = asyncio.Lock()
+        self._fetching = asyncio.Lock()
+        self._scope = scope
+        responder.serve(POLICY_SIGN, self.answer_sign)
+        responder.serve(VOTER_KEYS, self.answer_keys)
+
+    def _others(self) -> list[Identity]:
+        newest = [self._trust.directory.lookup(voter.tag) or voter for voter in self._trust.voters]
+        return [voter for voter in newest if not self._me.is_ours(voter)]
+
+    # -- asking --
+
+    async def collect(self, record: PolicyRecord) -> tuple[PolicyRecord | None, Rank]:
+        """Return the record with the signatures of a majority.
+
+        If voters have signed this rank already: None, and their rank.
+
+        :raises NoQuorum: if no majority signs it
+        """
+        noted = self._shared.applied(record.epochs)
+        fresh = {name: value for name, value in self._shared.held().items() if noted.get(name) != value}
+        request = SignPolicy(record.encode(), self._trust.known_voters.state().encode(), fresh)
+        own = await self._sign(record)
+        if own is None:
+            return None, self._last_signed.rank
+        voters = len(self._trust.voters)
+        signatures = [own]
+        refusals = list[str]()
+        floor = Rank(0, 0)
+        # The slower voters go on after the return, because they also store the keys.
+        pending = {
+            self._scope.isolate("asking for a signature", self._ask_signature(voter, record, request))
+            for voter in self._others()
+        }
+        while pending and 2 * len(signatures) <= voters:
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                outcome = "this voter stops" if task.cancelled() else task.result()
+                if isinstance(outcome, str):
+                    refusals.append(outcome)
+                elif isinstance(outcome, _Signature):
+                    signatures.append(outcome)
+                else:
+                    floor = max(floor, outcome)
+        if 2 * len(signatures) > voters:
+            return replace(
+                record, signatures=tuple((signed.tag, signed.signature) for signed in signatures)
+            ), floor
+        if floor >= record.rank:
+            return None, floor
+        raise NoQuorum(
+            f"{len(signatures)} of {voters} voters signed the policy, no majority: "
+            + "; ".join(sorted(refusals)),
+            fix="start the voters that are away",
+            group=GROUP,
+        )
+
+    async def _ask_signature(
+        self, voter: Identity, record: PolicyRecord, request: SignPolicy
+    ) -> _Signature | Rank | str:
+        """The signature of a voter; or the rank that it has signed already;
+        or the reason why there is neither.
+        """
+        try:
+            answer = await self._requester.ask(voter, POLICY_SIGN, request)
+            if answer.signed is not None:
+                signed = Rank(*answer.signed)
+                ahead = max(signed.policy_epoch - record.policy_epoch, signed.log_index - record.log_index)
+                return signed if ahead <= AHEAD_MAX else f"{voter.name} is too far ahead"
+            record.check_signature(voter, answer.signature)
+            return _Signature(voter.tag, answer.signature)
+        except MeshfoldError as error:
+            return f"{voter.name}: {error}"
+
+    async def fetch_keys(self, wanted: Mapping[str, bytes]) -> None:
+        """Fetch keys from the other voters until none of `wanted` is missing.
+
+        :raises NoQuorum: if the voters that answer do not have them all
+        """
+        for voter in self._others():
+            missing = self._shared.missing(wanted)
+            if not missing:
+                return
+            try:
+                await self._fetch_from(voter, missing)
+            except MeshfoldError:
+                continue
+        missing = self._shared.missing(wanted)
+        if missing:
+            raise NoQuorum(
+                f"{self._me.identity.name} misses {len(missing)} keys that the voters which answer"
+                " do not have",
+                fix="start the voters that are away: a majority of all has every key",
+                group=GROUP,
+            )
+
+    async def catch_up(self) -> None:
+        """Fetch the keys that this voter's log lists. Raises as `fetch_keys`."""
+        await self.fetch_keys(self._shared.applied(self._applied().epochs))
+
+    async def _fetch_from(self, voter: Identity, wanted: Mapping[str, bytes]) -> None:
+        # The leader repeats a query that takes long. Two threads must not write the file of the same key.
+        async with self._fetching:
+            names = sorted(self._shared.missing(wanted))
+            for start in range(0, len(names), KEYS_PAGE_MAX):
+                given = await self._requester.ask(
+                    voter, VOTER_KEYS, KeyNames(names[start : start + KEYS_PAGE_MAX])
+                )
+                try:
+                    await asyncio.to_thread(self._shared.take, wanted, given.keys)
+                except ValueError as error:
+                    raise FrameRejected("format", str(error)) from None
+
+    # -- answering --
+
+    async def answer_keys(self, sender: Identity, request: KeyNames) -> VoterKeys:
+        """Answer `voter_keys`: the keys with these names, as far as they are here.
+
+        :raises GrantDenied: if the sender is not a voter
+        """
+        self._trust.require_voter(sender)
+        return VoterKeys(self._shared.give(request.names))
+
+    async def answer_sign(self, sender: Identity, request: SignPolicy) -> PolicySignature:
+        """Answer `policy_sign`: our signature, or the rank that we have signed already.
+
+        :raises GrantDenied: if the sender is not a voter
+        :raises NotLeader: if it does not lead, as far as this voter knows
+        :raises FrameRejected: if the record does not follow our log, or its keys cannot be fetched
+        """
+        self._trust.known_voters.take(VoterState.decode(request.voter_state))
+        self._trust.require_voter(sender)
+        if self._log.leader != raft_id(sender.tag):
+            raise NotLeader(f"{sender.name} does not lead {GROUP}", group=GROUP, leader=None)
+        record = PolicyRecord.parse(request.record)
+        known = self._applied()
+        self._check_follows(known, record)
+        await self._fetch_new(sender, known, request.keys)
+        self._check_commitments(known, record)
+        signed = await self._sign(record)
+        if signed is None:
+            return PolicySignature(signed=self._last_signed.rank)
+        return PolicySignature(signed.signature)
+
+    def _applied(self) -> PolicyRecord:
+        """The record as far as this voter has applied the log. The newest one may be missing."""
+        saved = self._log.state.values.get("policy")
+        if saved is not None:
+            return PolicyRecord.parse(saved.value)
+        return PolicyRecord(self._me.context.cluster, voters_hash(self._trust.voters), 0, 0)
+
+    def _check_follows(self, known: PolicyRecord, proposed: PolicyRecord) -> None:
+        """Return if a proposed record may replace the one that this voter knows.
+
+        :raises FrameRejected: with reason `member` or `policy` if it may not
+        """
+        state = self._log.state
+        if (proposed.cluster, proposed.voters) != (self._me.context.cluster, voters_hash(self._trust.voters)):
+            raise FrameRejected("member", "a record of another set of voters")
+        now_ms = self._me.clock.now_ms()
+        ended = ended_revocations(known, now_ms, state.snapshot("grant/"), state.snapshot("member/"))
+        if known.log_index and not follows(known, proposed, ended):
+            raise FrameRejected("policy", "a record that unsays something")
+
+    async def _fetch_new(self, leader: Identity, known: PolicyRecord, keys: Mapping[str, bytes]) -> None:
+        """Fetch the keys that the leader generated,
+        and those that our log lists and this voter missed while it was away.
+        """
+        noted = self._shared.applied(known.epochs)
+        for name, value in keys.items():
+            if noted.get(name, value) != value:
+                raise FrameRejected("commit", f"another key than our log notes: {name[:80]}")
+        missing = self._shared.missing({**noted, **keys})
+        if missing:
+            await self._fetch_from(leader, missing)
+        if self._shared.missing(keys):
+            raise FrameRejected("key", "the voter that leads did not give its keys")
+
+    def _check_commitments(self, known: PolicyRecord, record: PolicyRecord) -> None:
+        """Return if this voter holds the keys that the new raises of the record commit to."""
+        before = set(known.epochs.raises)
+        for raised in record.epochs.raises:
+            if raised in before or raised.shredded:
+                continue
+            try:
+                commit = self._tree.outside_commitments if raised.shreddable else self._tree.commitments
+                held = commit(raised.path, raised.vector)
+            except KeyMissing:
+                raise FrameRejected("key", f"no key of {'.'.join(raised.path) or '>'}") from None
+            if held != raised.kc:
+                raise FrameRejected("commit", f"another key of {'.'.join(raised.path) or '>'}")
+
+    async def _sign(self, record: PolicyRecord) -> _Signature | None:
+        """Sign a record, unless this voter has signed another one of its rank, or a higher rank.
+
+        The rank is on disk first.
+        """
+        # A cancelled caller must not let the next write begin before this one has ended.
+        return await uninterrupted(self._sign_next(record))
+
+    async def _sign_next(self, record: PolicyRecord) -> _Signature | None:
+        digest = record.head_digest()
+        async with self._signing:
+            last = self._last_signed
+            if record.rank <= last.rank and digest != last.digest:
+                return None
+            if record.rank > last.rank:
+                await asyncio.to_thread(last.save, record.rank, digest)
+            return _Signature(*record.sign(self._me.keys))

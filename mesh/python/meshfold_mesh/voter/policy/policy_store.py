@@ -1,0 +1,636 @@
+"""The policy of the mesh, as one signed record in the control log, and the keys that follow from it.
+
+A change has this order: the record is signed and logged; nodes that are entitled to new keys get a key
+packet; then the record is published. One node publishes both, so the packets arrive first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import replace
+from typing import Final
+
+from meshfold_consensus import RaftLog
+from meshfold_core.errors import (
+    ConfigError,
+    FrameRejected,
+    KeyMissing,
+    NoQuorum,
+    QueueFull,
+    TooLarge,
+    WiringError,
+)
+from meshfold_core.logs import get_logger
+from meshfold_core.model.address import Address
+from meshfold_core.model.registry import FrameKind
+from meshfold_core.ports.control_log import Versioned
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.enrolment.voter_state import VoterState
+from meshfold_mesh.member.policy_sync import PolicySync
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.subjects import GROUP
+from meshfold_mesh.voter.policy.enrol_keys import CURRENT_KEY
+from meshfold_mesh.voter.policy.key_rotation import RotationPlan
+from meshfold_mesh.voter.policy.last_signed import Rank
+from meshfold_mesh.voter.policy.policy_rules import (
+    Path,
+    ended_revocations,
+    paths_of,
+    shreddable_below,
+)
+from meshfold_mesh.voter.policy.policy_signing import PolicySigning
+from meshfold_mesh.voter.policy.shared_keys import PREFIX as KEYS_PREFIX
+from meshfold_mesh.voter.policy.shared_keys import SharedKeys
+from meshfold_mesh.voter.state.credential_renewal import GRANTS
+from meshfold_mesh.voter.state.member_registry import RETIRED
+from meshfold_security import Epochs, Grant, Identity, KeyTree, PolicyRecord, Raise, Sealer, voters_hash
+from meshfold_security.codec import Reader
+from meshfold_security.epochs import DEPTH, OUTSIDE
+from meshfold_security.identity import utc
+from meshfold_security.key_tree import keyed_paths
+
+__all__ = ("PolicyStore",)
+
+#: A planned rotation begins this long after it is announced, so that the key packets arrive before it.
+LEAD_MS: Final = 500
+#: Seconds for which a silent node still gets key packets. It may only be slow, or this voter is.
+SILENT_S: Final = 60.0
+RETRIES_MAX: Final = 8
+POLICY_KEY: Final = "policy"
+#: The log keys of the voter list in force, and of the next one while a change is under way.
+VOTERS_KEY: Final = "voters/list"
+NEXT_KEY: Final = "voters/next"
+#: The log key with the time at which the root's first epoch began, in ms since 1970.
+#: The record dates only later ones.
+FIRST_EPOCH_KEY: Final = "first-epoch"
+#: Prefix of the log keys of former raises. They tell when each key was used.
+PAST_PREFIX: Final = "epochs/"
+#: Former raises below the root that are kept. Earlier epochs of shreddable routes cannot be read any more.
+#: Those of the root are all kept.
+PAST_MAX: Final = 16_384
+#: Shreddable routes of one owner, and of all. Each has an entry in every policy record.
+DECLARED_EACH_MAX: Final = 64
+DECLARED_MAX: Final = 512
+
+_log = get_logger("meshfold.mesh")
+
+
+class PolicyStore:
+    """Changes the policy record, and distributes what follows from it. One change at a time.
+
+    :param signing: collects the signatures of the other voters
+    :param grace_ms: the grace period of the first record
+    """
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        sealer: Sealer,
+        connection: BrokerConnection,
+        policy_sync: PolicySync,
+        log: RaftLog,
+        tree: KeyTree,
+        shared: SharedKeys,
+        signing: PolicySigning,
+        grace_ms: int,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._sealer = sealer
+        self._connection = connection
+        self._policy_sync = policy_sync
+        self._log = log
+        self.tree = tree
+        self._shared = shared
+        self._signing = signing
+        self._changing = asyncio.Lock()
+        self._leading = asyncio.Lock()
+        #: held from the decision that keys are too old until they are rotated,
+        #: so that two causes make one rotation
+        self.choosing_rotations = asyncio.Lock()
+        #: the term in which this voter verified that it has every key
+        self._verified_term = 0
+        self._version = self._voters_version = 0
+        self.record = PolicyRecord(me.context.cluster, voters_hash(trust.voters), 0, 0, grace_ms=grace_ms)
+        self.plan = RotationPlan()
+        self._past: list[Raise] = []
+        #: by tag: the addresses that each member has last named in a query for keys
+        self.named_routes: dict[bytes, list[str]] = {}
+        #: key packets made since the start
+        self.packets = 0
+
+    async def restore_lost_record(self) -> None:
+        """At the start of the only voter: put the policy that it has saved as a node into the log,
+        if the log has an older one.
+
+        That is so after the damaged end of the log was discarded.
+        Other nodes have the newer record, too, and refuse older ones.
+
+        :raises ConfigError: if the saved policy is not signed by this voter
+        """
+        own = self._trust.policy.record
+        logged = await self._log.get(POLICY_KEY)
+        if own.rank <= (self.record if logged is None else PolicyRecord.parse(logged.value)).rank:
+            return
+        try:
+            own.verify(self._me.context.cluster, self._trust.voters_by_tag)
+        except FrameRejected as error:
+            raise ConfigError(
+                "this voter has saved a newer policy than its control log has,"
+                f" and cannot verify it: {error}",
+                fix="meshfold voter rebuild --dir DIR --key-file FILE",
+                item="policy",
+            ) from None
+        # The keys are not in the log's files, so only their digests were lost.
+        await self._shared.note()
+        await self._log.put(POLICY_KEY, own.encode())
+
+    async def lead(self) -> None:
+        """Return when this voter may decide: it leads, has the newest record,
+        and holds every key that the log lists.
+
+        :raises NotLeader: if another voter leads
+        :raises NoQuorum: if no majority answers or has renewed the issuers,
+            or none of the voters that answer has a missing key
+        """
+        # The read proves the leadership. It is outside the lock,
+        # so that concurrent callers share a round of heartbeats.
+        await self._log.get(POLICY_KEY)
+        async with self._leading:
+            self._take(self._log.state.values.get(POLICY_KEY))
+            await self._follow_voters()
+            self._require_term()
+            term = self._log.status().term
+            if term == self._verified_term and self.is_current:
+                return
+            noted = SharedKeys.read(await self._log.snapshot(KEYS_PREFIX), self.record.epochs)
+            await self._signing.fetch_keys(noted)
+            await asyncio.to_thread(self.erase_shredded, self.record)
+            await asyncio.to_thread(self._draw_first)
+            if self._version == 0 or not self.is_current:
+                await self._change(lambda record: record)
+            elif not noted:
+                # A rebuilt log lists no keys.
+                await self._shared.note()
+            await self._remember()
+            self._verified_term = term
+
+    @property
+    def is_current(self) -> bool:
+        """Whether today's voters signed the record."""
+        return self.record.voters == voters_hash(self._trust.voters)
+
+    async def _follow_voters(self) -> None:
+        """Use the voter list of the log.
+
+        :raises NoQuorum: if it does not name this voter, because a change is not finished
+        """
+        known = self._trust.known_voters
+        saved = self._log.state.values.get(VOTERS_KEY)
+        if saved is not None and saved.version != self._voters_version:
+            async with self._changing:
+                known.take(VoterState(saved.value))
+            await self._policy_sync.voter_list.publish()
+            self._voters_version = saved.version
+        if not self._trust.is_voter:
+            raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
+
+    def _require_term(self) -> None:
+        """Return if the grants of the issuers count.
+
+        After a long time without voters they do not, for a moment.
+        """
+        known = self._trust.known_voters
+        if not known.in_term(self._me.clock.now_ms()):
+            raise NoQuorum(
+                f"by the clock of {self._me.name}, the issuers ended at {utc(known.term_ends_ms)} and are"
+                " not renewed yet",
+                fix="start the voters that are away, and check their clocks",
+                group=GROUP,
+            )
+
+    def _draw_first(self) -> None:
+        """Generate the first keys of a new mesh."""
+        self.tree.store.draw_roots(0)
+        if not self.tree.store.members():
+            self.tree.store.draw_members(0, 0)
+
+    def _take(self, saved: Versioned | None) -> None:
+        """Use a newer record of the log."""
+        if saved is not None and saved.version != self._version:
+            self.record = PolicyRecord.parse(saved.value)
+            self._version = saved.version
+            self._trust.book.set_policy(self.record.policy)
+
+    def erase_shredded(self, record: PolicyRecord) -> None:
+        """Erase the keys of shredded epochs. Every voter does this when it gets the record. Blocks."""
+        for raised in record.epochs.raises:
+            if raised.shredded and self.tree.store.holds_outside("m", raised.path, raised.epoch):
+                self.tree.store.shred(raised.path, raised.epoch)
+
+    async def _remember(self) -> None:
+        """Copy the raises of the record to the log,
+        because the record drops those that no live frame needs.
+        """
+        saved = await self._log.snapshot(PAST_PREFIX)
+        for raised in self.record.epochs.raises:
+            key = f"{PAST_PREFIX}{raised.activate_ms:016d}/{'.'.join(raised.path) or '>'}/{raised.epoch}"
+            raw = raised.encode()
+            if key not in saved or saved[key].value != raw:
+                await self._log.put(key, raw)
+        saved = await self._log.snapshot(PAST_PREFIX)
+        past = {key: Raise.read(Reader(saved[key].value)) for key in sorted(saved)}
+        for key in [key for key, raised in past.items() if raised.path][:-PAST_MAX]:
+            await self._log.delete(key)
+            del past[key]
+        self._past = list(past.values())
+
+    @property
+    def history(self) -> list[Raise]:
+        """The key rotations since the mesh was created. Some are in it twice."""
+        return [*self._past, *self.record.epochs.raises]
+
+    async def change(self, make: Callable[[PolicyRecord], PolicyRecord]) -> PolicyRecord:
+        """Replace the record. The new one is signed by a majority and logged on return.
+
+        :raises NotLeader: if another voter leads
+        :raises NoQuorum: if no majority signed it, or it could not be logged
+        """
+        await self.lead()
+        return await self._change(make)
+
+    async def _change(self, make: Callable[[PolicyRecord], PolicyRecord]) -> PolicyRecord:
+        floor = Rank(0, 0)
+        async with self._changing:
+            for _ in range(RETRIES_MAX):
+                old = self.record
+                # If voters have signed a record that was never logged, this one needs a higher rank.
+                # `make` may generate keys, which are on disk before the record names them. Hence the thread.
+                made = await asyncio.to_thread(
+                    make, replace(old, policy_epoch=max(old.policy_epoch, floor.policy_epoch))
+                )
+                log_index = max(old.log_index, floor.log_index) + 1
+                new = replace(
+                    made, log_index=log_index, voters=voters_hash(self._trust.voters), signatures=()
+                )
+                signed, floor = await self._signing.collect(new)
+                if signed is None:
+                    continue
+                new = signed
+                # A majority holds the keys, so they may be used.
+                await self._shared.note()
+                index = await self._log.compare_and_set(POLICY_KEY, new.encode(), self._version)
+                if index is not None:
+                    self.record = new
+                    self._version = index
+                    self._trust.book.set_policy(new.policy)
+                    if new.epochs != old.epochs:
+                        await self._remember()
+                    return new
+                saved = await self._log.get(POLICY_KEY)
+                if saved is not None:
+                    self.record = PolicyRecord.parse(saved.value)
+                    self._version = saved.version
+        raise NoQuorum("the policy was changed by others all the time", group=GROUP)
+
+    def grants_with_keys(self, tag: bytes) -> list[Grant]:
+        """The valid grants of a node that the log has.
+
+        Only these get keys, because the end of others would not be noticed.
+        """
+        logged = self._log.state.values
+        return [grant for grant in self._trust.book.grants_of(tag) if GRANTS + grant.hash.hex() in logged]
+
+    def packet_for(self, grantee: Identity, grants: Iterable[Grant]) -> bytes:
+        """Make a key packet with the keys that the grants entitle to."""
+        self.packets += 1
+        return self.tree.packet(
+            self._me.keys,
+            self._me.identity,
+            grantee,
+            grants,
+            hlc=self._me.clock.stamp(),
+            epochs=self.record.epochs,
+            named=self.named_routes.get(grantee.tag, ()),
+        )
+
+    def _raised(self, epochs: Epochs, paths: Iterable[Path], policy_epoch: int, activate_ms: int) -> Epochs:
+        """Raise nodes of the tree to their next epochs. The keys are generated first."""
+        now_ms = self._me.clock.now_ms()
+        made = {
+            raised.path: raised
+            for raised in (self._next(epochs, path, policy_epoch, activate_ms) for path in paths)
+        }
+        try:
+            return epochs.with_raises(tuple(made.values()), now_ms)
+        except FrameRejected:
+            outside = [path for path, raised in made.items() if raised.shreddable]
+            if len(outside) == len(made):
+                raise
+            # The record has no room for further nodes.
+            # A new epoch of the root covers them, and replaces all others.
+            return self._raised(epochs, [(), *outside], policy_epoch, activate_ms)
+
+    def _next(self, epochs: Epochs, path: Path, policy_epoch: int, activate_ms: int) -> Raise:
+        """The next epoch of a node."""
+        if len(path) == DEPTH and epochs.outside(path):
+            return self._next_outside(epochs, path, policy_epoch, activate_ms)
+        node, vector = epochs.next_of(path)
+        if not self.tree.store.has_root(vector[0]):
+            self.tree.store.draw_roots(vector[0])
+        kc = self.tree.commitments(node, vector)
+        return Raise(node, vector[-1], activate_ms, policy_epoch, kc, above=vector[:-1])
+
+    def _next_outside(self, epochs: Epochs, path: Path, policy_epoch: int, activate_ms: int) -> Raise:
+        known = [raised.epoch for raised in epochs.raises if raised.shreddable and raised.path == path]
+        epoch = max(known, default=0) + 1
+        self.tree.store.draw_outside(path, epoch)
+        kc = self.tree.outside_commitments(path, (OUTSIDE,) * DEPTH + (epoch,))
+        return Raise(path, epoch, activate_ms, policy_epoch, kc, shreddable=True)
+
+    def _stamped_ms(self) -> int:
+        """Now by our stamps, which may be ahead of the wall clock.
+
+        The stamp of a frame decides its key, and the announcement of a change must be sealed under the keys
+        from before it.
+        """
+        return self._me.clock.stamp() >> 16
+
+    async def rotate(self, *paths: Path, lead_ms: int = LEAD_MS, members: bool = False) -> PolicyRecord:
+        """Begin new epochs for nodes of the key tree, with one change of the record,
+        and distribute their keys.
+
+        :param members: whether the members' key is replaced, too
+        """
+        if members:
+            await self._draw_members()
+        at_ms = self._stamped_ms() + lead_ms
+
+        def raised(record: PolicyRecord) -> PolicyRecord:
+            return replace(record, epochs=self._raised(record.epochs, paths, record.policy_epoch, at_ms))
+
+        record = await self.change(raised)
+        for path in paths:
+            self.plan.rotated(path, self._me.clock.mono_ms())
+        await self._announce(list(paths), members=members)
+        return record
+
+    async def root_age_ms(self) -> int:
+        """How long the root has had its epoch, by the wall clock. Raises as the log."""
+        now_ms = self._me.clock.now_ms()
+        since_ms, (epoch,) = self.record.epochs.timeline(())[-1]
+        if epoch > 0:
+            return now_ms - since_ms
+        if FIRST_EPOCH_KEY not in self._log.state.values:
+            await self._log.compare_and_set(FIRST_EPOCH_KEY, str(now_ms).encode(), 0)
+        return now_ms - int(self._log.state.values[FIRST_EPOCH_KEY].value)
+
+    async def _draw_members(self) -> int:
+        """Generate the next members' key, and return when it begins.
+
+        The voters that sign the next record fetch it.
+        """
+        # Not during a change, which would list the key in the log before a majority has it.
+        async with self._changing:
+            store = self.tree.store
+            at_ms = self._stamped_ms() + LEAD_MS
+            await asyncio.to_thread(store.draw_members, store.members()[-1][0] + 1, at_ms)
+        return at_ms
+
+    async def rotate_all(self, revoked: frozenset[bytes] = frozenset()) -> None:
+        """Replace every key, because a node that knows them all is no longer a voter.
+
+        Also revoke these public keys.
+        """
+        await self.lead()
+        at_ms = await self._draw_members()
+        async with self._changing:
+            enrol_key_id = await asyncio.to_thread(self.tree.store.draw_enrol)
+
+        def raised(record: PolicyRecord) -> PolicyRecord:
+            paths = [(), *shreddable_below(record.epochs, [()])]
+            epoch = record.policy_epoch + bool(revoked)
+            epochs = self._raised(record.epochs, paths, epoch, at_ms)
+            return replace(record, policy_epoch=epoch, revoked=record.revoked | revoked, epochs=epochs)
+
+        await self.change(raised)
+        await self._log.put(CURRENT_KEY, b"%d" % enrol_key_id)
+        await self._announce([()], members=True)
+
+    async def revoke(self, items: Iterable[bytes], grant: Grant | None) -> PolicyRecord:
+        """Revoke grants or keys.
+
+        The policy epoch rises, and the routes that the grant opened get new keys at once.
+
+        :param grant: None replaces every key
+        """
+        gone = frozenset(items)
+        paths: list[Path] = paths_of(grant) if grant is not None else [()]
+        holder_left = grant is None or all(
+            held.hash in gone for held in self._trust.book.grants_of(grant.tag)
+        )
+
+        return await self.revoke_and_rotate(gone, paths, members=holder_left)
+
+    async def revoke_and_rotate(
+        self, gone: Collection[bytes], paths: list[Path], *, members: bool
+    ) -> PolicyRecord:
+        """Revoke grants or keys, and give these nodes of the key tree new keys at once.
+
+        :param members: whether the members' key is replaced, too
+        """
+
+        def revoked(record: PolicyRecord) -> PolicyRecord:
+            epoch = record.policy_epoch + 1
+            everything = [*paths, *shreddable_below(record.epochs, paths)]
+            epochs = self._raised(record.epochs, everything, epoch, self._me.clock.now_ms())
+            return replace(record, policy_epoch=epoch, revoked=record.revoked.union(gone), epochs=epochs)
+
+        if members:
+            await self._draw_members()
+        record = await self.change(revoked)
+        await self._announce(paths, members=members)
+        return record
+
+    async def prune(self, now_ms: int) -> bool:
+        """Drop revocations of what has expired. Return whether there were any."""
+        await self.lead()
+        grants = await self._log.snapshot("grant/")
+        members = await self._log.snapshot("member/")
+        ended = ended_revocations(self.record, now_ms, grants, members)
+        if not ended:
+            return False
+        # Otherwise a retired node could come back by proving its key.
+        keys = {Identity.parse(saved.value).node_pub for saved in members.values()}
+        keys.update(link.subject_pub for saved in grants.values() for link in Grant.parse(saved.value).links)
+        for node_pub in sorted(ended & keys):
+            await self._log.put(RETIRED + node_pub.hex(), b"")
+        await self.change(
+            lambda record: replace(
+                record, policy_epoch=record.policy_epoch + 1, revoked=record.revoked - ended
+            )
+        )
+        await self.publish()
+        return True
+
+    async def declare_shreddable(self, address: Address) -> PolicyRecord:
+        """Take a route out of the key tree.
+
+        Its keys are generated from now on, not derived, so they can be erased alone.
+        """
+        if self.record.epochs.outside(address.tokens):
+            return self.record
+        self._check_declared(address)
+        now_ms = self._me.clock.now_ms()
+
+        def declared(record: PolicyRecord) -> PolicyRecord:
+            if record.epochs.outside(address.tokens):
+                return record  # another query came first
+            raised = self._next_outside(record.epochs, address.tokens, record.policy_epoch, now_ms)
+            return replace(record, epochs=record.epochs.with_raise(raised, now_ms))
+
+        record = await self.change(declared)
+        await self._announce([address.tokens], members=False)
+        return record
+
+    def listed(self) -> list[Raise]:
+        """The epochs of the record, and former ones that can still be shredded."""
+        raises = self.record.epochs.raises
+        named = {(raised.path, raised.vector) for raised in raises}
+        return [
+            *(
+                raised
+                for raised in self._past
+                if raised.shreddable and (raised.path, raised.vector) not in named
+            ),
+            *raises,
+        ]
+
+    def _check_declared(self, address: Address) -> None:
+        """Return if one more route may be declared shreddable.
+
+        :raises QueueFull: if its owner, or all owners together, have too many
+        """
+        paths = {raised.path for raised in self.record.epochs.raises if raised.shreddable}
+        own = sum(path[2] == address.owner for path in paths)
+        for whose, count, most in (
+            (f"{address.owner} has", own, DECLARED_EACH_MAX),
+            ("the mesh has", len(paths), DECLARED_MAX),
+        ):
+            if count >= most:
+                raise QueueFull(
+                    f"{whose} {most} shreddable routes, and may not have more",
+                    fix="declare a route without shreddable=True where its epochs need not be erased alone",
+                    capacity=most,
+                    route=address.short,
+                )
+
+    async def shred(self, address: Address, epoch: int) -> PolicyRecord:
+        """Make an epoch of a shreddable route unreadable.
+
+        The current epoch is replaced first, then the keys are erased.
+
+        :raises WiringError: if the route is not shreddable, or has no such epoch
+        """
+        path = address.tokens
+        if not self.record.epochs.outside(path):
+            raise WiringError(
+                f"{address.short} derives its keys from the tree, so no epoch of it can be shredded alone",
+                fix="declare the route with shreddable=True",
+                item=address.short,
+            )
+        known = {
+            raised.epoch: raised for raised in self.listed() if raised.shreddable and raised.path == path
+        }
+        if epoch not in known:
+            raise WiringError(f"{address.short} has no epoch {epoch}", item=address.short)
+        if epoch == max(known):
+            await self.rotate(path, lead_ms=0)
+
+        def shredded(record: PolicyRecord) -> PolicyRecord:
+            epochs = record.epochs.with_shredded(known[epoch])
+            return replace(record, policy_epoch=record.policy_epoch + 1, epochs=epochs)
+
+        record = await self.change(shredded)
+        await asyncio.to_thread(self.erase_shredded, record)
+        await self.publish()
+        return record
+
+    async def decide_clone(self, tag: bytes, incarnations: list[bytes]) -> PolicyRecord:
+        """Refuse incarnations of a node, and those that follow them. The remaining copy goes on."""
+
+        def decided(record: PolicyRecord) -> PolicyRecord:
+            return replace(
+                record,
+                policy_epoch=record.policy_epoch + 1,
+                decided=tuple(sorted({*record.decided, *((tag, copy) for copy in incarnations)})),
+            )
+
+        record = await self.change(decided)
+        await self.publish()
+        return record
+
+    async def _announce(self, paths: list[Path], *, members: bool) -> None:
+        """Send key packets to the nodes that are entitled to new keys, then publish the record.
+
+        :param members: whether every member needs a packet
+        """
+        trust = self._trust
+        for tag in trust.directory.tags():
+            grantee = trust.directory.lookup(tag)
+            grants = self.grants_with_keys(tag)
+            if grantee is None or not grants or trust.directory.gone(tag, SILENT_S):
+                continue
+            if members or self._concerned(tag, grants, paths):
+                await self._send_packet(grantee, grants)
+        await self.publish()
+
+    async def _send_packet(self, grantee: Identity, grants: list[Grant]) -> None:
+        """A packet that cannot be made concerns only its node. That asks for its keys, and gets the error."""
+        try:
+            packet = self.packet_for(grantee, grants)
+            await self._connection.transport.publish(self._connection.subjects.node("k", grantee.tag), packet)
+        except (FrameRejected, KeyMissing, TooLarge) as error:
+            _log.warning("%s gets no key packet: %s", grantee.name, error)
+
+    def _concerned(self, tag: bytes, grants: list[Grant], paths: list[Path]) -> bool:
+        """Whether the holder of these grants needs a packet.
+
+        A node with the key of an ancestor derives the new keys itself.
+        """
+        held = [
+            path
+            for grant in grants
+            for capability in grant.capabilities
+            for path in keyed_paths(capability, self.named_routes.get(tag, ()))
+        ]
+        for path in paths:
+            outside = len(path) == DEPTH and self.record.epochs.outside(path)
+            for own in held:
+                if own[: len(path)] == path or (outside and path[: len(own)] == own):
+                    return True
+        return bool(shreddable_below(self.record.epochs, paths))
+
+    async def publish(self) -> None:
+        """Publish the record, after each change and regularly. This node applies it first."""
+        if not self.is_current:
+            # `lead` has the new voters sign it.
+            return
+        me = self._me
+        raw = self.record.encode()
+        if me.grants:
+            own = self._trust.book.grants_of(me.identity.tag)
+            self._policy_sync.install(self.packet_for(me.identity, own), own=self.record)
+        self._policy_sync.take(raw, fresh=True)
+        subject = self._connection.subjects.node("p", me.identity.tag)
+        frame = self._sealer.seal_members(
+            FrameKind.POLICY,
+            raw,
+            hlc=me.clock.stamp(),
+            policy_epoch=self._trust.policy_epoch,
+            subject=subject,
+        )
+        await self._connection.transport.publish(subject, frame)

@@ -1,0 +1,104 @@
+"""The files of a voter: `voter/TAG/raft`, `voter/TAG/keys` and `voter/TAG/signed`.
+
+Voters on one machine have separate folders.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from pathlib import Path
+
+from meshfold_consensus import RaftLog, Wire
+from meshfold_consensus.log_store import SHARED
+from meshfold_core.errors import ConfigError
+from meshfold_core.formats import Format
+from meshfold_mesh.base.files import write_private
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.subjects import GROUP
+from meshfold_mesh.voter.raft.transport import raft_id
+from meshfold_security import Identity
+from meshfold_security.keys import destroy
+
+__all__ = ("erase_keys", "group_folder", "open_group")
+
+
+def group_folder(state_dir: Path, identity: Identity) -> Path:
+    """Return the folder of a voter.
+
+    :raises NewerFormat: if a newer version has written it
+    """
+    folder = state_dir / "voter" / identity.tag.hex()
+    Format.CONTROL_LOG.check_folder(folder)
+    return folder
+
+
+def _refuse_log_of_one(state_dir: Path) -> None:
+    """Raise `ConfigError` if a single voter has kept its log here.
+
+    Several new voters would outvote it, and start from nothing.
+    """
+    for snapshot in state_dir.glob("voter/*/raft/snapshot.*"):
+        if not (snapshot.parent / SHARED).exists():
+            raise ConfigError(
+                f"{state_dir / 'voter'} holds the log of a mesh with one voter",
+                fix="start it with the voters it was founded with; `meshfold voter add` and `remove`"
+                " change them",
+                item=str(state_dir / "voter"),
+            )
+
+
+def open_group(me: ThisNode, trust: MeshTrust, wire: Wire) -> RaftLog:
+    """Open this voter's replica of the log. It takes part after `start`.
+
+    :raises ConfigError: if the folder cannot be used, or belongs to another voter or mesh;
+        or if the identity has voted and its replica is gone, so that it could vote differently
+    :raises StoreDamaged: if acknowledged entries are damaged
+    """
+    identity = me.identity
+    state_dir = me.context.state_dir
+    founders = None
+    if trust.known_voters.number == 0 and trust.is_voter:
+        founders = sorted(raft_id(voter.tag) for voter in trust.voters)
+        if len(founders) > 1:
+            _refuse_log_of_one(state_dir)
+    path = group_folder(state_dir, identity) / "raft"
+    mark = me.store.restart_state.folder / "voted"
+    # A voter that is no founder got its log as a learner.
+    has_voted = mark.exists() or (trust.is_voter and founders is None)
+    if has_voted and not (path / "state").exists():
+        replacement = f"join a new node, and run `meshfold voter replace {identity.name} NEW`"
+        if len(trust.voters) == 1:
+            replacement = "restore a backup with `meshfold restore`"
+        raise ConfigError(
+            f"{identity.name} has voted, and its log {path} is gone: under the same identity it could"
+            " vote otherwise",
+            fix=f"put the folder back; or {replacement}",
+            item=str(path),
+        )
+    path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    Format.CONTROL_LOG.mark_folder(path.parent)
+    log = RaftLog.open(
+        path,
+        group=GROUP,
+        node=raft_id(identity.tag),
+        names=lambda number: trust.directory.name_of(number.to_bytes(8, "big")),
+        founders=founders,
+        wire=wire,
+        clock=me.clock.physical,
+        seed=int.from_bytes(os.urandom(8), "big"),
+    )
+    write_private(mark, b"")
+    return log
+
+
+def erase_keys(state_dir: Path, identity: Identity) -> None:
+    """Overwrite and remove the keys of a former voter.
+
+    Its log stays: it has the votes, in case the node is added again.
+    """
+    folder = group_folder(state_dir, identity) / "keys"
+    for path in folder.glob("*.key"):
+        destroy(path)
+    shutil.rmtree(folder, ignore_errors=True)

@@ -1,0 +1,3 @@
+"""Members, rules and credentials, as the control log records them."""
+
+__all__ = ()

@@ -1,0 +1,297 @@
+"""Renews what expires of a member: its login, its identity, and its grants.
+
+The voter that leads signs with its own issuer, and only extends the time.
+A grant is renewed as far as its terms say, and a revoked one never is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import lru_cache
+from operator import attrgetter
+from pathlib import Path
+from typing import Final
+
+from meshfold_consensus import RaftLog
+from meshfold_core.errors import FrameRejected
+from meshfold_core.model.address import escape_token
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.context import Context
+from meshfold_mesh.member.enrolment import AuthorityFolder, capabilities_for
+from meshfold_mesh.member.enrolment.local_enrolment import (
+    GRANT_MS,
+    IDENTITY_MS,
+    OPERATOR,
+    extension_ms,
+    narrow_login,
+    sign_login,
+)
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.subjects import Subjects
+from meshfold_mesh.voter.state.renewal_policy import FOR_EVER, RENEWABLE, RenewalTerms, logged_terms
+from meshfold_mesh.voter.state.rules_log import RulesLog
+from meshfold_security import Grant, Identity
+
+__all__ = (
+    "GRANTS",
+    "RENEW_BEFORE_MS",
+    "CredentialRenewal",
+    "Renewed",
+    "is_default",
+    "is_revoked",
+    "logged_grants",
+    "renew_grants",
+)
+
+#: Prefix of the log keys of all grants, before the hash of the grant.
+GRANTS: Final = "grant/"
+#: A renewable grant is renewed when its holder asks for keys within this time before its end, or later.
+RENEW_BEFORE_MS: Final = GRANT_MS // 3
+
+
+@dataclass(frozen=True, slots=True)
+class Renewed:
+    """What was renewed. A field is empty if nothing was due."""
+
+    login: str = ""
+    identity: bytes = b""
+    #: a login that can only ask for a new one
+    narrow: str = ""
+    grants: Mapping[Grant, RenewalTerms] = field(default_factory=dict[Grant, RenewalTerms])
+
+
+@lru_cache(maxsize=1024)
+def logged_grant(raw: bytes) -> Grant:
+    """Parse a grant of the control log.
+
+    Cached, because each query for keys reads all that its sender ever had.
+    """
+    return Grant.parse(raw)
+
+
+def logged_grants(log: RaftLog, node_pub: bytes) -> list[Grant]:
+    """All grants of a node, also expired and revoked ones, as far as this voter has applied the log."""
+    # Avoids parsing most of the grants of others.
+    naming = (
+        logged_grant(saved.value)
+        for key, saved in log.state.values.items()
+        if key.startswith(GRANTS) and node_pub in saved.value
+    )
+    return [grant for grant in naming if grant.subject_pub == node_pub]
+
+
+def is_revoked(grant: Grant, revoked: frozenset[bytes]) -> bool:
+    """Whether a link of the grant, or the key of one of its holders, is revoked."""
+    return any(link.hash in revoked or link.subject_pub in revoked for link in grant.links)
+
+
+def is_default(grant: Grant, member: Identity, *, is_open: bool) -> bool:
+    """Whether an issuer gave this grant to the member for its name.
+
+    It is renewable without a mark, as long as it is valid.
+    """
+    return (
+        grant.tag == member.tag
+        and len(grant.links) == 2
+        and grant.capabilities
+        == capabilities_for(member.name, is_open=is_open, operator=member.name == OPERATOR)
+    )
+
+
+class CredentialRenewal:
+    """Renews credentials at one voter."""
+
+    def __init__(
+        self,
+        context: Context,
+        clock: HybridClock,
+        trust: MeshTrust,
+        subjects: Subjects,
+        log: RaftLog,
+        authority: AuthorityFolder,
+        rules: RulesLog,
+    ) -> None:
+        self._rules = rules
+        #: grants that are signed, and not yet in the log
+        self.being_written: dict[Grant, RenewalTerms] = {}
+        self._context = context
+        self._clock = clock
+        self._trust = trust
+        self._subjects = subjects
+        self._log = log
+        self._authority = authority
+
+    def renewable(self, node_pub: bytes) -> list[Grant]:
+        """The grants of a node that have terms and are not revoked, as far as this voter has applied the log.
+
+        Expired ones are included: a node that was away for longer than its grants were valid gets them again.
+        """
+        matching = []
+        revoked = self._trust.book.policy.revoked
+        for key in self._log.state.snapshot(RENEWABLE):
+            saved = self._log.state.values.get(f"{GRANTS}{key.removeprefix(RENEWABLE)}")
+            # Avoids parsing most of the grants of others.
+            if saved is not None and node_pub in saved.value:
+                grant = logged_grant(saved.value)
+                if grant.subject_pub == node_pub and not is_revoked(grant, revoked):
+                    matching.append(grant)
+        return matching
+
+    def terms_of(self, grant: Grant, member: Identity) -> RenewalTerms | None:
+        """The terms on which a grant of a member is renewed. None if it ends with its own time."""
+        terms = logged_terms(self._log, grant)
+        if terms is None and (
+            is_default(grant, member, is_open=self._rules.is_open)
+            or grant.hash.hex() in _local_grant(self._context.state_dir / "nodes", member)
+        ):
+            return FOR_EVER
+        return terms
+
+    def is_renewable(self, grant: Grant, member: Identity) -> bool:
+        """Whether a member that asks for keys shortly before the end of this grant gets a new one."""
+        terms = self.terms_of(grant, member)
+        return terms is not None and terms.lasts_beyond(grant.not_after_ms)
+
+    def generations(self, grant: Grant, holder: Identity | None) -> list[Grant]:
+        """A grant with those that it replaced and that replaced it, as far as the log has them."""
+
+        def terms_of(other: Grant) -> RenewalTerms | None:
+            return logged_terms(self._log, other) if holder is None else self.terms_of(other, holder)
+
+        terms = terms_of(grant)
+        if terms is None:
+            return [grant]
+        logged = logged_grants(self._log, grant.subject_pub)
+        return [
+            other for other in logged if other.capabilities == grant.capabilities and terms_of(other) == terms
+        ]
+
+    def renew(self, member: Identity, valid: list[Grant], grace_ms: int, *, login: bool) -> Renewed:
+        """Renew what a member needs.
+
+        :param valid: its grants that are neither revoked nor expired
+        :param login: whether it needs a login, too
+        """
+        authority = self._authority
+        known = self._trust.known_voters
+        now_ms = self._clock.now_ms()
+        identity = b""
+        subjects = self._subjects
+        voters = known.replica_records()
+        if (member.due(now_ms) or not known.has_issuer(member.issuer_pub)) and not self._trust.is_retired(
+            member
+        ):
+            member = _renew_identity(authority, member, now_ms)
+            identity = member.raw
+        grants = self._renew_grants(member, valid, now_ms, grace_ms) | self.missing_by_rules(member, grace_ms)
+        jwt = (
+            sign_login(authority, member, [*valid, *grants], subjects, voters, now_ms, grace_ms)
+            if login
+            else ""
+        )
+        narrow = narrow_login(authority, member, subjects, voters) if login else ""
+        return Renewed(jwt, identity, narrow, grants)
+
+    def missing_by_rules(self, member: Identity, grace_ms: int) -> dict[Grant, RenewalTerms]:
+        """Sign the grants that the rules give a member, and of which it has no generation yet."""
+        now_ms = self._clock.now_ms()
+        wanted = self._rules.current.grants_of(member.name, now_ms)
+        if not wanted or self._trust.is_retired(member):
+            return {}
+        held = {
+            (grant.capabilities, logged_terms(self._log, grant)) for grant in self.renewable(member.node_pub)
+        }
+        held.update(
+            (grant.capabilities, terms)
+            for grant, terms in self.being_written.items()
+            if grant.tag == member.tag
+        )
+        fresh: dict[Grant, RenewalTerms] = {}
+        for capabilities, until_ms in wanted:
+            terms = RenewalTerms(by_rules=True, until_ms=until_ms)
+            if (capabilities, terms) not in held:
+                end_ms = terms.cut(now_ms + extension_ms(grace_ms) + GRANT_MS)
+                grant = self._authority.issuer.issue_grant(member.node_pub, capabilities, not_after_ms=end_ms)
+                if grant.not_after_ms > now_ms:
+                    fresh[grant] = terms
+        return fresh
+
+    def _renew_grants(
+        self, member: Identity, valid: list[Grant], now_ms: int, grace_ms: int
+    ) -> dict[Grant, RenewalTerms]:
+        held = [*valid, *self.renewable(member.node_pub)]
+        by_terms: dict[RenewalTerms, list[Grant]] = {}
+        for grant in held:
+            terms = self.terms_of(grant, member)
+            if terms is not None and (
+                not terms.by_rules or self._rules.gives(member.name, grant, terms, now_ms)
+            ):
+                by_terms.setdefault(terms, []).append(grant)
+        return {
+            grant: terms
+            for terms, renewable in by_terms.items()
+            for grant in renew_grants(self._authority, member, held, renewable, now_ms, grace_ms, terms)
+        }
+
+
+def _renew_identity(authority: AuthorityFolder, identity: Identity, now_ms: int) -> Identity:
+    """Sign the same identity for a new time."""
+    return authority.issuer.issue_identity(
+        node_pub=identity.node_pub,
+        wrap_pub=Identity.parse(identity.raw).wrap_pub,
+        login_pub=identity.login_pub,
+        name=identity.name,
+        roles=identity.roles,
+        # This orders the records of a node, and the clock of the last issuer may have been ahead.
+        not_before_ms=max(now_ms, identity.not_before_ms + 1),
+        not_after_ms=now_ms + IDENTITY_MS,
+    )
+
+
+def renew_grants(
+    authority: AuthorityFolder,
+    identity: Identity,
+    held: Iterable[Grant],
+    renewable: Iterable[Grant],
+    now_ms: int,
+    grace_ms: int = 0,
+    terms: RenewalTerms = FOR_EVER,
+) -> list[Grant]:
+    """Issue new grants for the renewable ones that have less than a third of their time left.
+
+    Of the grants with the same capabilities, only the one that ends last counts.
+    So they get one new grant, and none if that would not end later.
+
+    :param held: the node's grants that are not revoked, and if they are not renewable, not expired
+    :param renewable: those of them that have these `terms`
+    :param grace_ms: the grace period, which the grants have to outlast
+    """
+    after_grace_ms = now_ms + extension_ms(grace_ms)
+    until_ms = terms.cut(after_grace_ms + GRANT_MS)
+    by_end = attrgetter("not_after_ms")
+    last_end_ms = {grant.capabilities: grant.not_after_ms for grant in sorted(held, key=by_end)}
+    newest = {grant.capabilities: grant for grant in sorted(renewable, key=by_end)}
+    fresh: list[Grant] = []
+    for capabilities, grant in newest.items():
+        end_ms = last_end_ms[capabilities]
+        if end_ms - after_grace_ms < RENEW_BEFORE_MS and until_ms > max(end_ms, now_ms):
+            fresh.append(
+                authority.issuer.issue_grant(
+                    identity.node_pub,
+                    capabilities,
+                    not_after_ms=until_ms,
+                    policy_epoch=grant.policy_epoch,
+                    depth_left=grant.leaf.depth_left,
+                )
+            )
+    return fresh
+
+
+def _local_grant(nodes_dir: Path, identity: Identity) -> set[str]:
+    """The hash of the grant that a node got by enrolling on this machine."""
+    path = nodes_dir / escape_token(identity.name) / "local.grant"
+    try:
+        return {Grant.parse(path.read_bytes()).hash.hex()}
+    except (OSError, FrameRejected):
+        return set()

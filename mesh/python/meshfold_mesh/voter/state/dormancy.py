@@ -1,0 +1,122 @@
+"""Members that were away for longer than the `dormant_after` of their roles.
+
+They wait until an operator approves them.
+
+A member that runs asks the leader for keys every ten minutes. The control log has the time of such a request,
+and is updated a few times in each `dormant_after`, and at least daily. Voters and their operators are never
+dormant: nobody could approve them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from meshfold_consensus import RaftLog
+from meshfold_core.errors import GrantExpired
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.base.durations import duration_text
+from meshfold_mesh.member.enrolment.local_enrolment import OPERATOR, operator_of
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.problem import Problem, ProblemKind
+from meshfold_mesh.voter.state.member_registry import SEEN, MemberRegistry
+from meshfold_mesh.voter.state.rules_log import RulesLog
+from meshfold_security import Identity
+from meshfold_security.identity import utc
+
+__all__ = ("Dormancy",)
+
+#: The time in the log is updated after this part of `dormant_after`, or after a day.
+#: A member has that much more time.
+STEPS: Final = 8
+STEP_MS_MAX: Final = 86_400_000
+#: A member that runs asks more often than this. It has that much more time, too.
+ASKS_MS: Final = 15 * 60_000
+#: A dormant member is a problem for so long after it has asked.
+WAITING_MS: Final = 60_000
+
+
+class Dormancy:
+    """When each member was last here, as far as one voter has applied the log."""
+
+    def __init__(
+        self, clock: HybridClock, trust: MeshTrust, log: RaftLog, rules: RulesLog, members: MemberRegistry
+    ) -> None:
+        self._members = members
+        self._clock = clock
+        self._trust = trust
+        self._log = log
+        self._rules = rules
+        #: the dormant members that this voter has refused, by tag,
+        #: with when it last did by the monotonic clock
+        self._refused: dict[bytes, tuple[Identity, int]] = {}
+
+    def _limit_ms(self, member: Identity) -> int | None:
+        limit_ms = self._rules.current.dormant_after_ms(member.name)
+        known = self._trust.known_voters
+        if limit_ms is None or member.tag in known.replicas or member.name == OPERATOR:
+            return None
+        voters = () if known.current is None else known.current.voters
+        is_operator = any(member.name == operator_of(voter.certificate.identity_pub) for voter in voters)
+        return None if is_operator else limit_ms
+
+    def _seen_ms(self, member: Identity) -> int:
+        """A member that has never asked was here when it joined. A member and its replicas count as one."""
+        member = self._members.member_for(member)
+        saved = self._log.state.values.get(SEEN + member.tag.hex())
+        return member.not_before_ms if saved is None else int(saved.value)
+
+    def is_dormant(self, member: Identity) -> bool:
+        """Whether a member needs an approval."""
+        limit_ms = self._limit_ms(member)
+        offline_ms = self._clock.now_ms() - self._seen_ms(member)
+        return limit_ms is not None and offline_ms > limit_ms + _step_ms(limit_ms) + ASKS_MS
+
+    def require_awake(self, member: Identity) -> None:
+        """Return unless the member is dormant.
+
+        :raises GrantExpired: if it is
+        """
+        if self.is_dormant(member):
+            self._refused[member.tag] = member, self._clock.mono_ms()
+            raise GrantExpired(
+                self._text(member), fix=_fix(member), principal=member.name, action="", route=""
+            )
+
+    def _text(self, member: Identity) -> str:
+        limit = duration_text(self._limit_ms(member) or 0)
+        return f"{member.name} was last here at {utc(self._seen_ms(member))}, and is dormant after {limit}"
+
+    async def note_seen(self, member: Identity) -> None:
+        """Note that a member is here, if that is due.
+
+        A time of a clock that was ahead is replaced. Raises as the log.
+        """
+        offline_ms = self._clock.now_ms() - self._seen_ms(member)
+        if abs(offline_ms) >= _step_ms(self._limit_ms(member)):
+            await self.approve(member)
+
+    async def approve(self, member: Identity) -> None:
+        """Count the absence of a member from now on. Raises as the log."""
+        await self._log.put(SEEN + self._members.member_for(member).tag.hex(), b"%d" % self._clock.now_ms())
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield a problem for each dormant member that asks to come back."""
+        now_ms = self._clock.mono_ms()
+        for tag, (member, refused_ms) in list(self._refused.items()):
+            if (
+                now_ms - refused_ms > WAITING_MS
+                or not self.is_dormant(member)
+                or self._trust.is_retired(member)
+            ):
+                del self._refused[tag]
+            else:
+                yield Problem(ProblemKind.DORMANT, member.name, "", self._text(member), _fix(member))
+
+
+def _step_ms(limit_ms: int | None) -> int:
+    return STEP_MS_MAX if limit_ms is None else min(STEP_MS_MAX, limit_ms // STEPS)
+
+
+def _fix(member: Identity) -> str:
+    return f"if it is in the right hands, run: meshfold node approve {member.name}"

@@ -1,0 +1,134 @@
+"""`HeldPermissions`: since when each node has had its rights to keys.
+
+Grants are replaced, so they cannot say it.
+
+A right has no break while some grant in the log covers it that is not revoked,
+and that is valid or will be renewed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import msgspec
+
+from meshfold_consensus import RaftLog
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant, logged_grants
+from meshfold_security import Capability, Grant
+from meshfold_security.earlier_keys import HeldPermission, held_permissions
+from meshfold_security.identity import SKEW_MS
+
+__all__ = ("HeldPermissions",)
+
+#: Prefix of the log keys, before the public key of a node in hex.
+HELD_SINCE: Final = "held-since/"
+
+
+class HeldPermissions:
+    """The entries of the control log. Only the voter that leads changes them.
+
+    :param revoked: returns the revocations in force
+    :param is_renewed: returns whether the holder of an expired grant gets a new one when it asks
+    """
+
+    def __init__(
+        self,
+        clock: HybridClock,
+        log: RaftLog,
+        revoked: Callable[[], frozenset[bytes]],
+        is_renewed: Callable[[Grant], bool],
+    ) -> None:
+        self._clock = clock
+        self._log = log
+        self._revoked = revoked
+        self._is_renewed = is_renewed
+        self._changing = asyncio.Lock()
+        #: the grants that were noted, and may not be in the log yet
+        self._coming: list[Grant] = []
+        #: for each node, the entry and the capabilities that last agreed.
+        #: Comparing them again would take milliseconds
+        self._settled: dict[bytes, object] = {}
+
+    def of(self, node_pub: bytes) -> list[HeldPermission]:
+        """Return the rights of a node. Some may have ended, so check its grants as well."""
+        saved = self._log.state.values.get(HELD_SINCE + node_pub.hex())
+        return [] if saved is None else msgspec.msgpack.decode(saved.value, type=list[HeldPermission])
+
+    async def note(self, grant: Grant) -> None:
+        """Note the rights of a grant.
+
+        Call it just before the grant is written to the log. Raises as the log.
+        """
+        async with self._changing:
+            node_pub = grant.subject_pub
+            now_ms = self._clock.now_ms()
+            known = (*logged_grants(self._log, node_pub), *self._still_coming())
+            standing = [
+                other
+                for other in known
+                if other.subject_pub == node_pub
+                and (now_ms <= other.not_after_ms + SKEW_MS or self._is_renewed(other))
+            ]
+            self._coming.append(grant)
+            await self._write(node_pub, standing, grant.capabilities)
+
+    async def forget_ended(self) -> None:
+        """Remove the rights whose grants were revoked or deleted. Call it regularly. Raises as the log."""
+        for node_pub in self._outdated():
+            async with self._changing:
+                coming = [grant for grant in self._still_coming() if grant.subject_pub == node_pub]
+                await self._write(node_pub, [*logged_grants(self._log, node_pub), *coming], ())
+
+    def _outdated(self) -> list[bytes]:
+        grants: dict[bytes, list[Grant]] = {}
+        for saved in self._log.state.snapshot(GRANTS).values():
+            grant = logged_grant(saved.value)
+            grants.setdefault(grant.subject_pub, []).append(grant)
+        revoked = self._revoked()
+        settled = self._settled
+        self._settled = {}
+        outdated: list[bytes] = []
+        for key, saved in self._log.state.snapshot(HELD_SINCE).items():
+            node = bytes.fromhex(key.removeprefix(HELD_SINCE))
+            standing = [grant for grant in grants.get(node, ()) if not is_revoked(grant, revoked)]
+            inputs = (saved.version, frozenset(grant.capabilities for grant in standing))
+            if settled.get(node) == inputs or self._changed(node, standing, ()) == self.of(node):
+                self._settled[node] = inputs
+            else:
+                outdated.append(node)
+        return outdated
+
+    def _still_coming(self) -> list[Grant]:
+        now_ms = self._clock.now_ms()
+        self._coming = [
+            grant
+            for grant in self._coming
+            if GRANTS + grant.hash.hex() not in self._log.state.values and now_ms <= grant.not_after_ms
+        ]
+        return self._coming
+
+    def _changed(
+        self, node_pub: bytes, standing: Iterable[Grant], added: Iterable[Capability]
+    ) -> list[HeldPermission]:
+        revoked = self._revoked()
+        capabilities = [
+            capability
+            for grant in standing
+            if not is_revoked(grant, revoked)
+            for capability in grant.capabilities
+        ]
+        # Rotations are dated by stamps, which may be ahead of the wall clock.
+        return held_permissions(self.of(node_pub), capabilities, added, self._clock.stamp() >> 16)
+
+    async def _write(self, node_pub: bytes, standing: Iterable[Grant], added: Iterable[Capability]) -> None:
+        key = HELD_SINCE + node_pub.hex()
+        permissions = self._changed(node_pub, standing, added)
+        if permissions != self.of(node_pub):
+            await (
+                self._log.put(key, msgspec.msgpack.encode(permissions))
+                if permissions
+                else self._log.delete(key)
+            )

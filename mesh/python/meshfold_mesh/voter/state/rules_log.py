@@ -1,0 +1,154 @@
+"""`RulesLog`: the rules in force, which are one entry of the control log, and the revisions before them."""
+
+from __future__ import annotations
+
+import math
+from typing import Final, NamedTuple
+
+import msgspec
+
+from meshfold_consensus import RaftLog
+from meshfold_core.errors import VersionConflict
+from meshfold_mesh.base.clocks import HybridClock
+from meshfold_mesh.member.consumer_names import allow_running
+from meshfold_mesh.protocol.rules import EARLIER_MAX, Revision
+from meshfold_mesh.protocol.site_names import LINK_PREFIX
+from meshfold_mesh.rules import NO_RULES, GrantedPermissions, MeshRules, parse_rules
+from meshfold_mesh.voter.state.renewal_policy import RenewalTerms
+from meshfold_security import Grant
+
+__all__ = ("RulesLog",)
+
+RULES_KEY: Final = "rules"
+#: Earlier revisions take turns in `EARLIER_MAX` keys that begin like this.
+EARLIER: Final = "rules-earlier/"
+#: Nodes whose share of the store is remembered.
+NAMES_MAX: Final = 16_384
+#: A node without a role may use this part of the store.
+SMALL_SHARE_PARTS: Final = 64
+
+
+class _Share(NamedTuple):
+    """What the roles of a node say about the store."""
+
+    #: if not, it gets only the small share
+    is_trusted: bool
+    size_bytes: int | None
+    #: when the first of its roles ends
+    until_ms: float
+
+
+def _earlier_key(number: int) -> str:
+    return f"{EARLIER}{number % EARLIER_MAX}"
+
+
+class RulesLog:
+    """The rules, as far as this voter has applied the log.
+
+    :param is_open: whether the mesh is open, so that a node needs no role to read, to lead and to store
+    """
+
+    def __init__(self, log: RaftLog, clock: HybridClock, *, is_open: bool) -> None:
+        self._log = log
+        self._clock = clock
+        self.is_open = is_open
+        self._version = 0
+        self._revision = Revision()
+        self._rules = NO_RULES
+        #: by node
+        self._shares: dict[str, _Share] = {}
+        #: counts the grants that were written while the rules changed,
+        #: so that they are compared with them again
+        self.late_grants = 0
+
+    def _read(self) -> None:
+        saved = self._log.state.values.get(RULES_KEY)
+        if saved is not None and saved.version != self._version:
+            revision = msgspec.json.decode(saved.value, type=Revision)
+            self._rules = parse_rules(revision.text, f"revision {revision.revision} of the rules")
+            self._revision = revision
+            self._version = saved.version
+            self._shares.clear()
+
+    @property
+    def revision(self) -> Revision:
+        """The newest revision."""
+        self._read()
+        return self._revision
+
+    @property
+    def current(self) -> MeshRules:
+        """Its rules."""
+        self._read()
+        return self._rules
+
+    def find(self, number: int) -> Revision | None:
+        """Return a revision, if it is kept."""
+        if number == self.revision.revision:
+            return self.revision
+        saved = self._log.state.values.get(_earlier_key(number))
+        earlier = Revision() if saved is None else msgspec.json.decode(saved.value, type=Revision)
+        return earlier if earlier.revision == number else None
+
+    async def write(self, revision: Revision) -> None:
+        """Write the revision after the newest one. Raises as the log.
+
+        :raises VersionConflict: if another one was written meanwhile
+        """
+        before = self.revision
+        version = self._version
+        follows = before.revision + 1 == revision.revision
+        if follows and before.revision:
+            # First, so that no failure between the two writes loses a revision.
+            await self._log.put(_earlier_key(before.revision), msgspec.json.encode(before))
+        value = msgspec.json.encode(revision)
+        if not follows or await self._log.compare_and_set(RULES_KEY, value, version) is None:
+            raise VersionConflict(
+                "other rules were applied at the same time", fix="run `meshfold plan` again"
+            )
+
+    def gives(self, node: str, grant: Grant, terms: RenewalTerms, now_ms: int) -> bool:
+        """Whether a node has to hold a grant with these capabilities and terms."""
+        return GrantedPermissions(grant.capabilities, terms.until_ms) in self.current.grants_of(node, now_ms)
+
+    def lets_run(self, node: str, consumer: str) -> bool:
+        """Whether the rules let a node run a consumer with failover."""
+        permissions = () if self.is_open else self.current.grants_of(node, self._clock.now_ms())
+        return self.is_open or any(allow_running(given.capabilities, consumer) for given in permissions)
+
+    def _site_bytes(self, site: str) -> int | None:
+        """Return the `store` of the first link that names a site."""
+        tables = (table for table in self.current.links if table.has(site) or site in table.origins)
+        return next((table.store_bytes for table in tables), None)
+
+    def store_limit_bytes(self, node: str, pool_bytes: int) -> tuple[int, bool]:
+        """Return how much of the store the rules let a node or `@SITE` use, and whether a role says so.
+
+        Called for each stored message.
+        """
+        if node.startswith("@"):
+            size_bytes = self._site_bytes(node.removeprefix("@"))
+            return (pool_bytes, False) if size_bytes is None else (size_bytes, True)
+        share = self._share(node)
+        if share.size_bytes is not None:
+            return share.size_bytes, True
+        return (pool_bytes if share.is_trusted else pool_bytes // SMALL_SHARE_PARTS), False
+
+    def is_trusted(self, node: str) -> bool:
+        """Return whether a node or `@SITE` gets more than the small quotas of a member without a role."""
+        return node.startswith("@") or self._share(node).is_trusted
+
+    def _share(self, node: str) -> _Share:
+        rules = self.current
+        now_ms = self._clock.now_ms()
+        share = self._shares.get(node)
+        if share is None or now_ms >= share.until_ms:
+            if len(self._shares) >= NAMES_MAX:
+                self._shares.clear()
+            roles = rules.roles_at(node, now_ms)
+            share = self._shares[node] = _Share(
+                is_trusted=self.is_open or node.startswith(LINK_PREFIX) or bool(roles),
+                size_bytes=rules.store_bytes(node, now_ms),
+                until_ms=min((role.until_ms or math.inf for role in roles), default=math.inf),
+            )
+        return share

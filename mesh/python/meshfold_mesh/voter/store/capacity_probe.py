@@ -1,0 +1,107 @@
+"""`Gauge`: finds out how much the broker can store, while this voter leads.
+
+A server tells that only to its system account. But it refuses a stream that reserves more than it has. So the
+gauge asks for ever smaller empty streams, and deletes the first one that it gets. The stream of the mesh
+reserves nothing: a server that restarts on a fuller disk would refuse every change of that reservation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from meshfold_core.errors import MeshfoldError, NotLeader, StoreUnavailable
+from meshfold_core.model.problems import Problems
+from meshfold_mesh.log.client.jetstream import NO_PLACEMENT
+from meshfold_mesh.voter.store.catalog import StoreCatalog
+from meshfold_mesh.voter.store.ledger import Ledger
+from meshfold_mesh.voter.store.stream import StoreStream, StreamInfo
+from meshfold_mesh.voter.store.stream_monitor import StreamKeeper
+
+__all__ = ("Gauge",)
+
+#: The first and the last size that is tried. Each is seven eighths of the one before.
+LARGEST_BYTES: Final = 2**43
+SMALLEST_BYTES: Final = 2**20
+#: Seconds between two looks whether a measurement is due, and between two measurements without a cause.
+LOOK_S: Final = 10.0
+EVERY_S: Final = 3600.0
+PROBLEM: Final = "size of the store"
+
+
+class Gauge:
+    """Measures when this voter begins to lead, after the server may have restarted, and every hour."""
+
+    def __init__(
+        self, problems: Problems, catalog: StoreCatalog, keeper: StreamKeeper, stream: StoreStream
+    ) -> None:
+        self._problems = problems
+        self._catalog = catalog
+        self._keeper = keeper
+        self._stream = stream
+        self._lock = asyncio.Lock()
+        #: term and outages of the last measurement, and when the next is due, by the clock of the event loop
+        self._measured = (0, 0)
+        self._due_at = 0.0
+
+    async def run(self) -> None:
+        """Measure whenever that is due, until cancelled."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            if (ledger := self._keeper.current) is None:
+                self._problems.clear(PROBLEM)
+            else:
+                await self.measure_if_due(ledger)
+
+    async def measure_if_due(self, ledger: Ledger) -> None:
+        """Bring the capacity of the ledger's quotas up to date. After a failure the last one stays."""
+        now = asyncio.get_running_loop().time
+        async with self._lock:
+            state = ledger.term, self._stream.jetstream.outages
+            if state == self._measured and now() < self._due_at:
+                return
+            self._measured = state
+            self._due_at = now() + LOOK_S
+            try:
+                info = await self._stream.info(ledger.head.stream)
+                if not ledger.quotas.stream_limit_bytes:
+                    size_bytes = await self._measure(info)
+                    await self._catalog.put_capacity(size_bytes)
+                    (self._keeper.current or ledger).quotas.measured_bytes = size_bytes
+            except MeshfoldError as error:
+                self._report(ledger, error)
+            else:
+                self._due_at = now() + EVERY_S
+                self._problems.clear(PROBLEM)
+
+    def _report(self, ledger: Ledger, error: MeshfoldError) -> None:
+        """Report a failure once the assumed capacity may hold nodes up."""
+        quotas = ledger.quotas
+        matters = not quotas.measured_bytes and quotas.used.total() > quotas.credit_bytes
+        if matters and not isinstance(error, NotLeader):
+            self._problems.report(
+                PROBLEM,
+                f"quotas are small, because the size of the store is not known: {error}."
+                f" If that stays, set it: `nats stream edit {ledger.head.stream} --max-bytes SIZE`",
+            )
+
+    async def _measure(self, info: StreamInfo) -> int:
+        if info.offline_replicas:
+            raise StoreUnavailable("a server of the cluster is away", path="jetstream", because="unsure")
+        # An earlier leader may have ended before it deleted its probe.
+        await self._stream.delete_probe()
+        size_bytes = LARGEST_BYTES
+        stored_bytes = 0
+        while size_bytes > SMALLEST_BYTES:
+            try:
+                await self._stream.create_probe(size_bytes, info.settings.num_replicas or 1)
+            except StoreUnavailable as error:
+                if error.fields.get("because") != "full":
+                    raise
+                # A cluster compares with the space that is free, and a single server with all that it has.
+                stored_bytes = info.state.size_bytes if error.fields.get("err_code") == NO_PLACEMENT else 0
+                size_bytes = size_bytes * 7 // 8
+            else:
+                await self._stream.delete_probe()
+                break
+        return size_bytes + stored_bytes

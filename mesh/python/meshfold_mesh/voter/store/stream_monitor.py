@@ -1,0 +1,237 @@
+"""`StreamKeeper`: while this voter leads, it reads the headers of all new messages into a ledger,
+and checks the stream.
+
+If the broker has lost data, a new generation begins: the stream is counted again, and the writers refill it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import AsyncGenerator
+from functools import partial
+from typing import Final
+
+from msgspec import structs
+
+from meshfold_core.concurrency.tasks import wait_for_event
+from meshfold_core.errors import MeshfoldError, NotLeader, StoreDamaged
+from meshfold_core.logs import get_logger
+from meshfold_mesh.log.client.entry_reader import EntryReader
+from meshfold_mesh.member.connection import BrokerConnection
+from meshfold_mesh.member.diagnostics import Diagnostics
+from meshfold_mesh.member.this_node import ThisNode
+from meshfold_mesh.member.trust import MeshTrust
+from meshfold_mesh.protocol.store import Anchor, Following
+from meshfold_mesh.voter.store.catalog import StoreCatalog, StreamHead
+from meshfold_mesh.voter.store.ledger import Ledger
+from meshfold_mesh.voter.store.revocation_times import RevocationTimes
+from meshfold_mesh.voter.store.stream import StoreStream
+
+__all__ = ("StreamKeeper",)
+
+#: Seconds between two rounds of attestations, and between two checks of the stream.
+SETTLE_S: Final = 1.0
+CHECK_S: Final = 5.0
+#: Messages after which other tasks get a turn.
+TURN_MESSAGES: Final = 64
+#: Seconds for which messages are collected. Waking up for each one costs more than counting it.
+COLLECT_S: Final = 0.01
+PROBLEM: Final = "durable store"
+
+_log = get_logger("meshfold.mesh")
+
+
+class StreamKeeper:
+    """Keeps the stream of a mesh. It sends nothing until a route is durable."""
+
+    def __init__(
+        self,
+        me: ThisNode,
+        trust: MeshTrust,
+        connection: BrokerConnection,
+        diagnostics: Diagnostics,
+        catalog: StoreCatalog,
+        stream: StoreStream,
+        revocations: RevocationTimes,
+    ) -> None:
+        self._me = me
+        self._trust = trust
+        self._connection = connection
+        self._diagnostics = diagnostics
+        self._catalog = catalog
+        self._stream = stream
+        self._revocations = revocations
+        self._ledger: Ledger | None = None
+        #: held while the ledger is checked, saved or replaced
+        self._lock = asyncio.Lock()
+        self._checking = asyncio.Lock()
+        self._opened = asyncio.Event()
+        #: whether a writer waits for the ledger to be saved
+        self.is_save_due = False
+
+    @property
+    def current(self) -> Ledger | None:
+        """The ledger, if this voter leads and has opened it."""
+        ledger = self._ledger
+        return ledger if ledger is not None and ledger.term == self._catalog.leading_term() else None
+
+    async def ledger(self) -> Ledger:
+        """Return the ledger, to read it. Raises as `checked`."""
+        if (ledger := self.current) is not None:
+            return ledger
+        async with self.checked(None) as opened:
+            return opened
+
+    async def check(self) -> None:
+        """Check the stream now. Those who ask meanwhile share that check. Raises as `checked`."""
+        shares = self._checking.locked()
+        async with self._checking:
+            if not shares:
+                async with self.checked(None):
+                    pass
+
+    @contextlib.asynccontextmanager
+    async def checked(self, address: str | None) -> AsyncGenerator[Ledger]:
+        """Lock the ledger, after checking the stream for one route, or with None for those whose turn it is.
+
+        A missing stream is created.
+
+        :raises NotLeader, NoQuorum: if this voter does not lead
+        :raises MeshfoldError: as `JetStream.request`
+        """
+        term = await self._catalog.lead()
+        async with self._lock:
+            ledger = self.current
+            head = self._catalog.head()
+            name = await self._stream.find()
+            if ledger is None:
+                await self._catalog.put_signer(self._me.keys.node_pub)
+                if head is not None:
+                    ledger = self._open(head, term)
+            if ledger is None or ledger.head.stream != name or not await ledger.is_intact(address):
+                self._ledger = None
+                ledger = self._open(await self._begin(name, head), term)
+            self._ledger = ledger
+            self._opened.set()
+            yield ledger
+
+    def _open(self, head: StreamHead, term: int) -> Ledger:
+        return Ledger(
+            self._me,
+            self._trust,
+            self._connection.subjects,
+            self._diagnostics,
+            self._catalog,
+            self._stream,
+            self._revocations,
+            head,
+            term,
+        )
+
+    async def _begin(self, name: str | None, last: StreamHead | None) -> StreamHead:
+        """Begin a generation."""
+        name = name or await self._stream.create()
+        head = StreamHead(name, os.urandom(8).hex())
+        if last is not None:
+            cleaned_ns = min(max(last.cleaned_ns, last.counted.time_ns), self._me.clock.now_ms() * 10**6)
+            head = structs.replace(
+                head, losses=last.losses + 1, after_ms=last.after_ms, cleaned_ns=cleaned_ns
+            )
+        await self._catalog.put_head(head)
+        if last is not None:
+            what = "the broker has lost stored events; their producers store them again"
+            _log.warning("%s: %s", self._me.name, what)
+            self._diagnostics.audit.note(self._me.name, "store", name, False, what)
+        return head
+
+    async def run(self) -> None:
+        """Keep the stream whenever this voter leads, until cancelled."""
+        problems = self._diagnostics.problems
+        while True:
+            try:
+                if self._catalog.leading_term() is not None and self._catalog.head() is not None:
+                    await self._keep(await self.ledger())
+                    continue
+                problems.clear(PROBLEM)
+            except MeshfoldError as error:
+                self._report(error)
+            self._opened.clear()
+            await wait_for_event(self._opened, SETTLE_S)
+
+    def _report(self, error: MeshfoldError) -> None:
+        if not isinstance(error, NotLeader):
+            self._diagnostics.problems.report(PROBLEM, f"durable routes are not kept: {error}")
+
+    async def _follow(self, ledger: Ledger, inbox: str, after: Anchor) -> Following:
+        if self.current is ledger:
+            async with self.checked(None):
+                pass
+        if self.current is not ledger:
+            raise StoreDamaged("the ledger was replaced")
+        name = ledger.head.stream
+        return Following(
+            await self._stream.consume(
+                name, self._me.identity.tag, inbox, (), seq=after.seq + 1, headers_only=True
+            )
+        )
+
+    async def _keep(self, ledger: Ledger) -> None:
+        """Count messages until the ledger is replaced."""
+        loop = asyncio.get_running_loop()
+        reader = EntryReader(
+            self._me,
+            self._connection,
+            self._diagnostics.problems,
+            self._stream.jetstream,
+            partial(self._follow, ledger),
+            ledger.counted,
+            windowed=True,
+        )
+        settled = checked = loop.time()
+        try:
+            while self.current is ledger:
+                if (message := await reader.poll()) is not None:
+                    await ledger.count(message)
+                    if not reader.has_more and not ledger.urgent:
+                        await asyncio.sleep(COLLECT_S)
+                    elif not message.seq % TURN_MESSAGES:
+                        await asyncio.sleep(0)
+                if ledger.urgent or loop.time() - settled >= SETTLE_S:
+                    check = loop.time() - checked >= CHECK_S
+                    await self._settle(ledger, check=check)
+                    settled = loop.time()
+                    checked = settled if check else checked
+        except StoreDamaged:
+            if self.current is ledger:
+                raise
+        finally:
+            await reader.close()
+
+    async def _settle(self, ledger: Ledger, *, check: bool) -> None:
+        try:
+            async with self.checked(None) if check else self._lock:
+                if self.current is not ledger:
+                    return
+                if check:
+                    # The earlier of two clocks, so that one wrong clock removes nothing.
+                    broker_ns = (await self._stream.info(ledger.head.stream)).now_ns
+                    await ledger.expire(set(ledger.routes), min(broker_ns, self._me.clock.now_ms() * 10**6))
+                await ledger.settle()
+                if check or self.is_save_due:
+                    self.is_save_due = False
+                    await ledger.save()
+            self._diagnostics.problems.clear(PROBLEM)
+        except MeshfoldError as error:
+            # Counting goes on: in a full store it finds what can be removed.
+            self._report(error)
+
+    async def leave(self) -> None:
+        """Before this voter stops: store the last attestations, and save the ledger."""
+        with contextlib.suppress(MeshfoldError, TimeoutError):
+            async with asyncio.timeout(SETTLE_S), self._lock:
+                await self._revocations.save()
+                if (ledger := self.current) is not None:
+                    await ledger.settle()
+                    await ledger.save()

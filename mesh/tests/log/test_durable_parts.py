@@ -1,0 +1,262 @@
+"""The state machines of durable routes, against simple models."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+from msgspec import structs
+
+from mesh.tests.support.storing import BLOBS, COUNTS
+from meshfold.core import Graph
+from meshfold.core.errors import FrameRejected, StoreUnavailable, TransportTimeout
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log import Position, Retention
+from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
+from meshfold_mesh.log.disk.write_ahead_log import BLOCK_BYTES, Row
+from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
+from meshfold_mesh.log.offset import Unfinished
+from meshfold_mesh.log.reading.latest_table import Values
+from meshfold_mesh.protocol.store import Anchor, StoreSummary
+from meshfold_mesh.voter.store.usage import SPANS_MAX, RouteUsage
+from meshfold_ops.cli.store_check import StoreState, judge_store
+from meshfold_security import NodeKeys
+from meshfold_security.stored import Attestation
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_position_has_exactly_the_numbers_that_were_added(seed: int) -> None:
+    chance = random.Random(seed)
+    position = Position()
+    model = set[int]()
+    for _ in range(200):
+        first = chance.randint(1, 400)
+        last = first + chance.randrange(4)
+        assert position.has(b"a", first, last) == model.issuperset(range(first, last + 1))
+        position.touch(b"a").add(first, last)
+        model.update(range(first, last + 1))
+        position = Position.decode(position.encode())
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_usage_counts_what_is_above_its_floor_and_keeps_the_limits(seed: int) -> None:
+    chance = random.Random(seed)
+    usage = RouteUsage("")
+    stored = dict[int, tuple[int, int]]()
+    retention = Retention(chance.uniform(50, 500), chance.randint(5000, 50_000), chance.randint(200, 2000))
+    for seq in range(1, 800):
+        stored[seq] = chance.randint(1, 200), chance.randint(1, 9)
+        usage.add(Anchor(seq, seq * 10**9), *stored[seq], retention)
+        usage.expire(retention, seq * 10**9)
+        stored = {number: one for number, one in stored.items() if number >= usage.floor_seq}
+        assert (usage.entries, usage.events) == (len(stored), sum(events for _, events in stored.values()))
+        assert sum(size for size, _ in stored.values()) == usage.size_bytes <= retention.size_bytes
+        assert usage.events <= (retention.events or 0) * 1.1 and len(stored) <= (retention.age_s or 0) * 1.1
+        assert len(stored) >= min(seq, 25) and len(usage.spans) <= SPANS_MAX
+
+
+async def after_a_crash(folder: Path) -> list[Row]:
+    """Return the rows in a copy of the files of an open store."""
+    copy = shutil.copytree(folder, folder.with_name("copy"))
+    store = LocalStore(copy / "db")
+    rows = await store.rows("r", 0, 1 << 30)
+    await store.close()
+    shutil.rmtree(copy)
+    return rows
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_a_local_store_has_the_same_rows_after_a_crash_at_any_time(
+    seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshfold_mesh.log.disk.write_ahead_log.FILE_BYTES", 5 * BLOCK_BYTES)
+    (folder := tmp_path / "node").mkdir()
+    chance = random.Random(seed)
+    store = LocalStore(folder / "db")
+    model = list[Row]()
+    for number in range(1, 41):
+        model.append(row := Row("r", number, 0, 1, chance.randbytes(chance.choice([9] * 7 + [5000, 20_000]))))
+        await store.write([row, row._replace(route="other")], {"note": b""} if chance.random() < 0.1 else {})
+        if chance.random() < 0.15:
+            last = number - chance.randrange(3)
+            gone = await store.evict("r", OutboxTotals(last), 1)
+            assert gone.events == sum(one.number <= last for one in model)
+            del model[: gone.events]
+        assert await store.rows("r", 0, 1 << 30) == await after_a_crash(folder) == model
+        assert (await store.totals("r"))[1:3] == (len(model), sum(len(batch.frames) for batch in model))
+    await store.close()
+    (folder / "db-rows").unlink()
+    assert await after_a_crash(folder) == model
+
+
+@pytest.mark.parametrize("busy", [False, True])
+async def test_a_write_that_fails_is_an_error_and_can_be_repeated(busy: bool, tmp_path: Path) -> None:
+    (folder := tmp_path / "node").mkdir()
+    store = LocalStore(folder / "db")
+    rows = [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)]
+    for row in rows[:2]:
+        await store.write([row], {})
+    log = (folder / "db-rows").rename(folder / "away")
+    (folder / "db-rows").symlink_to("/dev/full")
+    writes = [store.write([], {"note": bytes(20_000)})] if busy else []
+    with pytest.raises(StoreUnavailable) as caught:
+        await asyncio.gather(*writes, store.write(rows[2:], {}))
+    assert caught.value.fields["because"] == ("full" if sys.platform == "linux" else "unsure")
+    log.replace(folder / "db-rows")
+    assert await store.rows("r", 0, 1 << 30) == await after_a_crash(folder) == rows[:2]
+    await store.write(rows[2:], {})
+    assert await after_a_crash(folder) == rows
+    await store.close()
+
+
+async def test_notes_in_the_row_log_are_read_in_order_also_after_a_crash(tmp_path: Path) -> None:
+    (folder := tmp_path / "node").mkdir()
+    store = LocalStore(folder / "db")
+    await store.write([], {"n/a": b"1", "n/b": b"2", "n/c": b"3"})
+    store.note_late("n/d", b"late")
+    await store.write([], {"n/a": b"4", "n/b": b""})
+    store.note_late("n/e", b"never written")
+    crashed = LocalStore(shutil.copytree(folder, tmp_path / "copy") / "db")
+    for opened in (store, crashed):
+        assert await opened.notes("n/") == [b"3", b"late", b"4"]
+        assert [await opened.note(f"n/{name}") for name in "abc"] == [b"4", None, b"3"]
+        await opened.close()
+
+
+async def test_expired_rows_are_deleted_many_at_a_time(tmp_path: Path) -> None:
+    store = LocalStore(tmp_path / "db")
+    await store.write([Row("r", n, n * 1000, 1, bytes(1024)) for n in range(1, 101)], {})
+    kept = OutboxTotals(100, -1000, -(1 << 20))
+    gone = [(await store.evict("r", kept, at_s * 1000, may_wait=True)).events for at_s in (10, 70, 80, 101)]
+    assert gone == [0, 69, 0, 31]
+    await store.close()
+
+
+async def test_a_torn_write_damages_no_earlier_row(tmp_path: Path) -> None:
+    (folder := tmp_path / "node").mkdir()
+    store = LocalStore(folder / "db")
+    rows = [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)]
+    for row in rows:
+        await store.write([row], {})
+    os.truncate(folder / "db-rows", BLOCK_BYTES + 20)
+    assert await after_a_crash(folder) == rows[:2]
+    await store.close()
+
+
+async def test_calls_of_a_local_store_keep_their_order_behind_a_cancelled_write(tmp_path: Path) -> None:
+    (folder := tmp_path / "node").mkdir()
+    store = LocalStore(folder / "db")
+    rows = [Row("r", n, 0, 1, b"frames") for n in (1, 2, 3)]
+    await store.write(rows[:1], {})
+    store.write(rows[1:2], {}).cancel()
+    _, gone, _ = await asyncio.gather(
+        store.write(rows[2:], {}), store.evict("r", OutboxTotals(2), 1), store.close()
+    )
+    assert gone.events == 2
+    assert await after_a_crash(folder) == rows[2:]
+
+
+def table(batches: list[Batch]) -> Values:
+    position = Position()
+    values = Values(position)
+    for batch in batches:
+        if batch.schema_id != SNAPSHOT_SCHEMA:
+            position.touch(batch.source).add(batch.first_seq, batch.last_seq)
+        values.apply(batch)
+    return values
+
+
+def test_a_snapshot_gives_the_same_values_wherever_it_arrives() -> None:
+    for seed in range(300):
+        chance = random.Random(seed)
+        log = list[Batch]()
+        model = dict[str, tuple[bytes, int]]()
+        graphs = [Graph(producer=bytes([n]) * 8, incarnation=bytes(8)) for n in range(3)]
+        taps = [graph.links.tap(COUNTS) for graph in graphs]
+        tokens = sorted(chance.randrange(3) for _ in graphs)
+        for seq in range(20):
+            writer = chance.randint(0, min(2, seq // 5))
+            key = chance.choice("abcdef")
+            event = graphs[writer].publish(COUNTS, seq, key=key)
+            batch = taps[writer].drain()
+            assert batch is not None
+            if all(one.token <= tokens[writer] for one in log):
+                model[key] = batch.producer, event.seq
+            ids = batch.producer, batch.producer, batch.incarnation
+            log.append(
+                Batch(
+                    seq,
+                    COUNTS,
+                    *ids,
+                    event.seq,
+                    1,
+                    COUNTS.schema.id,
+                    batch.meta,
+                    batch.payload,
+                    tokens[writer],
+                )
+            )
+        trimmed, made, arrives = sorted(chance.randint(0, len(log)) for _ in range(3))
+        base = table(log[:made])
+        parts = [
+            Batch(0, COUNTS, b"", b"", b"", 1, 1, SNAPSHOT_SCHEMA, one.meta, one.payload, base.token)
+            for one in base.snapshot()
+        ]
+        found = table([*log[trimmed:arrives], *parts, *log[arrives:]])
+        assert {(one.producer, one.first_seq) for one in found} == set(model.values()), f"seed {seed}"
+
+
+def test_an_attestation_holds_only_unchanged_and_for_its_route_producer_and_voters() -> None:
+    voter = NodeKeys.generate()
+    cluster = bytes(16)
+    producer = bytes(32)
+    raw = Attestation.sign(voter, cluster, COUNTS.addr, producer, [(3, b"a" * 32)])
+    Attestation.parse(raw).verify(cluster, COUNTS.addr, producer, {voter.node_pub})
+    for at in range(len(raw)):
+        for changed in (raw[:at], raw[:at] + bytes([raw[at] ^ 1]) + raw[at + 1 :]):
+            with pytest.raises(FrameRejected):
+                Attestation.parse(changed).verify(cluster, COUNTS.addr, producer, {voter.node_pub})
+    for r, pub, signer in (
+        (BLOBS, producer, voter.node_pub),
+        (COUNTS, b"x" * 32, voter.node_pub),
+        (COUNTS, producer, producer),
+    ):
+        with pytest.raises(FrameRejected):
+            Attestation.parse(raw).verify(cluster, r.addr, pub, {signer})
+
+
+def test_doctor_names_each_weak_setting_of_a_server() -> None:
+    summary = StoreSummary(routes=2, losses=0, stream="MF", replicas=1)
+    store = StoreState(summary).with_config({"sync_interval": 120 * 10**9})
+    detail, fix = judge_store({"version": "2.12.12", "cluster": "c"}, store)
+    assert "sync_interval 120s" in detail and all(
+        word in fix for word in ("--replicas 3", "1s or always", "2.14.3", "strict")
+    )
+    assert "NATS servers" in judge_store({}, StoreState(TransportTimeout("no leader")))[1]
+    replicated = structs.replace(summary, replicas=3)
+    strong = StoreState(replicated).with_config({"sync_always": True, "strict": True})
+    assert judge_store({"version": "2.15.1", "cluster": "c"}, strong)[1] == ""
+    for name, advice in (("10.0.0.1", "10.0.0.1"), ("Server name unknown at this time", "that is missing")):
+        weakened = StoreState(structs.replace(replicated, offline=(name,)))
+        assert f"server {advice}, or a new one" in judge_store({}, weakened)[1]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_position_without_unfinished_events_lacks_exactly_those(seed: int) -> None:
+    chance = random.Random(seed)
+    position = Position()
+    for first in range(1, 3000, 100):
+        position.touch(b"a").add(first, first + 89)
+    had = {number for number in range(3100) if position.has(b"a", number, number)}
+    lacking = set(chance.sample(sorted(had), 1000))
+    unfinished = [Unfinished(b"a", number, number, 7) for number in sorted(lacking)]
+    saved = Position.decode(position.without(Anchor(6, 0), unfinished).encode())
+    for number in sorted(lacking)[:10]:
+        saved.touch(b"a").add(number, number)
+        lacking.remove(number)
+    assert {number for number in range(3100) if saved.has(b"a", number, number)} == had - lacking

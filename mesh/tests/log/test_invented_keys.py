@@ -1,0 +1,58 @@
+"""A writer that seals with keys that have never existed holds a reader up once, and not for each frame."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import COUNTS, store
+from meshfold.mesh import Node
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.log.entry import EntryHeader, Sections
+from meshfold_mesh.protocol.store import Retention
+from meshfold_security import Header
+from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES
+from meshfold_security.seal import SIG_DOMAIN, signed_bytes
+from meshfold_security.stored import stored_address
+
+#: Where a header has the epoch of the root key.
+EPOCH = slice(80, 82)
+
+
+def with_epoch(writer: Node, frame: bytes, epoch: int) -> bytes:
+    """Return a frame that names another epoch, and has a valid signature."""
+    header = bytearray(frame[:HEADER_BYTES])
+    header[EPOCH] = epoch.to_bytes(2)
+    body = frame[HEADER_BYTES:-SIGNATURE_BYTES]
+    meta_bytes = Header.parse(frame).meta_len
+    digest = hashlib.sha256(body[meta_bytes:]).digest()
+    said = signed_bytes(stored_address(COUNTS.addr).digest, bytes(header), body[:meta_bytes], digest)
+    return bytes(header) + body + parts_of(writer).me.keys.sign(SIG_DOMAIN, said)
+
+
+async def forger(edge: Node, stop: asyncio.Event) -> None:
+    log = parts_of(edge).store.routes.log
+    declared = await log.declare(COUNTS, "at_least_once", Retention())
+    stamp = await log.wait_for_stamp(COUNTS)
+    sealed = [
+        log.seal(COUNTS, Sections(seq, 1, b"meta", b"payload"), stamp, EntryHeader())[0]
+        for seq in range(1, 21)
+    ]
+    forged = [with_epoch(edge, frame, 100 + number) for number, frame in enumerate(sealed)]
+    await log.store_patiently(COUNTS, forged, declared)
+
+
+async def test_events_under_invented_keys_become_dead_letters(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    _, office = await mesh.start(("edge", forger), "office")
+    edge = await mesh.restart("edge", lambda node, stop: asyncio.sleep(0))
+    await store(edge, edge.share(COUNTS), [7])
+
+    saved: list[int] = []
+    handler = office.on(COUNTS, name="save")(saved.append)
+    await mesh.advance(10)
+    assert "waits for the key" in str((await mesh.status()).problems)
+    await mesh.until(lambda: saved == [7], within=120)
+    assert handler.counters["dropped"] == {"epoch_unknown": 20}
+    assert handler.counters["dead_letters"] == 20

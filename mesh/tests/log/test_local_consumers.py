@@ -1,0 +1,344 @@
+"""A consumer of its own node's events reads them from the outboxes, and needs neither broker nor voter."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Coroutine, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, TypeVar
+
+import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from meshfold.core import Event, Route, route
+from meshfold.mesh import Node
+from meshfold.testing import SimulatedMesh
+from meshfold_core.ports.connectors import Setup
+from meshfold_mesh.consumers.handlers.handler_runner import HandlerRunner
+from meshfold_mesh.live.batch import Batch
+from meshfold_mesh.log import Follower, Origin, Position, Sections
+from meshfold_mesh.log.entry import EntryHeader
+from meshfold_mesh.log.options import ShareOptions
+
+T = TypeVar("T")
+
+READINGS = route("edge/line/readings", int, retention="1d")
+ORDERS = route("office/line/orders", int, retention="1d")
+
+
+def handle(node: Node, values: list[Any], of: Route[Any] = READINGS, name: str = "sum") -> Any:
+    return node.on(of, name=name)(lambda value: values.append(value))
+
+
+def passed_and_missed(node: Node) -> list[tuple[int | None, int]]:
+    tasks = [runner.progress(runner.position()) for runner in parts_of(node).consumer_runtime.runners()]
+    return [(progress.inputs[0].events, progress.missed) for progress in tasks]
+
+
+async def inside(node: Node, work: Coroutine[Any, Any, T]) -> T:
+    loop = parts_of(node).store.routes._scope.loop
+    return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, loop))
+
+
+async def follow(
+    node: Node, *routes: Route[Any], position: Position | None = None, own: bool = True
+) -> Follower:
+    async def create() -> Follower:
+        return parts_of(node).store.routes.log.follow(routes, position or Position(), own=own)
+
+    return await inside(node, create())
+
+
+async def read(node: Node, follower: Follower, seconds: float = 3) -> list[Batch]:
+    batches: list[Batch] = []
+
+    async def collect() -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while True:
+                    batches.append(await follower.next())
+
+    await inside(node, collect())
+    return batches
+
+
+class Rows:
+    """A sink that stores the position with its rows."""
+
+    def __init__(self) -> None:
+        self.values: list[int] = []
+        self.position = b""
+
+    async def open(self, setup: Setup) -> bytes:
+        return self.position
+
+    async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
+        self.values += (event.value for event in events)
+        self.position = offset
+
+    async def close(self) -> None:
+        pass
+
+
+@pytest.mark.soak
+async def test_a_handler_and_a_sink_get_each_event_once_across_offline_restarts_and_kills(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    handled: list[int] = []
+    rows = Rows()
+
+    async def app(node: Node, stop: asyncio.Event) -> None:
+        handle(node, handled)
+        node.sink("rows", rows, of=READINGS)
+
+    edge = await mesh.start(("edge", app))
+    await edge.publish(READINGS, 0, until="broker")
+    await mesh.advance(3)
+    await mesh.stop("broker")
+    for number in range(1, 11):
+        await edge.publish(READINGS, number, until="processed")
+        await mesh.advance(2)
+        assert handled == rows.values == list(range(number + 1))
+        if number % 2:
+            mesh.kill("edge")
+        edge = await mesh.restart("edge")
+    await mesh.restart("broker")
+    await edge.publish(READINGS, 11, until="broker")
+    await mesh.advance(70)
+    assert handled == rows.values == list(range(12))
+    assert not (await mesh.status()).problems
+    await mesh.check_accounting()
+    assert passed_and_missed(edge) == [(12, 0), (12, 0)]
+
+
+async def test_rows_are_read_after_the_grace_period_with_their_old_schema(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    @dataclass
+    class Old:
+        text: str
+
+    @dataclass
+    class New:
+        text: str
+        unit: str = "none"
+
+    Old.__name__ = Old.__qualname__ = New.__name__ = New.__qualname__ = "Note"
+    mesh = simulated_mesh
+    texts = ["a secret of the line", "a secret of the line" * 100_000]
+    edge = await mesh.start("edge")
+    for text in texts:
+        await edge.publish(route("edge/line/notes", Old, retention="1d"), Old(text), until="broker")
+    await mesh.stop("broker")
+    mesh.kill("edge")
+    await mesh.skip("2h")
+    edge = await mesh.restart("edge")
+    notes: list[New] = []
+    await handle(edge, notes, route("edge/line/notes", New, retention="1d")).ready(5)
+    await mesh.until(lambda: len(notes) == 2)
+    assert notes == [New(text) for text in texts]
+    assert not any(texts[0].encode() in path.read_bytes() for path in mesh.folder("edge").glob("durable*"))
+
+
+async def test_an_unfinished_event_comes_again_without_the_broker(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    edge = await mesh.start("edge")
+    await mesh.stop("broker")
+    handled: list[int] = []
+
+    @edge.on(READINGS, name="sum")
+    async def hang(value: int) -> None:
+        if value == 3:
+            await asyncio.Event().wait()
+        handled.append(value)
+
+    for number in range(1, 9):
+        await edge.publish(READINGS, number)
+    await mesh.advance(2)
+    mesh.kill("edge")
+    edge = await mesh.restart("edge")
+    handle(edge, handled)
+    await mesh.advance(5)
+    assert handled == list(range(1, 9))
+    await mesh.restart("broker")
+    await mesh.advance(20)
+    assert handled == list(range(1, 9))
+    assert passed_and_missed(edge) == [(8, 0)]
+
+
+async def test_shredded_rows_are_counted_and_not_read(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    personal = route("edge/line/personal", int, retention="1d", shreddable=True)
+    edge = await mesh.start("edge")
+    await edge.publish(personal, 1, until="broker")
+    await edge.publish(READINGS, 5, until="broker")
+    await mesh.command(f"key shred {personal.text} 1", check=False)
+    await mesh.advance(15)
+    await edge.publish(personal, 2, until="broker")
+    await mesh.stop("broker")
+    await mesh.stop("edge")
+    await mesh.skip("2h")
+    edge = await mesh.restart("edge")
+    follower = await follow(edge, personal, READINGS)
+    batches = await read(edge, follower)
+    assert [(batch.route, batch.first_seq) for batch in batches] == [(READINGS, 1), (personal, 2)]
+    assert follower.position.missed == 1
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+async def test_evicted_rows_come_from_the_broker_first_unless_they_have_expired(
+    simulated_mesh: SimulatedMesh, has_expired: bool
+) -> None:
+    mesh = simulated_mesh
+    edge = await mesh.start("edge")
+    await edge.publish(READINGS, 1, until="broker")
+    position = Position()
+    follower = await follow(edge, READINGS, position=position)
+    assert len(await read(edge, follower)) == 1
+    await inside(edge, follower.close())
+    await edge.publish(READINGS, 2, until="broker")
+    await mesh.advance(10)
+    cut = mesh.disconnect("edge")
+    if has_expired:
+        await mesh.skip("25h")
+    else:
+        await inside(edge, parts_of(edge).store.routes._shares[READINGS.address].outbox.evict_up_to(2))
+    await edge.publish(READINGS, 3)
+    follower = await follow(edge, READINGS, position=position)
+    offline = [batch.first_seq for batch in await read(edge, follower, 6)]
+    cut.end()
+    online = [batch.first_seq for batch in await read(edge, follower, 40)]
+    assert (offline, online, position.missed) == (([3], [], 1) if has_expired else ([], [2, 3], 0))
+
+
+async def test_only_own_routes_are_read_up_to_now_without_the_broker(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    edge, office = await mesh.start("edge", "office")
+    await edge.publish(READINGS, 1, until="broker")
+    await mesh.advance(1)
+    since = Position(since_ns=int(datetime.now(UTC).timestamp() * 1e9))
+    cut = mesh.disconnect("edge")
+    await office.publish(ORDERS, 1, until="broker")
+    await edge.publish(READINGS, 2)
+    now = parts_of(edge).store.routes._scope.loop.time
+    both = await follow(edge, READINGS, ORDERS)
+    own = await follow(edge, READINGS, position=since)
+    assert [batch.first_seq for batch in await read(edge, both, 5)] == [1, 2]
+    assert [batch.first_seq for batch in await read(edge, own, 5)] == [2]
+    assert (own.caught_up, own.read_until_s) == (True, now())
+    assert (both.caught_up, both.read_until_s) == (False, None)
+    cut.end()
+    assert [batch.route for batch in await read(edge, both, 30)] == [ORDERS]
+    assert both.caught_up and not both.numbering.duplicates
+
+
+async def test_the_output_of_a_consumer_is_read_and_sent_after_the_consumer_is_gone(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    edge = await mesh.start("edge")
+    await mesh.stop("broker")
+    await mesh.skip("2h")
+    name = f"{READINGS.address} of sums"
+    options = ShareOptions.of(READINGS)
+
+    async def write(node: Node, run: int) -> None:
+        routes = parts_of(node).store.routes
+        await routes.earlier.hand_over(READINGS, options, name)
+        writer = routes.writer(routes._scope.child("output"), READINGS, options, name)
+        await writer.outbox.open()
+        routes.committer.outputs.append(writer)
+        writer.start()
+        origin = Origin.logical(b"sums", bytes([run]) * 8)
+        for seq in (1, 2):
+            batch = Sections(seq, 1, b"meta", bytes([run, seq]))
+            writer.staged.append(writer.seal(batch, EntryHeader(0, origin), READINGS.schema.id))
+        await routes.committer.commit()
+
+    for run in range(2):
+        await inside(edge, write(edge, run))
+        mesh.kill("edge")
+        edge = await mesh.restart("edge")
+    expected = [b"\0\1", b"\0\2", b"\1\1", b"\1\2"]
+    follower = await follow(edge, READINGS)
+    assert [batch.payload for batch in await read(edge, follower)] == expected
+    await mesh.restart("broker")
+    assert not await read(edge, follower, 30)
+    follower = await follow(edge, READINGS, own=False)
+    assert [batch.payload for batch in await read(edge, follower)] == expected
+
+
+async def test_since_placeholders_and_expired_rows_after_an_offline_restart(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    edge = await mesh.start("edge")
+    await edge.publish(READINGS, 1, until="broker")
+    await mesh.advance(10)
+    await mesh.stop("broker")
+    for number in (2, 3):
+        await mesh.advance(1)
+        await edge.publish(READINGS, number)
+    await mesh.stop("edge")
+    await mesh.skip("25h")
+    edge = await mesh.restart("edge")
+    matched: list[int] = []
+    newest: list[int] = []
+    handle(edge, matched, route("edge/{line}/readings", int, retention="1d"))
+    await edge.on(READINGS, name="newest", since="last")(lambda value: newest.append(value)).ready(10)
+    await edge.publish(READINGS, 4)
+    await mesh.advance(5)
+    assert (matched, newest) == ([2, 3, 4], [3, 4])
+    await mesh.restart("broker")
+    await mesh.advance(60)
+    # The broker delivers the first one if the voters have not removed it yet.
+    assert matched in ([2, 3, 4], [2, 3, 4, 1]) and newest == [3, 4]
+
+
+async def test_a_second_writer_and_a_backward_seek(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    edge, spare = await mesh.start("edge", "spare")
+    await mesh.command(f"grant issue spare {READINGS.text} --action OWN")
+    await mesh.advance(10)
+    await spare.publish(READINGS, 1, until="broker")
+    await edge.publish(READINGS, 2, until="broker")
+    handled: list[int] = []
+    handle(edge, handled)
+    await mesh.until(lambda: len(handled) == 2)
+    cut = mesh.disconnect("edge")
+    await spare.publish(READINGS, 4, until="broker")
+    await edge.publish(READINGS, 3)
+    await mesh.advance(10)
+    (runner,) = parts_of(edge).consumer_runtime.runners()
+    assert handled == [1, 2, 3]
+    assert isinstance(runner, HandlerRunner) and (follower := runner._inputs.follower) is not None
+    assert (follower.read_until_s or 0) < parts_of(edge).store.routes._scope.loop.time() - 9
+    cut.end()
+    await mesh.advance(20)
+    assert handled == [1, 2, 3, 4]
+    await mesh.command("consumer seek sum --to first --yes")
+    await mesh.advance(10)
+    assert handled[4:] == [1, 2, 4, 3] and passed_and_missed(edge) == [(4, 0)]
+
+
+async def test_a_stream_gets_its_own_nodes_events_without_the_broker(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    edge = await mesh.start("edge")
+    await edge.publish(READINGS, 1, until="broker")
+    await mesh.stop("broker")
+    await mesh.advance(1)
+    values: list[int] = []
+
+    async def app(node: Node, stop: asyncio.Event) -> None:
+        async for event in node.stream(READINGS):
+            values.append(event.value)
+            break
+
+    edge = await mesh.restart("edge", app)
+    await mesh.advance(1)
+    await edge.publish(READINGS, 2)
+    await mesh.until(lambda: values, within=5)
+    assert values == [2]

@@ -1,0 +1,91 @@
+"""Every event that a reader misses is counted, and its position stays small,
+however often the producer restarts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+
+from mesh.tests.support.node_parts import parts_of
+from mesh.tests.support.storing import COUNTS, consume, store, values
+from meshfold.core import Event
+from meshfold.mesh import Publisher
+from meshfold.testing import SimulatedMesh
+from meshfold_mesh.log.offset import RUNS_MAX
+
+
+async def run_producer(mesh: SimulatedMesh, numbers: Iterable[int], retention: str = "7d") -> Publisher:
+    edge = await mesh.restart("edge")
+    bridge = edge.share(COUNTS.with_options(retention=retention))
+    for number in numbers:
+        await store(edge, bridge, [number])
+    return bridge
+
+
+@pytest.mark.parametrize("later", [pytest.param(0, marks=pytest.mark.soak), 3])
+async def test_whole_runs_and_their_ends_are_counted_when_they_expire(
+    simulated_mesh: SimulatedMesh, later: int
+) -> None:
+    mesh = simulated_mesh
+    _, office = await mesh.start("edge", "office")
+    shared = await run_producer(mesh, range(2), retention="1m")
+    consume(office, [])
+    await shared.reached("processed")
+    await mesh.stop("office")
+    edge = mesh.node("edge")
+    assert edge is not None
+    await store(edge, shared, range(5))
+    await run_producer(mesh, range(7), retention="1m")
+    shared = await run_producer(mesh, range(4), retention="1m")
+    await mesh.advance(90)
+    edge = mesh.node("edge")
+    assert edge is not None
+    await store(edge, shared, range(later))
+
+    office = await mesh.start("office")
+    events: list[Event[Any]] = []
+    handler = consume(office, events)
+    await mesh.advance(5)
+    assert len(events) == later
+    assert handler.counters["dropped"] == {"expired": 5 + 7 + 4}
+
+    handler = consume(await mesh.restart("office"), [])
+    await mesh.advance(5)
+    assert handler.counters["dropped"] == {}
+
+
+async def test_a_new_reader_has_missed_nothing_that_expired_before_it(simulated_mesh: SimulatedMesh) -> None:
+    mesh = simulated_mesh
+    edge, office = await mesh.start("edge", "office")
+    shared = edge.share(COUNTS.with_options(retention="1m"))
+    await store(edge, shared, range(5))
+    await mesh.advance(90)
+    await store(edge, shared, [5])
+    events: list[Event[Any]] = []
+    handler = consume(office, events)
+    await mesh.until(lambda: events)
+    assert values(events) == [5]
+    assert handler.counters["dropped"] == {}
+
+
+async def test_a_position_forgets_earlier_runs_and_still_knows_their_events(
+    simulated_mesh: SimulatedMesh,
+) -> None:
+    mesh = simulated_mesh
+    _, office = await mesh.start("edge", "office")
+    events: list[Event[Any]] = []
+    handler = consume(office, events)
+    runs = RUNS_MAX + 3
+    for number in range(runs):
+        shared = await run_producer(mesh, [number])
+    await shared.reached("processed")
+    (runner,) = parts_of(office).consumer_runtime.runners()
+    note = runner.saved_position().encode()
+    assert sum(event.incarnation in note for event in events) == RUNS_MAX
+
+    mesh.wipe_broker()
+    await mesh.until(lambda: handler.counters["duplicates"] == runs)
+    assert values(events) == list(range(runs))
