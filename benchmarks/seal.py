@@ -23,7 +23,7 @@ from meshfold_mesh.live.outgoing import FRAME_BYTES_MAX, FRAME_EVENTS_MAX
 from meshfold_security import (
     Authority,
     EventFrame,
-    GrantBook,
+    GrantStore,
     Identity,
     Keyring,
     KeyTree,
@@ -50,7 +50,7 @@ class World:
     tree: KeyTree
     voter: NodeKeys
     voter_identity: Identity
-    book: GrantBook
+    book: GrantStore
     sender: NodeKeys
     sealer: Sealer
     opener: Opener
@@ -84,7 +84,7 @@ def world() -> World:
     voter = NodeKeys.generate()
     clock = SystemClock()
     identities: dict[bytes, Identity] = {}
-    book = GrantBook(CLUSTER, frozenset({authority.grant_pub}), clock=clock, directory=identities.get)
+    book = GrantStore(CLUSTER, frozenset({authority.grant_pub}), clock=clock, directory=identities.get)
     voter_identity = _identity(authority, voter, "voter")
     rings: list[Keyring] = []
     parties: list[NodeKeys] = []

@@ -23,7 +23,7 @@ import asyncpg
 import pytest
 
 from integration.jaeger import find_jaeger
-from meshfold_connectors.conformance.bench import WAIT_S, until
+from meshfold_connectors.conformance.harness import WAIT_S, until
 
 PLANT = Path(__file__).parent / "applications" / "plant"
 PORTS = ("4301", "4302", "4318", "4333", "5020", "5433", "8090", "16685", "16686")

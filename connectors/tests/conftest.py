@@ -9,12 +9,12 @@ import pytest
 
 from connectors.tests.support.certificates import Certificates
 from connectors.tests.support.real_peers import Database, Mosquitto
-from meshfold_connectors.conformance.bench import Bench
+from meshfold_connectors.conformance.harness import Harness
 
 
 @pytest.fixture
-async def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Bench]:
-    async with Bench.open(tmp_path, monkeypatch) as running:
+async def bench(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Harness]:
+    async with Harness.open(tmp_path, monkeypatch) as running:
         yield running
 
 

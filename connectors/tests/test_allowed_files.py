@@ -17,8 +17,8 @@ from meshfold.connectors import Parquet
 from meshfold.connectors.conformance import ServerProcess
 from meshfold.core.actors import Effects
 from meshfold.core.errors import EffectDenied, StoreDamaged
-from meshfold_connectors.conformance.bench import NUMBERS
-from meshfold_connectors.gateway.plan import Plan, Surroundings
+from meshfold_connectors.conformance.harness import NUMBERS
+from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 
 ROOT = Path(__file__).parents[2]
 HIDDEN = f".tested-{NUMBERS.tag.hex()}"
@@ -34,7 +34,7 @@ def sink_of(folder: Path, use: str, /, **config: object) -> Any:
     }
     (folder / "app").mkdir(exist_ok=True)
     effects = Effects(files=[folder / "data"], listen=["127.0.0.1:*"])
-    plan = Plan(folder / "app/line.json", json.dumps(document).encode(), Surroundings(effects))
+    plan = Plan(folder / "app/line.json", json.dumps(document).encode(), GatewayEnvironment(effects))
     assert plan.errors == []
     return plan.connectors["tested"].connector
 

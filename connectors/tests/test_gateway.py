@@ -15,15 +15,15 @@ from meshfold.core import Event, Retry, route
 from meshfold.core.actors import Effects
 from meshfold.core.errors import EffectDenied, WiringError
 from meshfold_connectors import catalog
-from meshfold_connectors.conformance.bench import Bench, until
-from meshfold_connectors.gateway.plan import Plan, Surroundings
+from meshfold_connectors.conformance.harness import Harness, until
+from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
 
 EXAMPLE = (Path(__file__).parent / "support/mqtt_to_postgres.toml").read_text()
 
 
 def plan_of(folder: Path, text: str, **allowed: Any) -> Plan:
     settings: dict[str, Any] = {"connect": ["127.0.0.1:*"], "secrets": [folder / "secrets"]} | allowed
-    return Plan(folder / "line.toml", text.encode(), Surroundings(Effects(**settings)))
+    return Plan(folder / "line.toml", text.encode(), GatewayEnvironment(Effects(**settings)))
 
 
 def test_a_plan_says_what_its_file_needs_and_reads_no_secret(tmp_path: Path) -> None:
@@ -222,7 +222,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
     monkeypatch.setattr(metadata, "entry_points", entry_points)
     assert catalog.find_class("source", "counter") is Counter
-    monkeypatch.setattr("meshfold_connectors.gateway.running.LOOK_S", 0.05)
+    monkeypatch.setattr("meshfold_connectors.gateway.runner.POLL_S", 0.05)
     monkeypatch.setattr(Counter, "opened", [])
     monkeypatch.setattr(Memory, "lists", {"first": {}, "second": {}})
     (tmp_path / "line.toml").write_text(COUNTING)
@@ -238,7 +238,7 @@ async def more_sums(name: str) -> list[float]:
 
 @pytest.mark.slow
 async def test_changes_are_applied_without_loss_and_those_that_do_not_fit_are_not(
-    bench: Bench, file: Path
+    bench: Harness, file: Path
 ) -> None:
     def change(old: str, new: str) -> None:
         assert old in file.read_text()
@@ -282,7 +282,7 @@ async def test_changes_are_applied_without_loss_and_those_that_do_not_fit_are_no
 
 
 @pytest.mark.slow
-async def test_a_join_of_routes_of_another_node_continues_after_a_restart(bench: Bench, file: Path) -> None:
+async def test_a_join_of_routes_of_another_node_continues_after_a_restart(bench: Harness, file: Path) -> None:
     file.write_text("""format = "meshfold-network/1"
     name = "line"
     connections = [

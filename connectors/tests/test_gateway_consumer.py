@@ -19,8 +19,8 @@ from meshfold.core import route
 from meshfold.core.actors import Effects, actor
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
-from meshfold_connectors.gateway.plan import Surroundings
-from meshfold_connectors.gateway.running import Gateway
+from meshfold_connectors.gateway.plan import GatewayEnvironment
+from meshfold_connectors.gateway.runner import Gateway
 from meshfold_mesh.log.disk.local_store import LocalStore
 from meshfold_mesh.log.disk.write_ahead_log import Row
 
@@ -71,7 +71,9 @@ def _counting(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def start(mesh: SimulatedMesh, folder: Path, text: str, **actors: object) -> None:
     async def gateway(node: Node, stop: asyncio.Event) -> None:
-        await Gateway(folder / "line.toml", Surroundings(Effects(files=[folder]), actors)).run(node, stop)
+        await Gateway(folder / "line.toml", GatewayEnvironment(Effects(files=[folder]), actors)).run(
+            node, stop
+        )
 
     (folder / "line.toml").write_text(HEAD + text)
     await mesh.start(("gateway", gateway))
@@ -162,7 +164,7 @@ async def test_two_gateways_with_a_failover_source_publish_each_result_once(
         return value
 
     async def gateway(node: Node, stop: asyncio.Event) -> None:
-        await Gateway(file, Surroundings(Effects(), {"step": step})).run(node, stop)
+        await Gateway(file, GatewayEnvironment(Effects(), {"step": step})).run(node, stop)
 
     mesh = simulated_mesh
     file = tmp_path / "line.toml"

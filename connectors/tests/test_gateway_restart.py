@@ -17,8 +17,8 @@ from meshfold.core.actors import Actor, Effects, In, Out, Tick
 from meshfold.core.errors import EffectDenied, WiringError
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
-from meshfold_connectors.gateway.plan import Surroundings
-from meshfold_connectors.gateway.running import Gateway
+from meshfold_connectors.gateway.plan import GatewayEnvironment
+from meshfold_connectors.gateway.runner import Gateway
 from meshfold_connectors.gateway.saved_version import FOLDER
 
 FILE = """format = "meshfold-network/1"
@@ -116,7 +116,7 @@ class Plant:
         assert await self.next_sum() == 10.0
 
     async def _gateway(self, node: Node, stop: asyncio.Event) -> None:
-        await Gateway(self.folder / "line.toml", Surroundings(self.effects, {"Offset": Offset})).run(
+        await Gateway(self.folder / "line.toml", GatewayEnvironment(self.effects, {"Offset": Offset})).run(
             node, stop
         )
 

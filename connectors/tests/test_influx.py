@@ -61,7 +61,7 @@ class InfluxDb(Server):
     async def received(self) -> list[float]:
         return [value for _, value in await self.query("SELECT value FROM numbers")]
 
-    async def unfit_event(self) -> tuple[float, str]:
+    async def rejected_event(self) -> tuple[float, str]:
         return math.nan, "a"
 
 

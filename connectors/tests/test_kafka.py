@@ -20,7 +20,7 @@ from connectors.tests.support.direct import events_of, opened, read_until
 from connectors.tests.support.real_peers import Server, program
 from meshfold.connectors import KafkaSink, KafkaSource, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
-from meshfold_connectors.conformance.bench import NUMBERS
+from meshfold_connectors.conformance.harness import NUMBERS
 
 pytestmark = pytest.mark.peers
 
@@ -111,7 +111,7 @@ class Kafka(Server):
     async def received(self) -> list[float]:
         return await asyncio.to_thread(self._read_all)
 
-    async def unfit_event(self) -> tuple[float, str]:
+    async def rejected_event(self) -> tuple[float, str]:
         return -1.0, "k" * 30_000
 
 

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from connectors.tests.support.real_peers import Database, Mosquitto
-from meshfold_connectors.conformance.bench import Bench, until
+from meshfold_connectors.conformance.harness import Harness, until
 
 FILE = Path(__file__).parent / "support/mqtt_to_postgres.toml"
 START_MS = 1_600_000_020_000
@@ -23,7 +23,7 @@ STEP_MS = 100
 
 
 class Gateway:
-    def __init__(self, bench: Bench, folder: Path, broker: Mosquitto, database: Database) -> None:
+    def __init__(self, bench: Harness, folder: Path, broker: Mosquitto, database: Database) -> None:
         text = FILE.read_text()
         assert len(text.splitlines()) <= 30
         (folder / "line.toml").write_text(
@@ -89,7 +89,7 @@ class Scales:
     [pytest.param(3, 3000, marks=pytest.mark.slow), pytest.param(50, 100_000, marks=pytest.mark.peers)],
 )
 async def test_the_stored_counts_and_sums_are_those_that_were_sent(
-    bench: Bench, broker: Mosquitto, database: Database, tmp_path: Path, kills: int, messages: int
+    bench: Harness, broker: Mosquitto, database: Database, tmp_path: Path, kills: int, messages: int
 ) -> None:
     seed = int(os.environ.get("MESHFOLD_TEST_SEED") or random.randrange(10**6))
     chance = random.Random(seed)

@@ -24,7 +24,7 @@ from meshfold.connectors import Modbus, Source, Tls
 from meshfold.connectors.conformance import SourceConformance
 from meshfold.core import Schema, WriteBinding
 from meshfold.core.errors import Rejected
-from meshfold_connectors.conformance.bench import NUMBERS, WAIT_S, Bench, until
+from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S, Harness, until
 
 pytestmark = pytest.mark.slow
 
@@ -86,7 +86,7 @@ async def test_a_dead_unit_and_a_wrong_address_spoil_only_their_own_tags(peer: P
             }
 
 
-async def test_a_setpoint_is_written_once_and_never_late(peer: Press, bench: Bench) -> None:
+async def test_a_setpoint_is_written_once_and_never_late(peer: Press, bench: Harness) -> None:
     setpoint = WriteBinding.logical("gateway", "line", "setpoint", schema=Schema.float(), acknowledged=True)
     await peer.start()
     async with bench.mesh.node("gateway") as node:

@@ -19,7 +19,7 @@ from meshfold.connectors import MqttSink, MqttSource, Readings, Sink, Source, Tl
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
 from meshfold.core.errors import Rejected
 from meshfold_connectors import mqtt_connection
-from meshfold_connectors.conformance.bench import NUMBERS, WAIT_S
+from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S
 
 pytestmark = pytest.mark.slow
 
@@ -60,7 +60,7 @@ class Retaining(Mosquitto):
             items = await read_until(source, lambda items: any(item.key == "end" for item in items))
         return [item.value for item in items if item.key != "end"]
 
-    async def unfit_event(self) -> tuple[float, str]:
+    async def rejected_event(self) -> tuple[float, str]:
         return -1.0, "a/#"
 
 

@@ -18,7 +18,7 @@ from connectors.tests.support.direct import events_of, opened, read_until
 from connectors.tests.support.real_peers import Server
 from meshfold.connectors import NatsSink, NatsSource, Sink, Source
 from meshfold.connectors.conformance import SinkConformance, SourceConformance
-from meshfold_connectors.conformance.bench import NUMBERS, WAIT_S, until
+from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S, until
 from meshfold_mesh.transport.broker import find_server
 
 pytestmark = pytest.mark.peers
@@ -88,7 +88,7 @@ class Written(WithStream):
                 json.loads((await streams.get_msg("LINE", seq)).data or b"") for seq in range(1, last + 1)
             ]
 
-    async def unfit_event(self) -> tuple[float, str]:
+    async def rejected_event(self) -> tuple[float, str]:
         return -1.0, "a b"
 
 

@@ -81,7 +81,7 @@ async def newest(source: OpcUa, *keys: str) -> dict[str | None, Reading]:
 
 @pytest.mark.slow
 async def test_a_namespace_uri_is_resolved_at_each_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshfold_connectors.opcua.AGAIN_S", 0.0)
+    monkeypatch.setattr("meshfold_connectors.opcua.RESUBSCRIBE_S", 0.0)
     async with serving() as (server, url):
         first = await add_machine(server, "urn:press", 12.5)
         second = await add_machine(server, "urn:oven", 200.0)

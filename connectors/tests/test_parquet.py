@@ -17,7 +17,7 @@ from meshfold.connectors import Parquet, Sink
 from meshfold.connectors.conformance import SinkConformance
 from meshfold.core import route
 from meshfold.core.errors import Rejected
-from meshfold_connectors.conformance.bench import NUMBERS
+from meshfold_connectors.conformance.harness import NUMBERS
 
 
 def values_in(folder: Path) -> list[float]:
@@ -54,7 +54,7 @@ class Disk:
     async def received(self) -> list[float]:
         return values_in(self._disk / "numbers")
 
-    async def unfit_event(self) -> None:
+    async def rejected_event(self) -> None:
         """Every float fits."""
 
 

@@ -21,7 +21,7 @@ from meshfold.connectors import Postgres, Sink, Tls
 from meshfold.connectors.conformance import SinkConformance
 from meshfold.core import route
 from meshfold.core.errors import ConfigError, Rejected
-from meshfold_connectors.conformance.bench import RESULTS, Bench, until
+from meshfold_connectors.conformance.harness import RESULTS, Harness, until
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +37,7 @@ class Table(Database):
     async def received(self) -> list[float]:
         return [value for (value,) in await self.query("SELECT value FROM numbers ORDER BY value")]
 
-    async def unfit_event(self) -> tuple[float, str]:
+    async def rejected_event(self) -> tuple[float, str]:
         """A unique key of the table's owner refuses it."""
         await self.query(OWN_TABLE.format("UNIQUE, UNIQUE (time, event_id)"))
         return 1.0, "again"
@@ -61,7 +61,7 @@ async def test_sinks_that_start_together_create_their_tables_without_a_failure(p
     await asyncio.gather(*(open_one(f"numbers_{index % 2}") for index in range(8)))
 
 
-async def test_what_a_restored_backup_or_table_lacks_is_written_again(peer: Table, bench: Bench) -> None:
+async def test_what_a_restored_backup_or_table_lacks_is_written_again(peer: Table, bench: Harness) -> None:
     async def write_up_to(last: int) -> None:
         async def is_complete() -> bool:
             return await peer.received() == list(range(last + 1))

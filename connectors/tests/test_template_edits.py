@@ -22,8 +22,8 @@ from meshfold.core import Graph
 from meshfold.core.actors import Effects, Network, Parameter, TemplateInfo, template, templates
 from meshfold.core.errors import MeshfoldError
 from meshfold.mesh import Node
-from meshfold_connectors.conformance.bench import Bench, until
-from meshfold_connectors.gateway.running import Gateway
+from meshfold_connectors.conformance.harness import Harness, until
+from meshfold_connectors.gateway.runner import Gateway
 from meshfold_core.actors.actor import NativeActor
 from meshfold_core.actors.runtime.installed import installed_actors
 from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
@@ -197,9 +197,9 @@ async def until_it_runs(gateway: Gateway, nodes: list[Node], file: Path) -> None
 
 @pytest.mark.slow
 async def test_each_parameter_of_each_template_is_applied_with_the_state_kept_or_is_refused_by_name(
-    bench: Bench, tmp_path: Path, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
+    bench: Harness, tmp_path: Path, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_connectors.gateway.running.LOOK_S", 0.02)
+    monkeypatch.setattr("meshfold_connectors.gateway.runner.POLL_S", 0.02)
     catalog = Catalog(tmp_path, certificates)
     edits = {
         f"{info.name}-{parameter.name}-{number}": edit

@@ -23,7 +23,7 @@ from connectors.tests.support.real_peers import program
 from meshfold.connectors import WebFeed
 from meshfold.connectors.conformance import ServerProcess
 from meshfold.core import route
-from meshfold_connectors.conformance.bench import NUMBERS, RESULTS, Bench, until
+from meshfold_connectors.conformance.harness import NUMBERS, RESULTS, Harness, until
 
 pytestmark = pytest.mark.peers
 
@@ -47,7 +47,7 @@ async def page() -> AsyncIterator[Page]:
 
 
 async def test_a_page_follows_through_a_taken_port_and_a_killed_node(
-    page: Page, bench: Bench, tmp_path: Path
+    page: Page, bench: Harness, tmp_path: Path
 ) -> None:
     async def show(value: float) -> None:
         await bench.hub.publish(RESULTS, value, key="a")
@@ -64,7 +64,7 @@ async def test_a_page_follows_through_a_taken_port_and_a_killed_node(
         await run.ready(60)
         await page.goto(f"http://{address}/")
         await show(1.0)
-    async with bench.doomed_gateway(make):
+    async with bench.killable_gateway(make):
         await show(2.0)
     async with bench.gateway(make()):
         await show(3.0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from meshfold_consensus.pace import MEMORY_NS, Pace
+from meshfold_consensus.adaptive_timeout import WINDOW_NS, AdaptiveTimeout
 from meshfold_consensus.timing import RaftTiming
 
 MS = 1_000_000
@@ -13,10 +13,10 @@ TIMING = RaftTiming()
 
 def ticks(*delays_ms: int, later_ns: int = 0) -> int:
     """Return the election timeout after these delays, with one delay for each tick."""
-    pace = Pace(TIMING)
+    pace = AdaptiveTimeout(TIMING)
     for number, delay_ms in enumerate(delays_ms):
-        pace.note(delay_ms * MS, number * TIMING.tick_ns)
-    pace.note(0, len(delays_ms) * TIMING.tick_ns + later_ns)
+        pace.record(delay_ms * MS, number * TIMING.tick_ns)
+    pace.record(0, len(delays_ms) * TIMING.tick_ns + later_ns)
     return pace.election_ticks
 
 
@@ -28,7 +28,7 @@ def test_a_hiccup_changes_nothing_and_a_slow_machine_does() -> None:
     assert ticks(900) == TIMING.election_ticks
     slow = ticks(*[300, 0, 0, 10] * 20)
     assert slow * TIMING.tick_ms > 3 * 300
-    assert ticks(*[300] * 20, later_ns=2 * MEMORY_NS) == TIMING.election_ticks
+    assert ticks(*[300] * 20, later_ns=2 * WINDOW_NS) == TIMING.election_ticks
 
 
 @pytest.mark.parametrize("delay_ms", [1, 50, 200, 1000, 100_000])

@@ -8,12 +8,12 @@ import pytest
 
 from meshfold.consensus import RaftLog, Token
 from meshfold.core.errors import ConfigError, Fenced, NoQuorum, QueueFull
-from meshfold_consensus import Busy, Elections, Holder
+from meshfold_consensus import Busy, Elections, LeaseHolder
 from meshfold_consensus.timing import LeaseTiming, check_lease
 
 MS = 1_000_000
-A = Holder("aa", "a", "1", 300)
-B = Holder("bb", "b", "1", 300)
+A = LeaseHolder("aa", "a", "1", 300)
+B = LeaseHolder("bb", "b", "1", 300)
 
 
 class Hands:
@@ -115,7 +115,7 @@ async def test_after_a_step_down_another_goes_first(tmp_path: Path) -> None:
     # Not before the lease is over: its holder may not have heard of it.
     assert isinstance(await elections.campaign("x", B), Busy)
     clock.forward(304)
-    again = Holder("aa", "a", "2", 300)
+    again = LeaseHolder("aa", "a", "2", 300)
     assert isinstance(await elections.campaign("x", again), Busy)
     assert isinstance(await elections.campaign("x", B), Token)
     assert await elections.step_down("y") is None
@@ -147,9 +147,9 @@ async def test_one_node_cannot_take_every_election(tmp_path: Path, monkeypatch: 
     elections = Elections(log, clock, owner_of=lambda name: name.partition("~")[0])
     for name in ("x", "y"):
         assert isinstance(await elections.campaign(name, A), Token)
-    for asker in (A, Holder("other id", "a~replica", "claim", A.lease_ms)):
+    for candidate in (A, LeaseHolder("other id", "a~replica", "claim", A.lease_ms)):
         with pytest.raises(QueueFull, match="a leads 2"):
-            await elections.campaign("z", asker)
+            await elections.campaign("z", candidate)
     assert isinstance(await elections.campaign("z", B), Token)
     clock.forward(304)
     assert isinstance(await elections.campaign("w", A), Token)
@@ -159,7 +159,7 @@ async def test_one_node_cannot_take_every_election(tmp_path: Path, monkeypatch: 
 async def test_a_voter_that_no_majority_follows_answers_nothing(tmp_path: Path) -> None:
     log = RaftLog.alone(tmp_path)
     follows = [True]
-    elections = Elections(log, Hands(), may_answer=lambda: follows[0])
+    elections = Elections(log, Hands(), has_leader_lease=lambda: follows[0])
     token = await elections.campaign("x", A)
     assert isinstance(token, Token)
     follows[0] = False
@@ -195,7 +195,7 @@ async def test_a_lease_lasts_as_long_as_its_holder_asked_also_under_a_new_leader
     tmp_path: Path,
 ) -> None:
     clock = Hands()
-    patient = Holder("aa", "a", "1", 5000)
+    patient = LeaseHolder("aa", "a", "1", 5000)
     log = RaftLog.alone(tmp_path)
     elections = Elections(log, clock)
     assert isinstance(await elections.campaign("x", patient), Token)

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from meshfold.core.errors import Fenced
-from meshfold_consensus.holding import Holding
-from meshfold_consensus.lease_table import Busy, Holder, LeaseTable, Wanted
+from meshfold_consensus.lease_deadline import LeaseDeadline
+from meshfold_consensus.lease_table import Busy, LeaseHolder, LeaseTable, Vacant
 from meshfold_consensus.timing import LAN, LeaseTiming
 from meshfold_consensus.token import Token
 
@@ -70,7 +70,7 @@ class Voter:
     def __init__(self, world: World) -> None:
         self.world = world
         self.index = 0
-        self.saved: tuple[Holder, int] | None = None
+        self.saved: tuple[LeaseHolder, int] | None = None
         self.rate = world.rng.uniform(0.996, 1.004)
         self.up = False
         self.table: LeaseTable
@@ -93,14 +93,14 @@ class Voter:
         self.world.counts["voter restarts"] += 1
         self.world.at(self.world.now + int(self.world.rng.uniform(1, 400) * MS), self.start)
 
-    def campaign(self, asker: Holder, answer: Callable[[Token | Busy], None]) -> None:
+    def campaign(self, candidate: LeaseHolder, answer: Callable[[Token | Busy], None]) -> None:
         """Handle a campaign. Writing to the log takes time, and the voter may stop during it."""
         if not self.up:
             return
         if self.saved is not None and not self.table.knows(NAME):
             self.table.inherit(NAME, *self.saved)
-        found = self.table.campaign(NAME, asker, self.clock())
-        if not isinstance(found, Wanted):
+        found = self.table.campaign(NAME, candidate, self.clock())
+        if not isinstance(found, Vacant):
             self.world.send(lambda: answer(found))
             return
         table = self.table
@@ -109,7 +109,7 @@ class Voter:
             # The entry is durable whether or not the voter lives to say so.
             self.index += 1
             index = self.index
-            self.saved = (asker, index)
+            self.saved = (candidate, index)
             if self.up and self.table is table:
                 token = table.granted(NAME, index, self.clock())
                 self.world.send(lambda: answer(token))
@@ -147,8 +147,8 @@ class Node:
         self.name = name
         self.rate = world.rng.uniform(0.996, 1.004)
         self.claims = 0
-        self.claim = Holder(name, name, "0", world.timing.lease_ms)
-        self.holding: Holding | None = None
+        self.claim = LeaseHolder(name, name, "0", world.timing.lease_ms)
+        self.deadline: LeaseDeadline | None = None
         self.token: Token | None = None
         self.paused_until = 0
         world.at(world.rng.randrange(200 * MS), self.tick)
@@ -159,7 +159,7 @@ class Node:
 
     def leads(self) -> bool:
         """Return whether the node believes that it leads."""
-        return self.holding is not None and self.holding.valid(self.clock())
+        return self.deadline is not None and self.deadline.valid(self.clock())
 
     def tick(self) -> None:
         """Send a keep-alive or campaign, every 50 ms."""
@@ -173,9 +173,9 @@ class Node:
             return
         sent = self.clock()
         if self.leads() and rng.random() < 0.01:
-            assert self.holding is not None and self.token is not None
+            assert self.deadline is not None and self.token is not None
             number = self.token.number
-            self.holding.give_up()
+            self.deadline.invalidate()
             world.counts["resignations"] += 1
             world.send(lambda: self.voter.resign(self.name, number))
         elif self.leads():
@@ -187,31 +187,33 @@ class Node:
                 )
             )
         else:
-            if self.holding is not None or rng.random() < 0.05:
+            if self.deadline is not None or rng.random() < 0.05:
                 self.claims += 1
-                self.claim = Holder(self.name, self.name, f"{self.name}{self.claims}", world.timing.lease_ms)
-                self.holding = self.token = None
+                self.claim = LeaseHolder(
+                    self.name, self.name, f"{self.name}{self.claims}", world.timing.lease_ms
+                )
+                self.deadline = self.token = None
             claim = self.claim
             world.send(lambda: self.voter.campaign(claim, lambda found: self.on_campaign(claim, found, sent)))
 
-    def on_campaign(self, claim: Holder, outcome: Token | Busy, sent: int) -> None:
+    def on_campaign(self, claim: LeaseHolder, outcome: Token | Busy, sent: int) -> None:
         """Handle the answer to a campaign."""
-        if claim != self.claim or self.holding is not None or isinstance(outcome, Busy):
+        if claim != self.claim or self.deadline is not None or isinstance(outcome, Busy):
             return
-        holding = Holding(sent_ns=sent, held_ns=self.world.timing.held_ns, now_ns=self.clock())
-        if holding.valid(self.clock()):
-            self.holding = holding
+        deadline = LeaseDeadline(sent_ns=sent, held_ns=self.world.timing.held_ns, now_ns=self.clock())
+        if deadline.valid(self.clock()):
+            self.deadline = deadline
             self.token = outcome
             self.world.counts["leaderships"] += 1
 
     def on_kept(self, number: int, kept: bool, sent: int) -> None:
         """Handle the answer to a keep-alive."""
-        if self.holding is None or self.token is None or self.token.number != number:
+        if self.deadline is None or self.token is None or self.token.number != number:
             return
         if kept:
-            self.holding.answered(sent, self.clock())
+            self.deadline.answered(sent, self.clock())
         else:
-            self.holding.give_up()
+            self.deadline.invalidate()
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -249,7 +251,7 @@ def test_a_voter_that_forgot_to_extend_would_be_caught() -> None:
     """Checks the simulation itself: without the extension after a restart, it finds two leaders."""
 
     class Hasty(LeaseTable):
-        def inherit(self, name: str, holder: Holder, number: int) -> None:
+        def inherit(self, name: str, holder: LeaseHolder, number: int) -> None:
             super().inherit(name, holder, number)
             self._leases[name].free_at_ns = 0
 

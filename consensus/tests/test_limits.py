@@ -13,8 +13,8 @@ from meshfold.consensus import RaftLog
 from meshfold.core.errors import TooLarge
 from meshfold_consensus import Command, Op
 from meshfold_consensus.applied_commands import AppliedCommands
-from meshfold_consensus.key_values import KeyValues
-from meshfold_consensus.usage import APPS_BYTES_MAX, Usage
+from meshfold_consensus.key_value_store import KeyValueStore
+from meshfold_consensus.storage_quota import APPS_BYTES_MAX, StorageQuota
 
 FOLDER = Path("control")
 SIZE = 512 * 1024
@@ -23,9 +23,9 @@ SIZE = 512 * 1024
 @pytest.fixture
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Limits of 1000 bytes and 5 keys for each owner, and 16 times as many bytes in total."""
-    monkeypatch.setattr("meshfold_consensus.usage.OWNER_BYTES_MAX", 1000)
-    monkeypatch.setattr("meshfold_consensus.usage.OWNER_KEYS_MAX", 5)
-    monkeypatch.setattr("meshfold_consensus.usage.APPS_BYTES_MAX", 16_000)
+    monkeypatch.setattr("meshfold_consensus.storage_quota.OWNER_BYTES_MAX", 1000)
+    monkeypatch.setattr("meshfold_consensus.storage_quota.OWNER_KEYS_MAX", 5)
+    monkeypatch.setattr("meshfold_consensus.storage_quota.APPS_BYTES_MAX", 16_000)
 
 
 @pytest.mark.usefixtures("small")
@@ -56,7 +56,7 @@ async def test_an_owner_that_fills_its_share_leaves_room_for_others_and_for_the_
 
 
 async def test_many_owners_that_take_all_they_can_leave_room_for_the_next() -> None:
-    usage = Usage()
+    usage = StorageQuota()
     value = 1 << 20
 
     def fill(owner: str) -> int:
@@ -93,14 +93,14 @@ async def test_commands_that_wait_together_take_no_more_than_one_after_the_other
 @pytest.mark.parametrize("seed", range(20))
 def test_usage_is_what_the_state_holds_whatever_happened(seed: int) -> None:
     rng = random.Random(seed)
-    state = KeyValues()
+    state = KeyValueStore()
     for index in range(1, 200):
         key = f"{rng.choice(('app/a/', 'app/b/', 'grant/'))}{rng.randrange(8)}"
         command = Command(rng.choice((Op.PUT, Op.PUT, Op.DELETE)), key, rng.randbytes(rng.randrange(50)))
         with state.room_for(command):
             state.apply(index, command)
         if rng.random() < 0.05:
-            loaded = KeyValues()
+            loaded = KeyValueStore()
             loaded.load(state.dump(1))
             assert loaded.usage.owners() == state.usage.owners(), f"seed {seed}"
             state.load(state.dump(1))
@@ -116,7 +116,7 @@ def test_usage_is_what_the_state_holds_whatever_happened(seed: int) -> None:
 
 
 def test_changes_kept_for_watches_are_bounded_by_their_bytes() -> None:
-    state = KeyValues()
+    state = KeyValueStore()
     for index in range(1, 101):
         state.apply(index, Command(Op.PUT, "app/a/one", bytes(SIZE)))
     kept, upto = state.changes("app/", 90, 100)

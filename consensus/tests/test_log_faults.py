@@ -108,7 +108,7 @@ async def test_a_full_disk_is_a_typed_error_and_the_log_goes_on_when_there_is_sp
     with pytest.raises(NoQuorum, match="No space left.*free some disk space"):
         await log.put("refused", b"")
     assert set(await log.snapshot()) == {"kept"}
-    assert log.may_answer() and log.leader is not None
+    assert log.has_leader_lease() and log.leader is not None
     disk.free = None
     await log.state.grown(kept)
     await log.put("later", b"2")
@@ -302,7 +302,7 @@ async def test_a_compaction_that_fails_changes_nothing(
 async def test_a_watch_that_is_behind_the_history_gets_current_values_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("meshfold_consensus.key_values.HISTORY_MAX", 4)
+    monkeypatch.setattr("meshfold_consensus.key_value_store.HISTORY_MAX", 4)
     log = on(SimDisk())
     indexes = [await log.put(f"k{at % 2}", bytes([at])) for at in range(10)]
     seen = []

@@ -20,7 +20,7 @@ from consensus.tests.disks import SimDisk
 from meshfold.consensus import RaftLog, Token
 from meshfold.core.errors import ConfigError, ConsensusError, NoQuorum, NotLeader, StoreUnavailable
 from meshfold.core.ports import LogStatus
-from meshfold_consensus import Busy, Command, Elections, Holder, Op, RaftTiming, raft_log
+from meshfold_consensus import Busy, Command, Elections, LeaseHolder, Op, RaftTiming, raft_log
 from meshfold_consensus.disk import Disk
 
 T = TypeVar("T")
@@ -214,7 +214,7 @@ async def test_a_leader_that_is_cut_off_acknowledges_nothing_and_reads_nothing(
         await old.get("a")
     monkeypatch.setattr("meshfold_consensus.raft_log.WAIT_S", 5.0)
     index = await group.anywhere(lambda log: log.put("a", b"2"))
-    await until(lambda: not old.may_answer() and old.status().leader != f"node-{leader}")
+    await until(lambda: not old.has_leader_lease() and old.status().leader != f"node-{leader}")
     group.network.apart = set()
     async with asyncio.timeout(WAIT_S):
         async for change in old.watch("a", after=index - 1):
@@ -272,7 +272,7 @@ async def test_a_voter_whose_disk_fails_says_nothing_more_and_the_others_go_on(t
     await until(lambda: log.status().leader is None)
     with pytest.raises(NoQuorum, match="Input/output error"):
         await log.put("c", b"3")
-    assert not log.may_answer()
+    assert not log.has_leader_lease()
     assert "Input/output error" in str(log.trouble())
     # Whoever runs it learns that it has to be started anew.
     with pytest.raises(StoreUnavailable, match="restart this voter"):
@@ -308,7 +308,7 @@ async def test_a_voter_whose_disk_is_full_is_silent_and_takes_part_again_when_th
         await until(lambda log=log: log.trouble() is not None)  # type: ignore[misc]
         assert "No space left" in str(log.disk_trouble())
         assert log.trouble() == log.disk_trouble()
-        assert log.leader is None and not log.may_answer()
+        assert log.leader is None and not log.has_leader_lease()
         with pytest.raises(NoQuorum, match="No space left"):
             await log.put("x", b"1")
         disk.free = None
@@ -349,7 +349,8 @@ async def test_the_folder_of_another_voter_or_group_is_refused(tmp_path: Path) -
 
 async def test_leases_outlive_a_change_of_leader_and_never_overlap(group: Group) -> None:
     elections = {
-        node: Elections(log, Clock(), may_answer=log.may_answer) for node, log in group.network.logs.items()
+        node: Elections(log, Clock(), has_leader_lease=log.has_leader_lease)
+        for node, log in group.network.logs.items()
     }
 
     async def campaign(claim: str) -> Token:
@@ -357,7 +358,7 @@ async def test_leases_outlive_a_change_of_leader_and_never_overlap(group: Group)
             while True:
                 for node in list(elections):
                     with contextlib.suppress(NotLeader, NoQuorum):
-                        found = await elections[node].campaign("line-7", Holder(claim, claim, claim))
+                        found = await elections[node].campaign("line-7", LeaseHolder(claim, claim, claim))
                         if not isinstance(found, Busy):
                             return found
                 await asyncio.sleep(0)
@@ -374,7 +375,7 @@ async def test_a_group_of_one_needs_nobody(tmp_path: Path) -> None:
     alone = Group(tmp_path, founders=(1,))
     log = alone.start(1)
     index = await log.put("a", b"1")
-    assert log.may_answer()
+    assert log.has_leader_lease()
     await alone.stop(1)
     log = alone.start(1)
     found = await log.get("a")
@@ -395,7 +396,7 @@ async def test_a_follower_says_who_leads_when_it_is_asked_for_an_election(group:
     leader = await group.leader()
     follower = next(log for node, log in group.network.logs.items() if node != leader)
     await until(lambda: follower.leader == leader)
-    elections = Elections(follower, Clock(), may_answer=follower.may_answer)
+    elections = Elections(follower, Clock(), has_leader_lease=follower.has_leader_lease)
     with pytest.raises(NotLeader) as caught:
-        await elections.campaign("line-7", Holder("h", "h", "claim"))
+        await elections.campaign("line-7", LeaseHolder("h", "h", "claim"))
     assert caught.value.fields["leader"] == f"node-{leader}"

@@ -16,7 +16,7 @@ from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_testing.broker import BrokerStore
 from meshfold_testing.broker.store import Record, Stream, StreamConfig
 from meshfold_testing.programs import BrokerProgram
-from meshfold_testing.running import Run
+from meshfold_testing.runner import Run
 from meshfold_testing.simulation import Simulation
 
 T = TypeVar("T")

@@ -95,22 +95,22 @@ def _frame() -> Target:
 def _channel() -> Target:
     mesh = Mesh()
     kind = FrameKind.WRITE
-    asker, answerer = channel_sides(mesh.channel())
-    request, seen = (asker.seal_request(kind, b"the request", "w", 0) for _ in range(2))
-    answerer.open_request(kind, seen, "w", 0)
-    answer = answerer.seal_answer(b"the answer", request)
+    initiator, responder = channel_sides(mesh.channel())
+    request, seen = (initiator.seal_request(kind, b"the request", "w", 0) for _ in range(2))
+    responder.open_request(kind, seen, "w", 0)
+    answer = responder.seal_response(b"the answer", request)
     reset = ChannelTable(0).reset(mesh.hub.keys, request, 9)
 
     def run(data: bytes) -> str:
-        reader = copy.copy(answerer)
+        reader = copy.copy(responder)
         found = {
             request: _refusal(lambda: reader.open_request(kind, data, "w", 1)),
-            answer: _refusal(lambda: asker.open_answer(data, request)),
+            answer: _refusal(lambda: initiator.open_response(data, request)),
             reset: _refusal(lambda: open_reset(data, request, mesh.hub.keys.node_pub)),
         }
         if any((data == honest) == bool(refusal) for honest, refusal in found.items()):
             raise Violation("a forged message was accepted, or an honest one refused")
-        if data != request and vars(reader) != vars(answerer):
+        if data != request and vars(reader) != vars(responder):
             raise Violation("a refused request changed the channel")
         return " ".join(found.values())
 

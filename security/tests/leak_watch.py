@@ -106,8 +106,8 @@ def pytest_runtest_makereport(
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Fail a test that printed a secret."""
     report = yield
-    said = "".join(content for _, content in report.sections)
-    if leaked(said) or (report.failed and leaked(report.longreprtext)):
+    signed_data = "".join(content for _, content in report.sections)
+    if leaked(signed_data) or (report.failed and leaked(report.longreprtext)):
         report.outcome = "failed"
         report.sections = []
         report.longrepr = f"{item.nodeid} printed a private key"

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from meshfold.core import Address
 from meshfold.security import Capability, Caveat, CaveatKind, Grant
 from meshfold_core.model.registry import Action, FrameKind
-from meshfold_security import PolicyRecord, Raise, StartRecord, WrapRecord, voters_hash
+from meshfold_security import KeyRotation, PolicyRecord, StartRecord, WrapRecord, voters_hash
 from meshfold_security.channel_table import ChannelTable
 from meshfold_security.epochs import Epochs
 from meshfold_security.grant import KeySigner
@@ -195,8 +195,8 @@ def resigned(party: Party, raw: bytes) -> bytes:
     header = raw[:96]
     meta = raw[96 : 96 + meta_len]
     payload = raw[96 + meta_len : -64]
-    said = signed_bytes(SECRET.digest, header, meta, hashlib.sha256(payload).digest())
-    return header + meta + payload + party.keys.sign(SIG_DOMAIN, said)
+    signed_data = signed_bytes(SECRET.digest, header, meta, hashlib.sha256(payload).digest())
+    return header + meta + payload + party.keys.sign(SIG_DOMAIN, signed_data)
 
 
 def control_cases() -> list[Case]:
@@ -224,18 +224,18 @@ def control_cases() -> list[Case]:
         "recipient": private_keys(hub),
     }
     told: Any = {"subject": "q.hub", **boxed}
-    said: Any = {"subject": "h.edge", "members": members, **common}
+    signed_data: Any = {"subject": "h.edge", "members": members, **common}
     return [
         case("a box", box, {"kind": 5, "body": b"question".hex()}, **told),
-        case("a heartbeat", beat, {"kind": 12, "body": b"beat".hex()}, **said),
+        case("a heartbeat", beat, {"kind": 12, "body": b"beat".hex()}, **signed_data),
         case("a box on another subject", box, "sig", **(told | {"subject": "q.other"})),
         case("a box for another node", changed(box, 8, 0, 0), "address", **told),
         case("a box altered", flip(box, 120), "sig", **told),
         case("a box cut", box[:-1], "short", **told),
         case("a box without its signature flag", changed(box, 3, 1), "flags", **told),
-        case("a heartbeat on another subject", beat, "sig", **(said | {"subject": "h.hub"})),
-        case("a heartbeat altered", flip(beat, 98), "sig", **said),
-        case("a heartbeat with epochs below the first", changed(beat, 83, 1), "epoch", **said),
+        case("a heartbeat on another subject", beat, "sig", **(signed_data | {"subject": "h.hub"})),
+        case("a heartbeat altered", flip(beat, 98), "sig", **signed_data),
+        case("a heartbeat with epochs below the first", changed(beat, 83, 1), "epoch", **signed_data),
     ]
 
 
@@ -445,7 +445,7 @@ def policy_cases() -> list[Case]:
     mesh = Mesh()
     voters = [Party(mesh, f"voter-{number}") for number in range(3)]
     named = voters_hash(one.identity for one in voters)
-    epochs = Epochs((Raise(SECRET.tokens[:4], 2, NOW_MS, 5, above=(1, 0, 0, 0)),))
+    epochs = Epochs((KeyRotation(SECRET.tokens[:4], 2, NOW_MS, 5, above=(1, 0, 0, 0)),))
     record = PolicyRecord(
         CLUSTER, named, 9, 5, frozenset({b"r" * 32, b"s" * 32}), epochs, ((b"t" * 8, b"i" * 8),)
     )
@@ -617,9 +617,9 @@ def channel_cases() -> list[Case]:
     body = {"body": b"the body".hex()}
     aes = mesh.channel(1)
     chacha = mesh.channel(2)
-    asker, answerer = channel_sides(aes)
-    first, second, *_, last = (asker.seal_request(kind, b"the body", "w", 5) for _ in range(1025))
-    answer = answerer.seal_answer(b"the body", first)
+    initiator, responder = channel_sides(aes)
+    first, second, *_, last = (initiator.seal_request(kind, b"the body", "w", 5) for _ in range(1025))
+    answer = responder.seal_response(b"the body", first)
     reset = ChannelTable(0).reset(mesh.hub.keys, first, 70)
     asks: Case = aes | {"message": "request", "kind": kind, "subject": "w", "now_ms": 60_005, "before": []}
     answers: Case = aes | {"message": "answer", "request": first.hex()}
@@ -636,7 +636,7 @@ def channel_cases() -> list[Case]:
         case("another subject", first, "tag", **asks | {"subject": "x"}),
         case("another kind", first, "kind", **asks | {"kind": FrameKind.QUERY}),
         case("cut in the header", first[:47], "short", **asks),
-        case("with the key for answers", answerer.seal_request(kind, b"", "w", 5), "tag", **asks),
+        case("with the key for answers", responder.seal_request(kind, b"", "w", 5), "tag", **asks),
         *(
             case(f"another {field} of the {side}", first, "tag", **asks | {side: aes[side] | {field: value}})
             for side in ("asker", "answerer")

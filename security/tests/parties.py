@@ -17,13 +17,13 @@ from meshfold_security import (
     Authority,
     Epochs,
     EventFrame,
-    GrantBook,
+    GrantStore,
     Identity,
     Keyring,
+    KeyRotation,
     KeyTree,
     NodeKeys,
     Opener,
-    Raise,
     Sealer,
     channel,
 )
@@ -117,7 +117,7 @@ class Mesh:
         self.authority = Authority.generate(CLUSTER)
         self.identities: dict[bytes, Identity] = {}
         self.roots = frozenset({self.authority.grant_pub})
-        self.book = GrantBook(CLUSTER, self.roots, clock=self.clock, directory=self.identities.get)
+        self.book = GrantStore(CLUSTER, self.roots, clock=self.clock, directory=self.identities.get)
         self.tree = KeyTree.generate(CLUSTER)
         self.epochs = Epochs()
         self.voter = Party(self, "voter")
@@ -168,7 +168,9 @@ class Mesh:
         """
         node, vector = self.epochs.next_of(path)
         if not node and not self.tree.store.has_root(vector[0]):
-            self.tree.store.draw_roots(vector[0])
+            self.tree.store.generate_root_keys(vector[0])
         kc = self.tree.commitments(node, vector)
-        one = Raise(node, vector[-1], self.clock.ms + in_ms, self.book.policy.epoch, kc, above=vector[:-1])
-        self.epochs = self.epochs.with_raise(one, self.clock.ms)
+        one = KeyRotation(
+            node, vector[-1], self.clock.ms + in_ms, self.book.policy.epoch, kc, above=vector[:-1]
+        )
+        self.epochs = self.epochs.with_rotation(one, self.clock.ms)

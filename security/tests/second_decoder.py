@@ -535,11 +535,11 @@ def enrolment(case: dict[str, Any]) -> dict[str, Any]:
     need(len(inner) == 176 + 32, "short")
     body = inner[:176]
     mac = inner[176:]
-    said = b"".join(bytes([len(one.encode())]) + one.encode() for one in case["names"])
+    signed_data = b"".join(bytes([len(one.encode())]) + one.encode() for one in case["names"])
     head = (
         b"MF1 enrol request" + cluster + bytes.fromhex(case["authority"]) + bytes.fromhex(case["enrol_pub"])
     )
-    told = head + raw[:16] + struct.pack(">Q", case["expires_ms"]) + said + body
+    told = head + raw[:16] + struct.pack(">Q", case["expires_ms"]) + signed_data + body
     key = hkdf(secret, b"MF1 enrol request", cluster)
     need(hmac.compare_digest(mac, hmac.digest(key, len(told).to_bytes(4, "big") + told, "sha256")), "tag")
     need(int.from_bytes(body[32:64], "little") < P and X25519_ok(body[32:64]), "key")

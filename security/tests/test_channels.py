@@ -26,9 +26,9 @@ def pair(suite: int = 1, side: int = 0, **believed: bytes) -> tuple[Channel, Cha
         Party(ASKER.node_pub, b"1" * 8, key_share.public),
         Party(ANSWERER.node_pub, b"2" * 8, other_share.public),
     ]
-    asker = key_share.agree(CLUSTER, suite, *parties)
+    initiator = key_share.agree(CLUSTER, suite, *parties)
     parties[side] = parties[side]._replace(**believed)
-    return asker, other_share.agree(CLUSTER, suite, *parties)
+    return initiator, other_share.agree(CLUSTER, suite, *parties)
 
 
 def outcome(channel: Channel, request: bytes, subject: str = "s", now_ms: int = 1) -> bytes | str:
@@ -41,20 +41,26 @@ def outcome(channel: Channel, request: bytes, subject: str = "s", now_ms: int = 
 
 @pytest.mark.parametrize("suite", [1, 2])
 def test_only_the_unchanged_request_opens_and_only_its_own_answer(suite: int) -> None:
-    asker, answerer = pair(suite)
-    request, other = (asker.seal_request(7, b"secret", "s", 0) for _ in range(2))
+    initiator, responder = pair(suite)
+    request, other = (initiator.seal_request(7, b"secret", "s", 0) for _ in range(2))
     assert b"secret" not in request
     for at in range(len(request)):
-        assert isinstance(outcome(answerer, request[:at] + bytes([request[at] ^ 1]) + request[at + 1 :]), str)
-        assert isinstance(outcome(answerer, request[:at]), str)
-    assert outcome(answerer, request, "elsewhere") == outcome(asker, request) == "tag"
-    assert outcome(answerer, request, now_ms=CLOCK_MS_MAX + 1) == "age"
-    assert outcome(answerer, request) == b"secret"
-    answer = answerer.seal_answer(b"done", request)
-    assert asker.open_answer(answer, request) == b"done"
-    for wrong in (answerer.seal_answer(b"done", other), request, *(answer[:at] for at in range(len(answer)))):
+        assert isinstance(
+            outcome(responder, request[:at] + bytes([request[at] ^ 1]) + request[at + 1 :]), str
+        )
+        assert isinstance(outcome(responder, request[:at]), str)
+    assert outcome(responder, request, "elsewhere") == outcome(initiator, request) == "tag"
+    assert outcome(responder, request, now_ms=CLOCK_MS_MAX + 1) == "age"
+    assert outcome(responder, request) == b"secret"
+    answer = responder.seal_response(b"done", request)
+    assert initiator.open_response(answer, request) == b"done"
+    for wrong in (
+        responder.seal_response(b"done", other),
+        request,
+        *(answer[:at] for at in range(len(answer))),
+    ):
         with pytest.raises(FrameRejected):
-            asker.open_answer(wrong, request)
+            initiator.open_response(wrong, request)
 
 
 @pytest.mark.parametrize("side", [0, 1])
@@ -62,8 +68,8 @@ def test_only_the_unchanged_request_opens_and_only_its_own_answer(suite: int) ->
 def test_the_keys_are_bound_to_both_identities_and_incarnations(
     side: int, believed: dict[str, bytes]
 ) -> None:
-    asker, answerer = pair(1, side, **believed)
-    assert outcome(answerer, asker.seal_request(7, b"", "s", 0)) == "tag"
+    initiator, responder = pair(1, side, **believed)
+    assert outcome(responder, initiator.seal_request(7, b"", "s", 0)) == "tag"
 
 
 @pytest.mark.parametrize("share", [bytes(32), b"short"])
@@ -74,25 +80,25 @@ def test_a_weak_share_is_refused(share: bytes) -> None:
 
 @given(st.lists(st.sampled_from([0, 1, 2, WINDOW - 1, WINDOW, WINDOW + 1, 2**62])))
 def test_a_request_is_accepted_once_in_any_order_within_the_window(order: list[int]) -> None:
-    asker, answerer = pair()
+    initiator, responder = pair()
     accepted: set[int] = set()
     for number in order:
-        asker._sent = number
+        initiator._sent = number
         new = number not in accepted and max(accepted, default=0) - number < WINDOW
-        assert outcome(answerer, asker.seal_request(7, b"", "s", 0)) == (b"" if new else "replay")
+        assert outcome(responder, initiator.seal_request(7, b"", "s", 0)) == (b"" if new else "replay")
         accepted.add(number)
 
 
 def test_a_channel_is_replaced_before_it_ends_and_a_reset_says_when_it_was_used() -> None:
-    (asker, answerer) = pair()
+    (initiator, responder) = pair()
     table = ChannelTable(0)
-    table.add_outgoing(asker)
-    table.add_incoming(answerer)
-    request = asker.seal_request(7, b"", "s", 500)
-    assert outcome(answerer, request, now_ms=500) == b""
+    table.add_outgoing(initiator)
+    table.add_incoming(responder)
+    request = initiator.seal_request(7, b"", "s", 500)
+    assert outcome(responder, request, now_ms=500) == b""
     table.expire(ROTATE_MS)
-    assert (table.to(ANSWERER.tag, ROTATE_MS - 1), table.to(ANSWERER.tag, ROTATE_MS)) == (asker, None)
-    assert table.of(request) is answerer
+    assert (table.to(ANSWERER.tag, ROTATE_MS - 1), table.to(ANSWERER.tag, ROTATE_MS)) == (initiator, None)
+    assert table.of(request) is responder
     table.expire(ACCEPT_MS)
     assert table.of(request) is None
     reset = table.reset(ANSWERER, request, ACCEPT_MS)
@@ -109,10 +115,10 @@ def test_a_channel_is_replaced_before_it_ends_and_a_reset_says_when_it_was_used(
 def test_one_node_cannot_fill_the_table() -> None:
     table = ChannelTable(0)
     pairs = [pair() for _ in range(2 * CHANNELS_EACH_MAX)]
-    for _, answerer in pairs:
-        table.add_incoming(answerer)
+    for _, responder in pairs:
+        table.add_incoming(responder)
     assert (
-        sum(table.of(asker.seal_request(7, b"", "s", 0)) is not None for asker, _ in pairs)
+        sum(table.of(initiator.seal_request(7, b"", "s", 0)) is not None for initiator, _ in pairs)
         == CHANNELS_EACH_MAX
     )
 

@@ -11,9 +11,15 @@ from meshfold.core import Address
 from meshfold.core.errors import KeyMissing
 from meshfold.security import Capability
 from meshfold_core.model.registry import Action
-from meshfold_security import Header, Opened, Raise
+from meshfold_security import Header, KeyRotation, Opened
 from meshfold_security.caveat import Caveat, CaveatKind
-from meshfold_security.earlier_keys import HeldPermission, KeyTerm, held_permissions, may_have, term_of
+from meshfold_security.earlier_keys import (
+    HeldPermission,
+    KeyPeriod,
+    held_permissions,
+    key_period_of,
+    may_have,
+)
 from meshfold_security.epochs import OUTSIDE, OVERLAP_MS, ZERO, unpack_vector
 from meshfold_security.stored import stored_address
 from security.tests.hostile import VARIANTS, refused_as
@@ -37,7 +43,7 @@ class Past:
 
     def __init__(self) -> None:
         self.mesh = Mesh()
-        self.raises: list[Raise] = []
+        self.rotations: list[KeyRotation] = []
         self.frames = [self.mesh.edge.seal(stored_address(SECRET))]
         self.live_frames = [self.mesh.edge.seal()]
         for epoch in range(1, ROUNDS + 1):
@@ -52,11 +58,11 @@ class Past:
         mesh = self.mesh
         node, vector = mesh.epochs.next_of(path)
         if not node and not mesh.tree.store.has_root(vector[0]):
-            mesh.tree.store.draw_roots(vector[0])
+            mesh.tree.store.generate_root_keys(vector[0])
         kc = mesh.tree.commitments(node, vector)
-        raised = Raise(node, vector[-1], mesh.clock.ms, policy_epoch, kc, above=vector[:-1])
-        self.raises.append(raised)
-        mesh.epochs = mesh.epochs.with_raise(raised, mesh.clock.ms)
+        rotation = KeyRotation(node, vector[-1], mesh.clock.ms, policy_epoch, kc, above=vector[:-1])
+        self.rotations.append(rotation)
+        mesh.epochs = mesh.epochs.with_rotation(rotation, mesh.clock.ms)
         for party in (mesh.edge, mesh.hub):
             party.keyring.set_epochs(mesh.epochs, 1, mesh.clock.ms)
             party.fetch_keys()
@@ -72,7 +78,7 @@ class Past:
         held = held_permissions([], [], capabilities, held_since_ms or mesh.clock.ms)
         for frame in self.frames:
             vector = unpack_vector(Header.parse(frame.whole()).key_epochs)
-            term = term_of(self.raises, SECRET, vector)
+            term = key_period_of(self.rotations, SECRET, vector)
             keys = {
                 key_class: mesh.tree.key(key_class, SECRET.tokens, vector)
                 for key_class in "md"
@@ -103,7 +109,7 @@ class Past:
 def test_a_node_opens_the_epochs_since_its_right_or_its_date_to_replay_and_nothing_else() -> None:
     past = Past()
     rng = random.Random(seed := random.randrange(2**32))
-    ends_ms = [raised.activate_ms for raised in past.raises]
+    ends_ms = [rotation.activate_ms for rotation in past.rotations]
     times = [end_ms + near for end_ms in ends_ms for near in (-1, 0, 1)]
     times += [
         rng.randrange(ends_ms[0] - OVERLAP_MS, past.mesh.clock.ms) for _ in range(VARIANTS // 2 - len(times))
@@ -118,10 +124,10 @@ def test_earlier_keys_are_for_what_a_node_may_both_read_and_replay() -> None:
     past = Past()
     assert past.opened(past.reader(READ, REPLAY)) == ALL
     assert past.opened(past.reader(READ, Capability(Action.REPLAY_READ, "read.logical.hub.>"))) == [ROUNDS]
-    assert not past.reader(REPLAY).keyring.held_of_the_past()
-    assert not past.reader(REPLAY, Capability(READING, "read.logical.hub.>")).keyring.held_of_the_past()
+    assert not past.reader(REPLAY).keyring.held_past_keys()
+    assert not past.reader(REPLAY, Capability(READING, "read.logical.hub.>")).keyring.held_past_keys()
     meta = past.reader(REPLAY, Capability(Action.META_READ, ">"))
-    assert {(key_class, path) for key_class, path, _ in meta.keyring.held_of_the_past()} == {
+    assert {(key_class, path) for key_class, path, _ in meta.keyring.held_past_keys()} == {
         ("m", SECRET.tokens)
     }
     assert past.opened(meta) == []
@@ -130,7 +136,7 @@ def test_earlier_keys_are_for_what_a_node_may_both_read_and_replay() -> None:
 
 def test_a_right_to_read_since_a_time_gets_no_key_that_began_before() -> None:
     past = Past()
-    limited = since(past.raises[3].activate_ms - 1, READING)
+    limited = since(past.rotations[3].activate_ms - 1, READING)
     assert past.opened(past.reader(limited, REPLAY)) == [4, 5, 6]
 
 
@@ -153,16 +159,16 @@ def test_a_right_keeps_its_beginning_while_some_grant_covers_it() -> None:
 
 def test_a_term_ends_when_its_route_becomes_shreddable_and_is_unknown_for_an_unlisted_epoch() -> None:
     outside = (OUTSIDE,) * 6
-    raises = [
-        Raise(SECRET.tokens, 2, 10, 0, shreddable=True),
-        Raise((), 1, 20, 0),
-        Raise(SECRET.tokens, 3, 30, 0, shreddable=True),
+    rotations = [
+        KeyRotation(SECRET.tokens, 2, 10, 0, shreddable=True),
+        KeyRotation((), 1, 20, 0),
+        KeyRotation(SECRET.tokens, 3, 30, 0, shreddable=True),
     ]
-    assert term_of(raises, SECRET, ZERO) == KeyTerm(0, 10)
-    assert term_of(raises, Address.parse("hub/a/b"), ZERO) == KeyTerm(0, 20)
-    assert [term_of(raises, SECRET, (*outside, epoch)) for epoch in (1, 2, 3)] == [
+    assert key_period_of(rotations, SECRET, ZERO) == KeyPeriod(0, 10)
+    assert key_period_of(rotations, Address.parse("hub/a/b"), ZERO) == KeyPeriod(0, 20)
+    assert [key_period_of(rotations, SECRET, (*outside, epoch)) for epoch in (1, 2, 3)] == [
         None,
-        KeyTerm(10, 30),
+        KeyPeriod(10, 30),
         None,
     ]
 

@@ -18,14 +18,14 @@ from meshfold_security import (
     Epochs,
     EventFrame,
     Keyring,
+    KeyRotation,
     KeyStore,
     KeyTree,
     NodeKeys,
-    Raise,
     Sealer,
     WrapRecord,
 )
-from meshfold_security.epochs import EPOCH_MAX, OUTSIDE, OVERLAP_MS, RAISES_BYTES_MAX, ZERO, unpack_vector
+from meshfold_security.epochs import EPOCH_MAX, OUTSIDE, OVERLAP_MS, ROTATIONS_BYTES_MAX, ZERO, unpack_vector
 from meshfold_security.frame import Header
 from meshfold_security.key_tree import commitment
 from security.tests.hostile import VARIANTS, Row, refused_as
@@ -87,7 +87,7 @@ def test_raising_a_node_sets_those_below_to_zero() -> None:
     epochs = Epochs()
     for path in (SECRET.tokens, SECRET.tokens, FAMILY, SECRET.tokens, ()):
         node, vector = epochs.next_of(path)
-        epochs = epochs.with_raise(Raise(node, vector[-1], NOW_MS, 0, above=vector[:-1]), NOW_MS)
+        epochs = epochs.with_rotation(KeyRotation(node, vector[-1], NOW_MS, 0, above=vector[:-1]), NOW_MS)
     line = [vector for _, vector in epochs.timeline(SECRET.tokens)]
     assert line == [
         ZERO,
@@ -100,10 +100,10 @@ def test_raising_a_node_sets_those_below_to_zero() -> None:
 
 
 def test_a_node_at_its_last_epoch_raises_its_parent() -> None:
-    last = Raise(SECRET.tokens, EPOCH_MAX, NOW_MS, 0, above=(0,) * 6)
+    last = KeyRotation(SECRET.tokens, EPOCH_MAX, NOW_MS, 0, above=(0,) * 6)
     node, vector = Epochs((last,)).next_of(SECRET.tokens)
     assert (node, vector) == (SECRET.tokens[:5], (0, 0, 0, 0, 0, 1))
-    full = Epochs((Raise((), EPOCH_MAX, NOW_MS, 0),))
+    full = Epochs((KeyRotation((), EPOCH_MAX, NOW_MS, 0),))
     assert refused_as(lambda: full.next_of(())) == "epoch"
 
 
@@ -214,7 +214,7 @@ def test_a_key_that_a_majority_did_not_commit_to_is_refused(mesh: Mesh) -> None:
     fresh = Keyring(mesh.hub.keys, mesh.hub.identity)
     fresh.set_epochs(mesh.epochs, 1, NOW_MS)
     liar = KeyTree.generate(CLUSTER)
-    liar.store.draw_roots(1)
+    liar.store.generate_root_keys(1)
     packet = liar.packet(
         mesh.voter.keys,
         mesh.voter.identity,
@@ -321,7 +321,7 @@ def test_the_members_key_rotates_with_an_overlap(mesh: Mesh) -> None:
             FrameKind.HEARTBEAT, b"beat", hlc=mesh.clock.ms << 16, policy_epoch=0, subject="h"
         )
 
-    mesh.tree.store.draw_members(1, NOW_MS + 500)
+    mesh.tree.store.generate_members_key(1, NOW_MS + 500)
     install(mesh, mesh.edge)
     assert mesh.meta.opener.open_members(beat(), "h").body == b"beat"
     mesh.clock.ms += 500
@@ -351,11 +351,11 @@ def test_one_wrap_carries_everything_a_grantee_needs() -> None:
 
 def shreddable(mesh: Mesh, address: Address, epoch: int) -> None:
     """Create an epoch of a shreddable route, and announce it to all nodes."""
-    mesh.tree.store.draw_outside(address.tokens, epoch)
+    mesh.tree.store.generate_shreddable_keys(address.tokens, epoch)
     vector = (OUTSIDE,) * 6 + (epoch,)
     kc = mesh.tree.outside_commitments(address.tokens, vector)
-    mesh.epochs = mesh.epochs.with_raise(
-        Raise(address.tokens, epoch, mesh.clock.ms, 0, kc, shreddable=True), mesh.clock.ms
+    mesh.epochs = mesh.epochs.with_rotation(
+        KeyRotation(address.tokens, epoch, mesh.clock.ms, 0, kc, shreddable=True), mesh.clock.ms
     )
     install(mesh, mesh.edge, mesh.hub)
 
@@ -368,7 +368,7 @@ def test_a_shreddable_route_stands_outside_the_tree(mesh: Mesh) -> None:
     shreddable(mesh, OTHER, 2)
     assert unpack_vector(mesh.edge.seal(OTHER).whole()[80:94])[-1] == 2
     root = mesh.tree.key("d", OTHER.tokens, ZERO)
-    assert commitment("d", OTHER.tokens, ZERO, root) not in mesh.epochs.raises[0].kc
+    assert commitment("d", OTHER.tokens, ZERO, root) not in mesh.epochs.rotations[0].kc
 
 
 def test_a_shredded_epoch_opens_from_no_copy_of_files_and_stream(mesh: Mesh, tmp_path: object) -> None:
@@ -450,16 +450,19 @@ def test_epochs_are_bounded_and_forget_what_no_frame_can_name() -> None:
     for number in range(2000):
         node, vector = epochs.next_of(SECRET.tokens)
         now = NOW_MS + number * 1000
-        epochs = epochs.with_raise(Raise(node, vector[-1], now, 0, above=vector[:-1]), now)
-    assert len(epochs.raises) < 200
+        epochs = epochs.with_rotation(KeyRotation(node, vector[-1], now, 0, above=vector[:-1]), now)
+    assert len(epochs.rotations) < 200
     assert epochs.vector(SECRET.tokens, NOW_MS + 2_000_000)[-1] == 2000
-    full = Epochs(tuple(Raise(("read", str(n)), 1, NOW_MS, 0, above=(0, 0)) for n in range(4096)))
-    assert refused_as(lambda: full.with_raise(Raise(("x",), 1, NOW_MS, 0, above=(0,)), NOW_MS)) == "limit"
+    full = Epochs(tuple(KeyRotation(("read", str(n)), 1, NOW_MS, 0, above=(0, 0)) for n in range(4096)))
+    assert (
+        refused_as(lambda: full.with_rotation(KeyRotation(("x",), 1, NOW_MS, 0, above=(0,)), NOW_MS))
+        == "limit"
+    )
 
 
-def outside(stream: int, epoch: int, at_ms: int) -> Raise:
+def outside(stream: int, epoch: int, at_ms: int) -> KeyRotation:
     """Return an epoch of a shreddable route."""
-    return Raise(
+    return KeyRotation(
         ("read", "logical", "edge", "vault", str(stream), "meta"), epoch, at_ms, 0, KC, shreddable=True
     )
 
@@ -470,18 +473,18 @@ def test_there_is_always_room_for_what_a_revocation_replaces() -> None:
     """
     now = NOW_MS
     family = ("read", "logical", "edge", "vault")
-    filling = (Raise((*family, f"full-{n}"), 1, now, 0, KC, above=(0,) * 5) for n in itertools.count())
+    filling = (KeyRotation((*family, f"full-{n}"), 1, now, 0, KC, above=(0,) * 5) for n in itertools.count())
     epochs = Epochs(tuple(outside(stream, 1, now) for stream in range(500)))
     epochs = Epochs(
-        (*epochs.raises, *itertools.islice(filling, (RAISES_BYTES_MAX - epochs.size_bytes) // 160))
+        (*epochs.rotations, *itertools.islice(filling, (ROTATIONS_BYTES_MAX - epochs.size_bytes) // 160))
     )
     with pytest.raises(FrameRejected, match="limit"):
-        epochs.with_raises(tuple(itertools.islice(filling, 200)), now)
+        epochs.with_rotations(tuple(itertools.islice(filling, 200)), now)
     full = epochs.size_bytes
     for epoch in range(2, 12):
         now += 50
         replaced = [outside(stream, epoch, now) for stream in range(500)]
-        epochs = epochs.with_raises((Raise((), epoch, now, 0, KC), *replaced), now)
+        epochs = epochs.with_rotations((KeyRotation((), epoch, now, 0, KC), *replaced), now)
         assert epochs.size_bytes <= full + 200
     assert epochs.vector(outside(3, 1, 0).path, now)[-1] == 11
 
@@ -489,25 +492,25 @@ def test_there_is_always_room_for_what_a_revocation_replaces() -> None:
 def test_an_epoch_that_is_not_in_force_any_more_can_still_be_shredded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("meshfold_security.epochs.RAISES_BYTES_MAX", 8192)
+    monkeypatch.setattr("meshfold_security.epochs.ROTATIONS_BYTES_MAX", 8192)
     epochs = Epochs()
     now = NOW_MS
     for epoch in range(1, 4):
-        epochs = epochs.with_raise(outside(1, epoch, now), now)
+        epochs = epochs.with_rotation(outside(1, epoch, now), now)
         now += 3_600_000
-    epochs = epochs.with_raise(outside(2, 1, now), now)
-    assert [one.epoch for one in epochs.raises] == [3, 1]
+    epochs = epochs.with_rotation(outside(2, 1, now), now)
+    assert [one.epoch for one in epochs.rotations] == [3, 1]
     for epoch in (2, 1):
         epochs = epochs.with_shredded(outside(1, epoch, NOW_MS))
-    assert {one.epoch for one in epochs.raises if one.shredded} == {1, 2}
+    assert {one.epoch for one in epochs.rotations if one.shredded} == {1, 2}
     line = [vector[-1] for _, vector in epochs.timeline(outside(1, 1, 0).path)]
     assert line == [1, 2, 3]
     # Shredding goes on for as long as anybody wants:
     # the longest known is named no more, and what is in force stays.
     for epoch in range(10, 200):
         epochs = epochs.with_shredded(outside(3, epoch, NOW_MS))
-    assert epochs.raises[0].epoch == 199 and epochs.size_bytes <= 8192
-    assert [one.epoch for one in epochs.raises if not one.shredded] == [3, 1]
+    assert epochs.rotations[0].epoch == 199 and epochs.size_bytes <= 8192
+    assert [one.epoch for one in epochs.rotations if not one.shredded] == [3, 1]
 
 
 def test_a_key_of_an_epoch_that_the_policy_names_no_more_is_erased(mesh: Mesh) -> None:
@@ -517,6 +520,6 @@ def test_a_key_of_an_epoch_that_the_policy_names_no_more_is_erased(mesh: Mesh) -
     shreddable(mesh, OTHER, 3)
     mesh.clock.ms += 1_000_000
     shreddable(mesh, SECRET, 1)
-    assert [one.epoch for one in mesh.epochs.raises if one.path == OTHER.tokens] == [3]
+    assert [one.epoch for one in mesh.epochs.rotations if one.path == OTHER.tokens] == [3]
     for party in (mesh.edge, mesh.hub):
         assert {vector[-1] for _, path, vector in party.keyring.held() if path == OTHER.tokens} == {3}

@@ -21,8 +21,8 @@ from meshfold_security.chunks import (
     OPEN_MAX,
     OPEN_OF_ONE_MAX,
     Chunk,
-    Reassembly,
-    cut,
+    Reassembler,
+    split_batch,
 )
 from security.tests.hostile import ANY_REASON, VARIANTS, Row
 from security.tests.parties import NOW_MS, SECRET, Mesh
@@ -72,15 +72,15 @@ def test_a_large_event_comes_whole_in_any_order_and_once(mesh: Mesh) -> None:
     assert len(opener.chunks) == 0
     row.refuses(frames * 40, "replay")
     with pytest.raises(TooLarge):
-        cut(b"", bytes(CHUNK_BYTES * CHUNKS_MAX), bytes(32))
+        split_batch(b"", bytes(CHUNK_BYTES * CHUNKS_MAX), bytes(32))
 
 
 @pytest.mark.parametrize("meta_bytes", [0, 9, CHUNK_BYTES - 4, CHUNK_BYTES + 9])
 @pytest.mark.parametrize("payload_bytes", [0, 9, CHUNK_BYTES])
 def test_a_batch_is_cut_and_joined_wherever_its_metadata_ends(meta_bytes: int, payload_bytes: int) -> None:
     batch = os.urandom(meta_bytes), os.urandom(payload_bytes)
-    reassembly = Reassembly()
-    *_, joined = (reassembly.add((b"", b"", b"", 1), part) for part in cut(*batch, bytes(32)))
+    reassembly = Reassembler()
+    *_, joined = (reassembly.add((b"", b"", b"", 1), part) for part in split_batch(*batch, bytes(32)))
     assert joined == batch
 
 
@@ -143,7 +143,7 @@ def test_a_whole_that_is_shorter_than_its_metadata_is_refused_and_gone(mesh: Mes
 
 @pytest.mark.covers("HW35")
 def test_ten_thousand_wholes_under_way_stay_bounded(mesh: Mesh) -> None:
-    chunks = Reassembly()
+    chunks = Reassembler()
     part = bytes(CHUNK_BYTES)
     for number in range(10_000):
         sender = struct.pack(">Q", number % 100)
@@ -156,7 +156,7 @@ def test_ten_thousand_wholes_under_way_stay_bounded(mesh: Mesh) -> None:
         assert (b"route", sender, b"life", number) in chunks._open, "the newest has its place"
     assert chunks.evicted == 10_000 - len(chunks)
     # One sender cannot drive out the others.
-    several = Reassembly()
+    several = Reassembler()
     for number in range(1_000):
         sender = b"greedy" if number else b"honest"
         place = struct.pack(">II32s", 0, 2, bytes(32))

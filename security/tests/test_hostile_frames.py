@@ -330,11 +330,11 @@ def test_what_a_tally_covered_before_a_revocation_is_taken_and_nothing_more(
     life = b"second--"
     under_way = [other.seal().whole() for _ in range(VARIANTS)]
     opener = mesh.hub.opener
-    opener.note_tallies(other.identity.tag, life, {SECRET: other.sealer.standing(SECRET)})
+    opener.record_tallies(other.identity.tag, life, {SECRET: other.sealer.standing(SECRET)})
     after = [other.seal().whole() for _ in range(VARIANTS)]
     mesh.book.set_policy(Policy(1, frozenset({other.grant.hash})))
     # The revoked producer says that it had sent much more before.
-    opener.note_tallies(other.identity.tag, life, {SECRET: (7, 2**40)})
+    opener.record_tallies(other.identity.tag, life, {SECRET: (7, 2**40)})
     for raw in under_way:
         assert opener.open_events("d", SECRET, raw).payload == b"the payload"
     row = Row(mesh)

@@ -19,11 +19,11 @@ from meshfold.core.errors import FrameRejected, GrantDenied, GrantExpired, Grant
 from meshfold.core.ports import Reason
 from meshfold.security import Capability, Grant
 from meshfold_core.model.registry import Action
-from meshfold_security import Challenges, GrantBook, Policy, prove_possession
+from meshfold_security import Challenges, GrantStore, Policy, prove_possession
 from meshfold_security.capability import check_pattern
 from meshfold_security.caveat import Caveat, CaveatKind, decode_caveats, encode_caveats
 from meshfold_security.grant import KeySigner
-from meshfold_security.grant_book import CHECKS_MAX
+from meshfold_security.grant_store import CHECKS_MAX
 from meshfold_security.identity import SKEW_MS
 from security.tests.hostile import VARIANTS, refused_as
 from security.tests.parties import CLUSTER, LIFE_MS, NOW_MS, SECRET, Mesh, Party
@@ -84,7 +84,7 @@ class Bench:
         changes.setdefault("depth_left", 1)
         return self.link(self.holder, self.pub(self.below), parent or self.root(), **changes)
 
-    def refuses(self, raws: Iterable[bytes], *reasons: str, book: GrantBook | None = None) -> int:
+    def refuses(self, raws: Iterable[bytes], *reasons: str, book: GrantStore | None = None) -> int:
         """Show each to the book."""
         count = 0
         book = book or self.mesh.book
@@ -359,10 +359,10 @@ def test_a_caveat_may_be_tightened_and_never_loosened_or_dropped(bench: Bench) -
 
 def proof_of(mesh: Mesh, keys: Any, challenges: Any, **changes: Any) -> tuple[bytes, dict[str, Any]]:
     """Return a proof of possession, and the arguments of the verifier."""
-    said: dict[str, Any] = {"verb": "keys", "request": b"these grants", "incarnation": b"i" * 8}
-    said["challenge"] = challenges.issue(keys.node_pub, mesh.clock.ms)
-    fields: dict[str, Any] = {"cluster": CLUSTER, "verifier_pub": mesh.voter.keys.node_pub} | said
-    return prove_possession(keys, **(fields | changes)), said | {
+    signed_data: dict[str, Any] = {"verb": "keys", "request": b"these grants", "incarnation": b"i" * 8}
+    signed_data["challenge"] = challenges.issue(keys.node_pub, mesh.clock.ms)
+    fields: dict[str, Any] = {"cluster": CLUSTER, "verifier_pub": mesh.voter.keys.node_pub} | signed_data
+    return prove_possession(keys, **(fields | changes)), signed_data | {
         "subject_pub": keys.node_pub,
         "now_ms": mesh.clock.ms,
     }
@@ -446,7 +446,7 @@ def test_a_revocation_outranks_an_end_and_an_end_outranks_nothing_at_all() -> No
             "good": mesh.grant(edge, own),
             "other": mesh.grant(edge, Capability(Action.META_READ, SECRET.text)),
         }
-        book = GrantBook(CLUSTER, frozenset({mesh.authority.grant_pub}), clock=mesh.clock)
+        book = GrantStore(CLUSTER, frozenset({mesh.authority.grant_pub}), clock=mesh.clock)
         for name in names:
             book.add(grants[name], NOW_MS)
         mesh.clock.ms += 300_000

@@ -8,10 +8,10 @@ import random
 import pytest
 
 from meshfold.core.errors import FrameRejected
-from meshfold_security import Identity, NodeKeys, PolicyKeeper, PolicyRecord, Raise, voters_hash
+from meshfold_security import Identity, KeyRotation, NodeKeys, PolicyRecord, PolicyTracker, voters_hash
 from meshfold_security.epochs import Epochs
-from meshfold_security.policy_keeper import JUMP_MAX
 from meshfold_security.policy_record import GRACE_MS
+from meshfold_security.policy_tracker import JUMP_MAX
 from security.tests.hostile import VARIANTS, Row, refused_as
 from security.tests.parties import CLUSTER, NOW_MS, SECRET, Mesh
 
@@ -48,13 +48,13 @@ def voters() -> Voters:
     return Voters(Mesh())
 
 
-def keeper_of(voters: Voters, saved: list[bytes] | None = None) -> PolicyKeeper:
+def keeper_of(voters: Voters, saved: list[bytes] | None = None) -> PolicyTracker:
     """Return the policy keeper of a node."""
-    return PolicyKeeper(CLUSTER, lambda: voters.identities, (saved if saved is not None else []).append)
+    return PolicyTracker(CLUSTER, lambda: voters.identities, (saved if saved is not None else []).append)
 
 
 def test_a_record_comes_back_as_it_was(voters: Voters) -> None:
-    epochs = Epochs((Raise(SECRET.tokens, 3, NOW_MS, 7, above=(1, 0, 0, 0, 0, 0)),))
+    epochs = Epochs((KeyRotation(SECRET.tokens, 3, NOW_MS, 7, above=(1, 0, 0, 0, 0, 0)),))
     raw = voters.record(
         7, 9, revoked=frozenset({b"r" * 32}), epochs=epochs, decided=((b"t" * 8, b"i" * 8),), suite=2
     )
@@ -67,14 +67,14 @@ def test_a_record_comes_back_as_it_was(voters: Voters) -> None:
 def test_a_minority_or_one_voter_twice_moves_nobody(voters: Voters) -> None:
     saved: list[bytes] = []
     keeper = keeper_of(voters, saved)
-    assert refused_as(lambda: keeper.take(voters.record(1, 1, signers=1), 0)) == "sig"
+    assert refused_as(lambda: keeper.accept(voters.record(1, 1, signers=1), 0)) == "sig"
     record = PolicyRecord.parse(voters.record(1, 1, signers=1))
     twice = PolicyRecord(CLUSTER, record.voters, 1, 1, signatures=record.signatures * 2).encode()
-    assert refused_as(lambda: keeper.take(twice, 0)) == "sig"
+    assert refused_as(lambda: keeper.accept(twice, 0)) == "sig"
     deposed = Voters(Mesh())
-    assert refused_as(lambda: keeper.take(deposed.record(1, 1, signers=3), 0)) == "member"
+    assert refused_as(lambda: keeper.accept(deposed.record(1, 1, signers=3), 0)) == "member"
     assert saved == []
-    assert keeper.take(voters.record(1, 1), 0)
+    assert keeper.accept(voters.record(1, 1), 0)
     assert len(saved) == 1
 
 
@@ -87,7 +87,7 @@ def test_any_flipped_bit_of_a_record_is_refused(voters: Voters) -> None:
     for place in range(len(raw)):
         altered = raw[:place] + bytes([raw[place] ^ 1 << rng.randrange(8)]) + raw[place + 1 :]
         with pytest.raises(FrameRejected):
-            keeper.take(altered, 0)
+            keeper.accept(altered, 0)
     assert saved == [], f"seed {seed}"
 
 
@@ -96,25 +96,25 @@ def test_an_older_policy_is_refused_and_changes_nothing(voters: Voters) -> None:
     saved: list[bytes] = []
     keeper = keeper_of(voters, saved)
     old = [voters.record(epoch, index) for epoch in range(1, 11) for index in range(10)]
-    assert keeper.take(voters.record(50, 500), 0)
+    assert keeper.accept(voters.record(50, 500), 0)
     held = keeper.record
     for raw in old:
-        assert refused_as(lambda raw=raw: keeper.take(raw, 1)) == "policy"  # type: ignore[misc]
+        assert refused_as(lambda raw=raw: keeper.accept(raw, 1)) == "policy"  # type: ignore[misc]
     assert (keeper.record, len(saved)) == (held, 1)
     # Over a restart, too.
     again = keeper_of(voters)
     again.restore(saved[-1], 0)
-    assert refused_as(lambda: again.take(old[-1], 1)) == "policy"
+    assert refused_as(lambda: again.accept(old[-1], 1)) == "policy"
     assert again.record.policy_epoch == 50
 
 
 def test_a_far_jump_needs_the_answer_to_a_nonce(voters: Voters) -> None:
     keeper = keeper_of(voters)
     far = voters.record(JUMP_MAX + 1, 1)
-    assert refused_as(lambda: keeper.take(far, 0)) == "policy"
+    assert refused_as(lambda: keeper.accept(far, 0)) == "policy"
     assert keeper.record.policy_epoch == 0
-    assert keeper.take(far, 0, fresh=True)
-    assert keeper.take(voters.record(2 * JUMP_MAX + 1, 2), 0)
+    assert keeper.accept(far, 0, fresh=True)
+    assert keeper.accept(voters.record(2 * JUMP_MAX + 1, 2), 0)
 
 
 @pytest.mark.covers("HG14")
@@ -124,12 +124,12 @@ def test_without_a_fresh_word_nothing_new_opens_and_after_the_grace_nothing_goes
     keeper = keeper_of(voters)
     assert not keeper.in_grace(0)
     raw = voters.record(1, 1)
-    keeper.take(raw, 0)
+    keeper.accept(raw, 0)
     assert keeper.in_grace(20_000, limit_ms=20_000) and not keeper.in_grace(20_001, limit_ms=20_000)
     assert not keeper.in_grace(GRACE_MS + 1, limit_ms=2 * GRACE_MS)
     assert keeper.in_grace(GRACE_MS)
     assert not keeper.in_grace(GRACE_MS + 1)
-    assert not keeper.take(raw, GRACE_MS + 1)
+    assert not keeper.accept(raw, GRACE_MS + 1)
     assert keeper.in_grace(GRACE_MS + 1)
 
 
@@ -140,10 +140,10 @@ def test_a_frame_of_a_policy_superseded_too_long_ago_is_refused(voters: Voters) 
     mesh.hub.opener._keeper = keeper
     row = Row(mesh)
     for epoch in range(1, VARIANTS + 2):
-        keeper.take(voters.record(epoch, epoch), mesh.clock.ms - NOW_MS)
+        keeper.accept(voters.record(epoch, epoch), mesh.clock.ms - NOW_MS)
     mesh.hub.opener.open_events("d", SECRET, mesh.edge.seal(policy_epoch=0).whole())
     mesh.clock.ms += GRACE_MS + 1
-    keeper.take(voters.record(VARIANTS + 2, VARIANTS + 2), mesh.clock.ms - NOW_MS)
+    keeper.accept(voters.record(VARIANTS + 2, VARIANTS + 2), mesh.clock.ms - NOW_MS)
     mesh.hub.opener.open_events("d", SECRET, mesh.edge.seal(policy_epoch=VARIANTS + 1).whole())
     mesh.edge.mesh.book.policy = keeper.record.policy
     row.refuses((mesh.edge.seal(policy_epoch=epoch).whole() for epoch in range(VARIANTS)), "policy")

@@ -16,14 +16,14 @@ from meshfold_security import (
     CLOCK_MS_MAX,
     Challenges,
     FreshnessNonce,
+    IncarnationRegistry,
     Opener,
     ReplayGuard,
     Sealer,
-    StartBook,
     StartRecord,
 )
 from meshfold_security.frame import Header
-from meshfold_security.starts import START_OVERLAP_MS
+from meshfold_security.incarnations import START_OVERLAP_MS
 from security.tests.hostile import VARIANTS, Row, refused_as
 from security.tests.parties import CLUSTER, NOW_MS, SECRET, Mesh, Party
 
@@ -138,16 +138,16 @@ class Lives:
         self.may_restore = may_restore
         self.mesh = Mesh()
         self.keys = self.mesh.edge.keys
-        self.book = StartBook()
+        self.book = IncarnationRegistry()
 
-    def start(self, name: bytes, after: bytes, at_ms: int, noted_ms: int | None = None) -> StartRecord:
+    def start(self, name: bytes, after: bytes, at_ms: int, received_ms: int | None = None) -> StartRecord:
         """Add a start at this time."""
         record = StartRecord.issue(
             self.keys, CLUSTER, name.ljust(8, b"-"), after.ljust(8, b"\0"), at_ms << 16
         )
-        noted_ms = at_ms if noted_ms is None else noted_ms
+        received_ms = at_ms if received_ms is None else received_ms
         parsed = StartRecord.parse(record.raw, cluster=CLUSTER)
-        self.book.note(parsed, noted_ms, wall_ms=noted_ms, may_restore=self.may_restore)
+        self.book.add_start(parsed, received_ms, wall_ms=received_ms, may_restore=self.may_restore)
         return record
 
     def reason(self, name: bytes, at_ms: int, now_ms: int | None = None) -> str:
@@ -158,7 +158,7 @@ class Lives:
         try:
             self.book.check(self.keys.tag, life, hlc, now_ms, now_ms)
         except FrameRejected as error:
-            self.book.spoke(self.keys.tag, life, hlc, now_ms)
+            self.book.record_stale_frame(self.keys.tag, life, hlc, now_ms)
             return error.reason
         return ""
 
@@ -180,7 +180,7 @@ def test_an_old_life_is_taken_during_the_overlap_and_refused_after_it() -> None:
 @pytest.mark.covers("HW21")
 def test_the_opener_refuses_frames_of_an_old_life() -> None:
     mesh = Mesh()
-    mesh.hub.opener.starts.note(
+    mesh.hub.opener.starts.add_start(
         StartRecord.issue(mesh.edge.keys, CLUSTER, b"newer---", INCARNATION, NOW_MS << 16), 0
     )
     mesh.edge.sealer = Sealer(mesh.edge.keys, CLUSTER, b"newer---", mesh.edge.keyring)
@@ -266,7 +266,7 @@ def restored(at_ms: int) -> Lives:
     lives.start(b"one", b"", NOW_MS)
     lives.start(b"two", b"one-----", NOW_MS + 1000)
     lives.start(b"three", b"two-----", NOW_MS + 2000)
-    lives.start(b"image", b"one-----", at_ms, noted_ms=NOW_MS + DAY_MS)
+    lives.start(b"image", b"one-----", at_ms, received_ms=NOW_MS + DAY_MS)
     return lives
 
 
@@ -302,11 +302,11 @@ def test_both_are_clones_if_the_replaced_life_is_heard_again(returning: bytes, w
 def test_a_life_whose_clock_was_ahead_keeps_no_later_one_out_and_shows_no_clone(ahead_ms: int) -> None:
     lives = Lives()
     # Heard by somebody whose clock was ahead as well, or not far enough behind to refuse it.
-    lives.start(b"one", b"", NOW_MS + ahead_ms, noted_ms=NOW_MS)
+    lives.start(b"one", b"", NOW_MS + ahead_ms, received_ms=NOW_MS)
     assert lives.reason(b"one", NOW_MS + ahead_ms, NOW_MS) == ""
     assert lives.reason(b"one", NOW_MS + 10) == "", "its clock was set right while it ran"
     assert lives.reason(b"two", NOW_MS + 20) == "", "its successor speaks before its start was heard of"
-    lives.start(b"two", b"one-----", NOW_MS + ahead_ms + 1, noted_ms=NOW_MS + 30)
+    lives.start(b"two", b"one-----", NOW_MS + ahead_ms + 1, received_ms=NOW_MS + 30)
     assert lives.reason(b"two", NOW_MS + 40) == ""
     lives.reason(b"one", NOW_MS + ahead_ms + 5, NOW_MS + 50)
     assert lives.book.fenced == {}
@@ -376,10 +376,10 @@ def test_a_forked_child_finds_its_keys_erased() -> None:
         os._exit(0)
     os.close(writing)
     with os.fdopen(reading) as pipe:
-        said = pipe.read().split("\n")
+        signed_data = pipe.read().split("\n")
     os.waitpid(child, 0)
-    assert len(said) == 6
-    assert all("fork" in line for line in said), said
+    assert len(signed_data) == 6
+    assert all("fork" in line for line in signed_data), signed_data
     assert mesh.hub.opener.open_events("d", SECRET, mesh.edge.seal().whole()).payload == b"the payload"
 
 
@@ -390,9 +390,9 @@ def test_a_multiprocessing_child_finds_its_keys_erased() -> None:
     queue = context.SimpleQueue()
     child = context.Process(target=lambda: queue.put(_in_child(mesh)))
     child.start()
-    said = queue.get()
+    signed_data = queue.get()
     child.join()
-    assert all("fork" in line for line in said), said
+    assert all("fork" in line for line in signed_data), signed_data
 
 
 @pytest.mark.covers("HK10")
@@ -400,7 +400,9 @@ def test_the_opener_takes_a_signed_word_of_an_ended_life_for_a_clone_and_no_othe
     mesh = Mesh()
     book = mesh.hub.opener.starts
     tag = mesh.edge.identity.tag
-    book.note(StartRecord.issue(mesh.edge.keys, CLUSTER, b"copy----", INCARNATION, (NOW_MS + 1) << 16), 0)
+    book.add_start(
+        StartRecord.issue(mesh.edge.keys, CLUSTER, b"copy----", INCARNATION, (NOW_MS + 1) << 16), 0
+    )
     mesh.clock.ms += 100
     raw = mesh.edge.seal().whole()
     forged = raw[:-1] + bytes([raw[-1] ^ 1])

@@ -77,7 +77,7 @@ def test_no_secret_is_in_a_repr_an_error_or_a_traceback(
     )
     secrets.append(token.secret)
     store = KeyStore.generate(tmp_path / "keys")
-    store.draw_outside(OTHER.tokens, 1)
+    store.generate_shreddable_keys(OTHER.tokens, 1)
     secrets += [*store._roots.values(), *store._outside.values()]
     held: list[Any] = [mesh.authority, issuer, mesh.tree, mesh.edge.keys, mesh.edge.keyring, mesh.edge.sealer]
     held += [store, token, KeyTree(CLUSTER, store), mesh.hub.grant, mesh.hub.identity, mesh.edge.seal(OTHER)]

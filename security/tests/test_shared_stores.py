@@ -16,28 +16,28 @@ ROUTE = ("read", "logical", "edge", "vault", "secret", "meta")
 def test_a_store_takes_in_what_another_drew_and_has_it_after_a_restart(tmp_path: Path) -> None:
     first = KeyStore.generate(tmp_path / "a")
     second = KeyStore.empty(tmp_path / "b")
-    first.draw_roots(1)
-    first.draw_outside(ROUTE, 1)
-    first.draw_members(1, 5)
+    first.generate_root_keys(1)
+    first.generate_shreddable_keys(ROUTE, 1)
+    first.generate_members_key(1, 5)
     assert not second.has_root(0)
-    for name, key in first.stock().items():
+    for name, key in first.export_keys().items():
         second.adopt(name, key)
-    assert second.stock() == first.stock() == KeyStore.load(tmp_path / "b").stock()
+    assert second.export_keys() == first.export_keys() == KeyStore.load(tmp_path / "b").export_keys()
     assert second.has_root(1) and second.holds_outside("d", ROUTE, 1)
 
 
 def test_a_key_that_nobody_used_is_replaced_and_none_is_drawn_twice(tmp_path: Path) -> None:
     first = KeyStore.generate(tmp_path / "a")
     second = KeyStore.generate(tmp_path / "b")
-    second.draw_outside(ROUTE, 1)
-    before = second.stock()
-    second.draw_roots(0)
-    second.draw_outside(ROUTE, 1)
-    assert second.stock() == before
-    first.draw_outside(ROUTE, 1)
-    for name, key in first.stock().items():
+    second.generate_shreddable_keys(ROUTE, 1)
+    before = second.export_keys()
+    second.generate_root_keys(0)
+    second.generate_shreddable_keys(ROUTE, 1)
+    assert second.export_keys() == before
+    first.generate_shreddable_keys(ROUTE, 1)
+    for name, key in first.export_keys().items():
         second.adopt(name, key)
-    assert second.stock() == first.stock() == KeyStore.load(tmp_path / "b").stock()
+    assert second.export_keys() == first.export_keys() == KeyStore.load(tmp_path / "b").export_keys()
 
 
 def test_of_members_keys_the_newest_are_kept_whatever_comes(tmp_path: Path) -> None:
@@ -51,12 +51,12 @@ def test_of_members_keys_the_newest_are_kept_whatever_comes(tmp_path: Path) -> N
 
 def test_what_was_shredded_opens_nothing_until_it_is_given_again(tmp_path: Path) -> None:
     store = KeyStore.empty(tmp_path / "a")
-    store.draw_outside(ROUTE, 1)
-    kept = store.stock()
-    assert store.shred(ROUTE, 1) and not store.stock()
+    store.generate_shreddable_keys(ROUTE, 1)
+    kept = store.export_keys()
+    assert store.shred(ROUTE, 1) and not store.export_keys()
     with pytest.raises(KeyMissing):
         store.outside("d", ROUTE, 1)
-    assert not KeyStore.load(tmp_path / "a").stock() and len(kept) == 3
+    assert not KeyStore.load(tmp_path / "a").export_keys() and len(kept) == 3
 
 
 @pytest.mark.parametrize(
@@ -89,4 +89,4 @@ def test_a_name_that_is_none_is_refused_and_nothing_is_kept(tmp_path: Path, name
         assert caught.value.reason == "format"
     with pytest.raises(FrameRejected):
         store.adopt("root/m/0", bytes(31))
-    assert not store.stock() and not list((tmp_path / "a").iterdir())
+    assert not store.export_keys() and not list((tmp_path / "a").iterdir())

@@ -21,10 +21,10 @@ from meshfold.security import Grant
 from meshfold_security import (
     Identity,
     Keyring,
+    KeyRotation,
     NodeKeys,
     Opener,
     PolicyRecord,
-    Raise,
     StartRecord,
     WrapRecord,
 )
@@ -81,8 +81,8 @@ def our_frame(case: dict[str, Any]) -> dict[str, Any]:
     epochs = Epochs()
     for vector in case["epochs"][1:]:
         depth = max(place for place in range(DEPTH + 1) if vector[place])
-        one = Raise(address.tokens[:depth], vector[depth], NOW_MS, 0, above=tuple(vector[:depth]))
-        epochs = epochs.with_raise(one, NOW_MS)
+        one = KeyRotation(address.tokens[:depth], vector[depth], NOW_MS, 0, above=tuple(vector[:depth]))
+        epochs = epochs.with_rotation(one, NOW_MS)
     keyring._epochs = epochs
     keyring.suite = case["suite"]
     for held in case["keys"]:
@@ -151,7 +151,7 @@ def our_policy(case: dict[str, Any]) -> dict[str, Any]:
         "revoked": sorted(item.hex() for item in record.revoked),
         "raises": [
             [".".join(one.path), list(one.vector), one.activate_ms, one.policy_epoch]
-            for one in record.epochs.raises
+            for one in record.epochs.rotations
         ],
     }
 
@@ -209,11 +209,11 @@ def our_channel(case: dict[str, Any]) -> dict[str, Any]:
     request = bytes.fromhex(case.get("request", ""))
     if case["message"] == "reset":
         return {"unused_ms": open_reset(data, request, bytes.fromhex(case["answerer"]["node_pub"]))}
-    asker, answerer = channel_sides(case)
+    initiator, responder = channel_sides(case)
     if case["message"] == "answer":
-        return {"body": asker.open_answer(data, request).hex()}
+        return {"body": initiator.open_response(data, request).hex()}
     requests = (*map(bytes.fromhex, case["before"]), data)
-    bodies = [answerer.open_request(case["kind"], one, case["subject"], case["now_ms"]) for one in requests]
+    bodies = [responder.open_request(case["kind"], one, case["subject"], case["now_ms"]) for one in requests]
     return {"body": bodies[-1].hex()}
 
 

@@ -7,8 +7,8 @@ leader a fencing token.
 
 from meshfold_consensus import Fence, RaftLog, Token, election_address
 from meshfold_consensus import FencedSink as FencedSink
+from meshfold_consensus import LeaderContext as LeaderContext
 from meshfold_consensus import Leadership as Leadership
-from meshfold_consensus import Leading as Leading
 from meshfold_consensus import Lease as Lease
 from meshfold_core.errors import ConsensusError as ConsensusError
 from meshfold_core.errors import Fenced as Fenced

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from meshfold_testing.commands import CommandResult as CommandResult
     from meshfold_testing.faults import Fault as Fault
     from meshfold_testing.mesh import SimulatedMesh
-    from meshfold_testing.running import simulate
+    from meshfold_testing.runner import simulate
     from meshfold_testing.timeline import MeshFailed
     from meshfold_testing.timeline import Timeline as Timeline
     from meshfold_testing.timeline import TimelineEntry as TimelineEntry
@@ -34,7 +34,7 @@ _MODULES = {
     "MeshFailed": "timeline",
     "SimulatedMesh": "mesh",
     "Timeline": "timeline",
-    "simulate": "running",
+    "simulate": "runner",
 }
 
 if not TYPE_CHECKING:

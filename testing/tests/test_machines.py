@@ -229,11 +229,11 @@ def test_a_connection_keeps_its_bytes_over_a_cut_and_ends_with_its_process() -> 
         server = start(simulation, "echo", lambda: asyncio.run(echo_server()))
         reader, writer = await asyncio.open_connection("echo", 7)
         with closing(writer):
-            server.machine.cuts.append("in")
+            server.machine.blocked_directions.append("in")
             writer.write(b"hello")
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(reader.read(5), 60)
-            server.machine.cuts.clear()
+            server.machine.blocked_directions.clear()
             simulation.network.reconnect()
             assert await reader.read(5) == b"hello"
             server.kill()

@@ -209,7 +209,7 @@ async def test_a_skip_renews_logins_and_rotates_keys(mesh: SimulatedMesh, sensor
     await mesh.skip("8d")
     assert time.time() - begun == pytest.approx(8 * DAY_S, abs=0.01)
     assert sensor.diagnostics.transport.counters().get("disconnected", 0) == 0
-    assert sensor.admin.policy.epochs.raises
+    assert sensor.admin.policy.epochs.rotations
     assert not (await mesh.status()).problems
 
 

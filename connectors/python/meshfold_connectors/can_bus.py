@@ -15,7 +15,7 @@ from cantools.errors import Error
 
 from meshfold_connectors.allowed_path import AllowedPath, PathSetting
 from meshfold_connectors.endpoint import Reach
-from meshfold_connectors.inbox import Inbox
+from meshfold_connectors.reading_buffer import ReadingBuffer
 from meshfold_core.concurrency.tasks import uninterrupted
 from meshfold_core.errors import ConfigError
 from meshfold_core.ports.connectors import Reading, Readings, Setup
@@ -23,10 +23,10 @@ from meshfold_core.ports.connectors import Reading, Readings, Setup
 __all__ = ("CanBus",)
 
 #: Seconds between two looks of the thread whether it should end.
-LOOK_S: Final = 0.2
+POLL_S: Final = 0.2
 #: A frame's time counts if it is so near this machine's, in seconds.
 #: Some adapters count from their own start.
-NEAR_S: Final = 60.0
+CLOCK_TOLERANCE_S: Final = 60.0
 
 
 class CanBus:
@@ -87,27 +87,27 @@ class CanBus:
 
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
-        self._inbox = Inbox()
+        self._buffer = ReadingBuffer()
         self._is_over = threading.Event()
         await uninterrupted(asyncio.to_thread(self._start))
 
     def _start(self) -> None:
         bus = self._bus = can.Bus(ignore_config=True, **self._options)
-        arguments = (bus, self._inbox, self._is_over)
+        arguments = (bus, self._buffer, self._is_over)
         self._thread = threading.Thread(target=self._listen, args=arguments, name="meshfold-can", daemon=True)
         self._thread.start()
 
-    def _listen(self, bus: can.BusABC, inbox: Inbox, is_over: threading.Event) -> None:
+    def _listen(self, bus: can.BusABC, buffer: ReadingBuffer, is_over: threading.Event) -> None:
         try:
             while not is_over.is_set():
-                frame = bus.recv(LOOK_S)
+                frame = bus.recv(POLL_S)
                 if frame is not None and frame.is_error_frame:
-                    inbox.note_gap("the bus has reported an error")
+                    buffer.record_gap("the bus has reported an error")
                 elif frame is not None and not frame.is_remote_frame:
                     for reading in self._readings(frame):
-                        inbox.put(reading)
+                        buffer.put(reading)
         except Exception as error:  # noqa: BLE001 - `read` raises it, and the node opens the bus again
-            inbox.fail(error)
+            buffer.fail(error)
 
     def _readings(self, frame: can.Message) -> list[Reading]:
         message = self._messages.get((frame.arbitration_id, frame.is_extended_id))
@@ -119,7 +119,9 @@ class CanBus:
         except (Error, ValueError) as error:
             return [Reading(key=message.name, quality="refused", reason=str(error), raw=data)]
         time_ns = (
-            int(frame.timestamp * 1e9) if abs(frame.timestamp - time.time()) < NEAR_S else time.time_ns()
+            int(frame.timestamp * 1e9)
+            if abs(frame.timestamp - time.time()) < CLOCK_TOLERANCE_S
+            else time.time_ns()
         )
         readings: list[Reading] = []
         for name, value in values.items():
@@ -132,7 +134,7 @@ class CanBus:
 
     async def read(self) -> Readings:
         """See `Source.read`."""
-        return await self._inbox.take()
+        return await self._buffer.take()
 
     async def ack(self) -> None:
         """Do nothing: a bus keeps no readings."""

@@ -21,7 +21,7 @@ from meshfold_core.ports.connectors import Secret, Setup
 __all__ = ("Influx",)
 
 #: The answers that are about the lines: not valid, too large, or of another type than their field.
-_UNFIT: Final = (400, 413, 422)
+_PERMANENT_ERRORS: Final = (400, 413, 422)
 _OPTIONS: Final = frozenset(("db", "rp", "org", "orgID", "bucket", "consistency"))
 ANSWER_CHARS_MAX: Final = 300
 _IN_NAMES: Final = str.maketrans({",": r"\,", "=": r"\=", " ": r"\ "})
@@ -106,7 +106,7 @@ class Influx:
         )  # Without TLS there is nothing to verify.
         self._client = httpx.AsyncClient(headers=headers, verify=verify, trust_env=False, timeout=None)
         # It shows a wrong address or login at once. Some servers refuse a write without lines.
-        await self._post(b"", accepted=_UNFIT)
+        await self._post(b"", accepted=_PERMANENT_ERRORS)
 
     async def _post(self, lines: bytes, accepted: Sequence[int] = ()) -> None:
         assert self._client is not None
@@ -114,7 +114,7 @@ class Influx:
         url = f"{endpoint.scheme}://{endpoint.address}{endpoint.path}?{endpoint.query}".removesuffix("?")
         answer = await self._client.post(url, content=lines)
         if not answer.is_success and answer.status_code not in accepted:
-            kind = Rejected if answer.status_code in _UNFIT else ConnectionError
+            kind = Rejected if answer.status_code in _PERMANENT_ERRORS else ConnectionError
             raise kind(f"{endpoint.address} answers {answer.status_code}: {answer.text[:ANSWER_CHARS_MAX]}")
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:

@@ -13,8 +13,8 @@ import msgspec
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.inbox import READ_MAX
 from meshfold_connectors.messages import MessageDecoder, payload_of
+from meshfold_connectors.reading_buffer import READ_MAX
 from meshfold_connectors.tls import Tls
 from meshfold_core.errors import ConfigError, Rejected
 from meshfold_core.model.event import Event
@@ -27,10 +27,10 @@ _Mechanism: TypeAlias = Literal["SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN"]
 
 #: Seconds for a request, between two looks for new partitions, and in which a message must be stored.
 TIMEOUT_S: Final = 5.0
-LOOK_S: Final = 10.0
+METADATA_REFRESH_S: Final = 10.0
 DELIVERY_S: Final = 20.0
 POLL_S: Final = 0.2
-_UNFIT: Final = ("MSG_SIZE_TOO_LARGE", "INVALID_RECORD", "INVALID_TIMESTAMP")
+_PERMANENT_ERRORS: Final = ("MSG_SIZE_TOO_LARGE", "INVALID_RECORD", "INVALID_TIMESTAMP")
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ class _Cluster:
             "bootstrap.servers": ",".join(endpoint.address for endpoint in self.endpoints),
             "client.id": setup.client,
             "security.protocol": ("" if self.password is None else "sasl_") + ("ssl" if tls else "plaintext"),
-            "error_cb": self._note,
+            "error_cb": self._record_error,
             "log_level": 0,
             "enable.metrics.push": False,
         }
@@ -80,7 +80,7 @@ class _Cluster:
             settings["sasl.password"] = setup.reveal(self.password)
         return settings
 
-    def _note(self, error: KafkaError) -> None:
+    def _record_error(self, error: KafkaError) -> None:
         if error.name() != "_ALL_BROKERS_DOWN":
             self.last_error = error.str()
 
@@ -173,7 +173,7 @@ class KafkaSource:
         await self._cluster.call(self._assign_new, self._consumer)
 
     def _assign_new(self, consumer: Any) -> None:
-        self._look_s = time.monotonic() + LOOK_S
+        self._refresh_s = time.monotonic() + METADATA_REFRESH_S
         new = [
             TopicPartition(topic, number)
             for topic in self._topics
@@ -212,7 +212,7 @@ class KafkaSource:
         return readings
 
     def _poll(self, consumer: Any) -> list[Reading]:
-        if time.monotonic() > self._look_s:
+        if time.monotonic() > self._refresh_s:
             self._assign_new(consumer)
         first = consumer.poll(POLL_S)
         return (
@@ -298,7 +298,7 @@ class KafkaSink:
             pass
         failed = [error for error in errors if error is not None]
         for error in failed:
-            if error.name() not in _UNFIT:
+            if error.name() not in _PERMANENT_ERRORS:
                 raise ConnectionError(self._cluster.last_error or error.str())
         if failed:
             raise Rejected(f"the broker refuses a message: {failed[0].str()}")

@@ -30,7 +30,7 @@ UNANSWERED_MAX: Final = 20
 #: The size of a message apart from its topic and payload, at most.
 HEADER_BYTES: Final = 16
 #: The answers to a message that are about the message itself: its topic, its size or its format is not valid.
-_UNFIT: Final = (0x90, 0x95, 0x99)
+_PERMANENT_ERRORS: Final = (0x90, 0x95, 0x99)
 
 
 class _Session(msgspec.Struct):
@@ -163,7 +163,7 @@ class MqttSource:
         topic = message.topic
         payload = bytes(message.payload)
         if topic == self._dropped_topic:
-            self._note_dropped(payload)
+            self._record_dropped(payload)
             return None
         if message.retain and not self._takes_retained:
             return None
@@ -181,7 +181,7 @@ class MqttSource:
     def _matches(self, topic: str) -> bool:
         return any(paho.topic_matches_sub("/".join(_levels(own)), topic) for own in self._topics)
 
-    def _note_dropped(self, payload: bytes) -> None:
+    def _record_dropped(self, payload: bytes) -> None:
         before = self._session.dropped
         with contextlib.suppress(ValueError):
             count = self._session.dropped = int(payload)
@@ -316,7 +316,7 @@ class MqttSink:
         await connection.until(lambda: len(connection.answers) == len(messages))
         for (code,) in connection.answers.values():
             if code.is_failure:
-                kind = Rejected if code.value in _UNFIT else ConnectionError
+                kind = Rejected if code.value in _PERMANENT_ERRORS else ConnectionError
                 raise kind(f"the broker refuses a message: {code}")
 
     async def close(self) -> None:

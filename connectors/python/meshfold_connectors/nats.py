@@ -17,8 +17,8 @@ from nats.js import api
 from nats.js.errors import APIError
 
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.inbox import Inbox
 from meshfold_connectors.messages import MessageDecoder, name_for, payload_of
+from meshfold_connectors.reading_buffer import ReadingBuffer
 from meshfold_connectors.tls import Tls
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import ConfigError, Rejected
@@ -146,11 +146,11 @@ class NatsSource:
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
         self._schema = setup.route.schema
-        self._inbox = Inbox()
+        self._buffer = ReadingBuffer()
         self._consumer = None
         await self._server.connect(setup, self._on_error)
         if self._stream is None or setup.is_probe:
-            self._inbox = Inbox()
+            self._buffer = ReadingBuffer()
             await self._server.client.subscribe(self._subject, cb=self._on_message)
             return await self._server.confirm()
         streams = self._server.client.jetstream(timeout=TIMEOUT_S)
@@ -175,30 +175,30 @@ class NatsSource:
 
     def _on_error(self, error: Exception) -> None:
         if isinstance(error, SlowConsumerError):
-            self._inbox.note_gap("the node did not keep up")
+            self._buffer.record_gap("the node did not keep up")
         else:
-            self._inbox.fail(error)
+            self._buffer.fail(error)
 
     async def _on_message(self, message: Msg) -> None:
-        self._inbox.put(self._decoder.decode(self._schema, message.data, message.subject))
+        self._buffer.put(self._decoder.decode(self._schema, message.data, message.subject))
 
     async def read(self) -> Readings:
         """See `Source.read`."""
         if self._consumer is None:
-            return await self._inbox.take()
+            return await self._buffer.take()
         messages = self._unacknowledged = await self._fetch()
         numbers = [message.metadata.sequence.stream for message in messages]
         for number in numbers:
             if number == self._seen + 1:
                 self._seen = number
         if self._seen < max(numbers):
-            self._note_removed(await self._stream_info())
+            self._record_removed(await self._stream_info())
             self._seen = max(numbers)
         readings = Readings(list(map(self._stored_reading, messages)), b"%d" % numbers[-1], self._gap)
         self._gap = ""
         return readings
 
-    def _note_removed(self, stream: api.StreamInfo) -> None:
+    def _record_removed(self, stream: api.StreamInfo) -> None:
         # The other kinds of streams also remove what other consumers have acknowledged.
         if stream.config.retention == api.RetentionPolicy.LIMITS and stream.state.first_seq > self._seen + 1:
             self._gap = _REMOVED
@@ -212,7 +212,7 @@ class NatsSource:
             stream = await self._stream_info()
             consumer = await self._consumer.consumer_info()
             if not consumer.num_pending and not consumer.num_ack_pending:
-                self._note_removed(stream)
+                self._record_removed(stream)
                 self._seen = stream.state.last_seq
 
     def _stored_reading(self, message: Msg) -> Reading:

@@ -20,9 +20,9 @@ from cryptography import x509
 
 from meshfold_connectors.allowed_path import AllowedPath
 from meshfold_connectors.endpoint import Endpoint
-from meshfold_connectors.inbox import Inbox
 from meshfold_connectors.messages import tag_value
 from meshfold_connectors.opcua_ids import NodeName
+from meshfold_connectors.reading_buffer import ReadingBuffer
 from meshfold_connectors.tls import Tls
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.durations import Duration, positive_ns
@@ -34,7 +34,7 @@ __all__ = ("OpcUa",)
 #: Seconds for a request, and without the server's time after which the subscription counts as dead.
 TIMEOUT_S: Final = 10.0
 #: Seconds between two attempts to subscribe to nodes that the server has refused.
-AGAIN_S: Final = 5.0
+RESUBSCRIBE_S: Final = 5.0
 #: Nodes that browsing visits, and nodes of one request.
 BROWSED_MAX: Final = 20_000
 REQUEST_MAX: Final = 500
@@ -107,7 +107,7 @@ class OpcUa:
         """See `Source.open`."""
         endpoint = self._endpoint
         self._schema = setup.route.schema
-        self._inbox = Inbox()
+        self._buffer = ReadingBuffer()
         self._client = cast("Any", Client)(f"opc.tcp://{endpoint.address}{endpoint.path}", timeout=TIMEOUT_S)
         client = self._client
         client.name = setup.client
@@ -184,12 +184,12 @@ class OpcUa:
 
         The namespaces are read each time, because a server can add some.
         """
-        self._again_s = time.monotonic() + AGAIN_S
+        self._resubscribe_s = time.monotonic() + RESUBSCRIBE_S
         namespaces = await _namespaces(self._client, self._missing.values())
         wanted: dict[Any, list[str]] = {}
         for key, name in self._missing.items():
             if (node := name.resolve(namespaces)) is None:
-                self._inbox.put(Reading(key=key, quality="bad", reason=_lacks(name)))
+                self._buffer.put(Reading(key=key, quality="bad", reason=_lacks(name)))
             else:
                 wanted.setdefault(node, []).append(key)
         all_nodes = list(wanted)
@@ -205,7 +205,7 @@ class OpcUa:
             for node, result in zip(nodes, results, strict=True):
                 for key in wanted[node]:
                     if isinstance(result, ua.StatusCode):
-                        self._inbox.put(Reading(key=key, quality="bad", reason=result.name))
+                        self._buffer.put(Reading(key=key, quality="bad", reason=result.name))
                     else:
                         del self._missing[key]
 
@@ -215,7 +215,7 @@ class OpcUa:
         sample = data.monitored_item.Value
         status = sample.StatusCode or ua.StatusCode()
         if status.value & _OVERFLOW == _OVERFLOW and node.nodeid in self._keys:
-            self._inbox.note_gap("the server's queue has overflowed")
+            self._buffer.record_gap("the server's queue has overflowed")
         at = sample.SourceTimestamp or sample.ServerTimestamp
         at = at and at.replace(tzinfo=UTC)
         severity = status.value >> 30
@@ -223,25 +223,25 @@ class OpcUa:
             if severity:
                 quality = "uncertain" if severity == 1 else "bad"
                 reason = ua.StatusCode(status.value & 0xFFFF_0000).name
-                self._inbox.put(Reading(key=key, quality=quality, reason=reason))  # type: ignore[arg-type] # one of the two
+                self._buffer.put(Reading(key=key, quality=quality, reason=reason))  # type: ignore[arg-type] # one of the two
             elif value is None or (isinstance(value, float) and not math.isfinite(value)):
-                self._inbox.put(Reading(key=key, quality="bad", reason=f"its value is {value}"))
+                self._buffer.put(Reading(key=key, quality="bad", reason=f"its value is {value}"))
             else:
-                self._inbox.put(Reading(tag_value(self._schema, value), key, at))
+                self._buffer.put(Reading(tag_value(self._schema, value), key, at))
 
     def status_change_notification(self, change: Any) -> None:
         """Called by the library when the subscription has ended."""
-        self._inbox.fail(ConnectionError(f"the subscription has ended: {change.Status.name}"))
+        self._buffer.fail(ConnectionError(f"the subscription has ended: {change.Status.name}"))
 
     async def read(self) -> Readings:
         """See `Source.read`."""
-        if self._missing and time.monotonic() > self._again_s:
+        if self._missing and time.monotonic() > self._resubscribe_s:
             await self._subscribe()
-        return await first_of(self._inbox.take(), self._watch())
+        return await first_of(self._buffer.take(), self._watch())
 
     async def _watch(self) -> Readings:
         """Raise when the server is gone. Return nothing when missing nodes should be tried again."""
-        while not self._missing or time.monotonic() <= self._again_s:
+        while not self._missing or time.monotonic() <= self._resubscribe_s:
             await asyncio.sleep(1.0)
             await self._client.check_connection()
             if time.monotonic() - self._heard_s > TIMEOUT_S + 3 * self._every_s:

@@ -38,7 +38,7 @@ _FOLDER_ACCESS: Final = 0o750
 _ENDING: Final = r"-[0-9]{8}T[0-9]{6}\.[0-9]{6}Z-[0-9a-f]{8}\.parquet"
 
 
-class _Written(msgspec.Struct):
+class _Commit(msgspec.Struct):
     offset: bytes
     #: the name of the last file
     file: str
@@ -93,10 +93,10 @@ class Parquet:
     def _part(self, name: str) -> str:
         return f"{self._hidden}.{name}.part"
 
-    def _written(self, folder: Folder) -> _Written | None:
+    def _written(self, folder: Folder) -> _Commit | None:
         name = f"{self._hidden}.offset"
         try:
-            written = msgspec.json.decode(folder.read(name, _OFFSET_BYTES_MAX), type=_Written)
+            written = msgspec.json.decode(folder.read(name, _OFFSET_BYTES_MAX), type=_Commit)
         except FileNotFoundError:
             return None
         except (msgspec.MsgspecError, UnicodeError, RecursionError):
@@ -134,7 +134,7 @@ class Parquet:
                 raise Rejected(error.what) from None
             folder.remove(note)
             with folder.open(note, "xb", access=_FILE_ACCESS) as file:
-                file.write(msgspec.json.encode(_Written(offset, name)))
+                file.write(msgspec.json.encode(_Commit(offset, name)))
                 file.flush()
                 os.fsync(file.fileno())
             folder.sync()

@@ -32,7 +32,7 @@ _TYPES: Final = {
 }
 #: The classes of errors that one row causes: its data, a constraint, a limit,
 #: or an exception that a trigger raises.
-_OF_A_ROW: Final = ("22", "23", "54", "P0001")
+_ROW_ERRORS: Final = ("22", "23", "54", "P0001")
 
 
 class Postgres:
@@ -191,7 +191,7 @@ class Postgres:
             )
         except asyncpg.PostgresError as error:
             state = str(getattr(error, "sqlstate", ""))
-            if state.startswith(_OF_A_ROW):
+            if state.startswith(_ROW_ERRORS):
                 raise Rejected(f"the database refuses the row: {error}") from None
             if state == "42P10":
                 fix = f"run: CREATE UNIQUE INDEX ON {self._table} ({self._row_key})"

@@ -13,8 +13,8 @@ from typing import Final, Literal
 import serial
 
 from meshfold_connectors.endpoint import Reach
-from meshfold_connectors.inbox import Inbox
 from meshfold_connectors.messages import MessageDecoder
+from meshfold_connectors.reading_buffer import ReadingBuffer
 from meshfold_core.errors import ConfigError
 from meshfold_core.ports.connectors import Reading, Readings, Setup
 
@@ -74,7 +74,7 @@ class SerialLines:
     async def open(self, setup: Setup) -> None:
         """See `Source.open`."""
         self._schema = setup.route.schema
-        self._inbox = Inbox()
+        self._buffer = ReadingBuffer()
         self._unfinished = b""
         self._port.open()
         if self._has_parity:
@@ -104,7 +104,7 @@ class SerialLines:
             return
         except OSError as error:
             asyncio.get_running_loop().remove_reader(self._port.fileno())
-            return self._inbox.fail(error)
+            return self._buffer.fail(error)
         *lines, self._unfinished = (self._unfinished + data).split(self._end)
         for line in lines:
             self._take(line.removesuffix(b"\r") if self._end == b"\n" else line)
@@ -118,13 +118,13 @@ class SerialLines:
         if self._has_parity and b"\0" in line:
             self._damage = "one of its bytes has a wrong parity"
         if line and self._damage:
-            self._inbox.put(Reading(key=self._key, quality="refused", reason=self._damage, raw=line))
+            self._buffer.put(Reading(key=self._key, quality="refused", reason=self._damage, raw=line))
         elif line:
-            self._inbox.put(self._decoder.decode(self._schema, line, self._key, time.time_ns()))
+            self._buffer.put(self._decoder.decode(self._schema, line, self._key, time.time_ns()))
 
     async def read(self) -> Readings:
         """See `Source.read`."""
-        return await self._inbox.take()
+        return await self._buffer.take()
 
     async def ack(self) -> None:
         """Do nothing: a line keeps no readings."""

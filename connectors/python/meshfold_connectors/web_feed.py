@@ -32,7 +32,7 @@ from meshfold_core.ports.connectors import Secret, Setup
 
 __all__ = ("WebFeed",)
 
-VISITORS_MAX: Final = 256
+CLIENTS_MAX: Final = 256
 #: The characters of the newest events of the keys, and of those that wait for one visitor.
 LATEST_CHARS_MAX: Final = 8 * 1024 * 1024
 WAITING_CHARS_MAX: Final = 2 * LATEST_CHARS_MAX
@@ -43,7 +43,7 @@ _LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 _NEEDED: Final = websockets
 
 
-class _Visitor:
+class _Client:
     """The messages that wait for one connection."""
 
     def __init__(self) -> None:
@@ -121,7 +121,7 @@ class WebFeed:
         self._tls = tls
         self._latest: dict[str | None, str] = {}
         self._latest_chars = 0
-        self._visitors: set[_Visitor] = set()
+        self._clients: set[_Client] = set()
         self._scope: Scope | None = None
 
     async def open(self, setup: Setup) -> None:
@@ -141,19 +141,19 @@ class WebFeed:
         family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
         listener = socket.create_server((self._host, self._port), family=family)
         self._serving = serve_asgi(scope, Starlette(routes=routes), listener, grace_s=1, **options)
-        scope.defer(self._end_visits)
+        scope.defer(self._disconnect_clients)
 
-    def _end_visits(self) -> None:
-        for visitor in self._visitors:
-            visitor.is_over = True
-            visitor.add([])
+    def _disconnect_clients(self) -> None:
+        for client in self._clients:
+            client.is_over = True
+            client.add([])
 
     def _refusal(self, visit: HTTPConnection) -> str:
         headers = visit.headers
         origin = headers.get("origin")
         if origin not in (None, *self._origins) and str(origin).partition("://")[2] != headers.get("host"):
             return "pages of this origin may not connect"
-        if len(self._visitors) >= VISITORS_MAX:
+        if len(self._clients) >= CLIENTS_MAX:
             return "there are too many visitors"
         if self._token is None:
             # A foreign site can make its own name lead to this machine.
@@ -162,23 +162,23 @@ class WebFeed:
         return "" if hmac.compare_digest(given.encode(), self._token.encode()) else "the token is wrong"
 
     @contextlib.contextmanager
-    def _visiting(self) -> Generator[_Visitor]:
-        visitor = _Visitor()
-        visitor.add(list(self._latest.values()))
-        self._visitors.add(visitor)
+    def _connected_client(self) -> Generator[_Client]:
+        client = _Client()
+        client.add(list(self._latest.values()))
+        self._clients.add(client)
         try:
-            yield visitor
+            yield client
         finally:
-            self._visitors.remove(visitor)
+            self._clients.remove(client)
 
     async def _events(self, request: Request) -> Response:
         if refusal := self._refusal(request):
             return PlainTextResponse(refusal, 403)
 
         async def stream() -> AsyncIterator[str]:
-            with self._visiting() as visitor:
-                while not visitor.is_over:
-                    yield "".join(f"data: {message}\n\n" for message in await visitor.take()) or ":\n\n"
+            with self._connected_client() as client:
+                while not client.is_over:
+                    yield "".join(f"data: {message}\n\n" for message in await client.take()) or ":\n\n"
 
         headers = {
             "Cache-Control": "no-store",
@@ -192,18 +192,18 @@ class WebFeed:
         if self._refusal(connection):
             return await connection.close(1008)
 
-        async def send(visitor: _Visitor) -> None:
-            while not visitor.is_over:
-                for message in await visitor.take():
+        async def send(client: _Client) -> None:
+            while not client.is_over:
+                for message in await client.take():
                     await connection.send_text(message)
 
         async def wait_for_end() -> None:
             while (await connection.receive())["type"] != "websocket.disconnect":
                 pass
 
-        with contextlib.suppress(WebSocketDisconnect), self._visiting() as visitor:
+        with contextlib.suppress(WebSocketDisconnect), self._connected_client() as client:
             await connection.accept()
-            await first_of(send(visitor), wait_for_end())
+            await first_of(send(client), wait_for_end())
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
@@ -216,8 +216,8 @@ class WebFeed:
             latest[event.key] = message
         while self._latest_chars > LATEST_CHARS_MAX:
             self._latest_chars -= len(latest.pop(next(iter(latest))))
-        for visitor in self._visitors:
-            visitor.add(messages)
+        for client in self._clients:
+            client.add(messages)
 
     async def close(self) -> None:
         """See `Sink.close`."""

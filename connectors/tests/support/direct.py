@@ -9,7 +9,7 @@ from typing import Any
 
 from meshfold.connectors import Reading, Setup, Sink, Source
 from meshfold.core import Event, Graph, Route
-from meshfold_connectors.conformance.bench import NUMBERS, WAIT_S
+from meshfold_connectors.conformance.harness import NUMBERS, WAIT_S
 
 
 @contextlib.asynccontextmanager

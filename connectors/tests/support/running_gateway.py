@@ -9,22 +9,22 @@ from pathlib import Path
 
 from meshfold.core.actors import Effects
 from meshfold.mesh import Node
-from meshfold_connectors.conformance.bench import Bench, until
-from meshfold_connectors.gateway.plan import Surroundings
-from meshfold_connectors.gateway.running import Gateway
+from meshfold_connectors.conformance.harness import Harness, until
+from meshfold_connectors.gateway.plan import GatewayEnvironment
+from meshfold_connectors.gateway.runner import Gateway
 
 
 @contextlib.asynccontextmanager
 async def running(
-    bench: Bench, file: Path, effects: Effects | None = None
+    bench: Harness, file: Path, effects: Effects | None = None
 ) -> AsyncGenerator[tuple[Gateway, list[Node]]]:
     """Yield the gateway, and a list that gets each of its nodes."""
-    gateway = Gateway(file, Surroundings(effects or Effects()))
+    gateway = Gateway(file, GatewayEnvironment(effects or Effects()))
     nodes: list[Node] = []
     stops: list[asyncio.Event] = []
 
     async def run() -> None:
-        while not nodes or gateway.take_wish_for_new_node():
+        while not nodes or gateway.pop_restart_request():
             stops.append(asyncio.Event())
             nodes.append(bench.mesh.node("gateway"))
             async with nodes[-1] as node:

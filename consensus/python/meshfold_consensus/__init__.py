@@ -3,13 +3,13 @@
 The other packages import these names. The public ones are in `meshfold.consensus`.
 """
 
-from meshfold_consensus.candidate import Candidate, Electorate, Granted, Lease
+from meshfold_consensus.candidate import Candidate, ElectionClient, Granted, Lease
 from meshfold_consensus.commands import Command, Op
 from meshfold_consensus.elections import Elections
 from meshfold_consensus.fence import Fence, FencedSink
-from meshfold_consensus.leading import Leading
-from meshfold_consensus.lease_table import Busy, Holder, Leadership
-from meshfold_consensus.raft_log import RaftLog, Wire
+from meshfold_consensus.leader_context import LeaderContext
+from meshfold_consensus.lease_table import Busy, Leadership, LeaseHolder
+from meshfold_consensus.raft_log import RaftLog, RaftTransport
 from meshfold_consensus.timing import LAN, LEASE_S, LeaseTiming, RaftTiming, check_lease
 from meshfold_consensus.token import Token, check_name, election_address
 from meshfold_core.errors import ConsensusError, Fenced, NoQuorum, NotLeader
@@ -21,24 +21,24 @@ __all__ = (
     "Candidate",
     "Command",
     "ConsensusError",
+    "ElectionClient",
     "Elections",
-    "Electorate",
     "Fence",
     "Fenced",
     "FencedSink",
     "Granted",
-    "Holder",
+    "LeaderContext",
     "Leadership",
-    "Leading",
     "Lease",
+    "LeaseHolder",
     "LeaseTiming",
     "NoQuorum",
     "NotLeader",
     "Op",
     "RaftLog",
     "RaftTiming",
+    "RaftTransport",
     "Token",
-    "Wire",
     "check_lease",
     "check_name",
     "election_address",

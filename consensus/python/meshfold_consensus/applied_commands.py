@@ -43,11 +43,11 @@ class AppliedCommands:
         commands[command_id] = index
         self._count += 1
         if len(commands) > WRITER_MAX:
-            self._forget_oldest(writer)
+            self._evict_oldest(writer)
         if self._count > COMMANDS_MAX:
-            self._forget_oldest(next(iter(self._writers)))
+            self._evict_oldest(next(iter(self._writers)))
 
-    def _forget_oldest(self, writer: bytes) -> None:
+    def _evict_oldest(self, writer: bytes) -> None:
         commands = self._writers[writer]
         commands.popitem(last=False)
         self._count -= 1

@@ -1,7 +1,8 @@
 """The candidate's side of an election: campaign until the lease is granted, then renew it until it ends.
 
-The connection to the voters (`Electorate`) and the clock are ports. Requests may be lost, late or duplicated.
-Campaigns are idempotent because each has its own claim, and all other requests because they name the token.
+The connection to the voters (`ElectionClient`) and the clock are ports. Requests may be lost, late or
+duplicated. Campaigns are idempotent because each has its own claim, and all other requests because they
+name the token.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-from meshfold_consensus.holding import Holding
+from meshfold_consensus.lease_deadline import LeaseDeadline
 from meshfold_consensus.lease_table import Busy, Leadership
 from meshfold_consensus.timing import LEASE_S, LeaseTiming, check_lease
 from meshfold_consensus.token import Token
@@ -22,12 +23,12 @@ from meshfold_core.concurrency.scope import Scope
 from meshfold_core.errors import Fenced, MeshfoldError, NoQuorum, NotLeader, TransportClosed, TransportTimeout
 from meshfold_core.ports.clock import Clock
 
-__all__ = ("Candidate", "Electorate", "Granted", "Lease")
+__all__ = ("Candidate", "ElectionClient", "Granted", "Lease")
 
 #: Wait before the next attempt if no voter answered.
-UNANSWERED_S: Final = 0.1
+RETRY_DELAY_S: Final = 0.1
 #: Temporary errors after which a campaign continues: the voters cannot answer at the moment.
-PASSING: Final = (TransportTimeout, TransportClosed, NoQuorum, NotLeader)
+TRANSIENT_ERRORS: Final = (TransportTimeout, TransportClosed, NoQuorum, NotLeader)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +39,7 @@ class Granted:
     timing: LeaseTiming
 
 
-class Electorate(Protocol):
+class ElectionClient(Protocol):
     """Sends the requests of a candidate to the voters.
 
     Each method sends one request, and raises `TransportTimeout` if no answer arrives.
@@ -75,12 +76,12 @@ class Lease:
     """
 
     def __init__(
-        self, token: Token, holding: Holding, timing: LeaseTiming, electorate: Electorate, clock: Clock
+        self, token: Token, deadline: LeaseDeadline, timing: LeaseTiming, client: ElectionClient, clock: Clock
     ) -> None:
         self._token = token
-        self._holding = holding
+        self._deadline = deadline
         self._timing = timing
-        self._electorate = electorate
+        self._client = client
         self._clock = clock
         self._ended = asyncio.Event()
         self._lost = False
@@ -101,13 +102,13 @@ class Lease:
 
         Only a fence at the sink is certain (`Fence`).
         """
-        return self._holding.valid(self._clock.now()[1])
+        return self._deadline.valid(self._clock.now()[1])
 
     @property
     def remaining_s(self) -> float:
         """Seconds until the lease ends if no further keep-alive is answered; 0 if it has ended."""
         now_ns = self._clock.now()[1]
-        return (self._holding.end_ns - now_ns) / 1e9 if self._holding.valid(now_ns) else 0.0
+        return (self._deadline.end_ns - now_ns) / 1e9 if self._deadline.valid(now_ns) else 0.0
 
     def check(self) -> None:
         """Return normally if the lease is valid.
@@ -161,13 +162,13 @@ class Lease:
     async def _keep_alive(self) -> None:
         sent_ns = self._clock.now()[1]
         try:
-            await self._electorate.keep_alive(self._token, self._timing.lease_ms / 1000)
+            await self._client.keep_alive(self._token, self._timing.lease_ms / 1000)
         except Fenced:
             self._lose()
         except MeshfoldError:
             return  # No answer. The next keep-alive may get one; otherwise the lease expires.
         else:
-            self._holding.answered(sent_ns, self._clock.now()[1])
+            self._deadline.answered(sent_ns, self._clock.now()[1])
         finally:
             self._unanswered -= 1
 
@@ -177,7 +178,7 @@ class Lease:
         self._lose()
 
     def _lose(self) -> None:
-        self._holding.give_up()
+        self._deadline.invalidate()
         self._scope.close_soon()
         if not self._ended.is_set():
             self._lost = True
@@ -192,21 +193,21 @@ class Lease:
         """
         held = self.valid
         self._lost = self.lost
-        self._holding.give_up()
+        self._deadline.invalidate()
         self._ended.set()
         await self._scope.close()
         if held:
             with contextlib.suppress(MeshfoldError):
-                await self._electorate.resign(self._token)
+                await self._client.resign(self._token)
 
 
 class Candidate:
     """Campaigns for one election."""
 
-    def __init__(self, name: str, electorate: Electorate, clock: Clock, lease_s: float = LEASE_S) -> None:
+    def __init__(self, name: str, client: ElectionClient, clock: Clock, lease_s: float = LEASE_S) -> None:
         self._name = name
         self.lease_s = check_lease(lease_s)
-        self._electorate = electorate
+        self._client = client
         self._clock = clock
 
     async def campaign(self, lease_s: float | None = None) -> Lease:
@@ -222,15 +223,15 @@ class Candidate:
         while True:
             sent_ns = self._clock.now()[1]
             try:
-                outcome = await self._electorate.campaign(self._name, claim, lease_s or self.lease_s)
-            except PASSING:
-                await asyncio.sleep(UNANSWERED_S)
+                outcome = await self._client.campaign(self._name, claim, lease_s or self.lease_s)
+            except TRANSIENT_ERRORS:
+                await asyncio.sleep(RETRY_DELAY_S)
                 continue
             if isinstance(outcome, Busy):
                 await asyncio.sleep(outcome.retry_ms / 1000)
                 continue
             now_ns = self._clock.now()[1]
-            holding = Holding(sent_ns=sent_ns, held_ns=outcome.timing.held_ns, now_ns=now_ns)
-            if holding.valid(now_ns):
-                return Lease(outcome.token, holding, outcome.timing, self._electorate, self._clock)
+            deadline = LeaseDeadline(sent_ns=sent_ns, held_ns=outcome.timing.held_ns, now_ns=now_ns)
+            if deadline.valid(now_ns):
+                return Lease(outcome.token, deadline, outcome.timing, self._client, self._clock)
             # The answer took longer than the lease. Ask again with the same claim, which gets the same token.

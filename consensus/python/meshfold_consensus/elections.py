@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold_consensus.lease_table import Busy, Holder, Leadership, LeaseTable, Wanted
+from meshfold_consensus.lease_table import Busy, Leadership, LeaseHolder, LeaseTable, Vacant
 from meshfold_consensus.timing import LAN, LeaseTiming
 from meshfold_consensus.token import Token, check_name
 from meshfold_core.errors import NoQuorum, NotLeader, QueueFull, StoreDamaged
@@ -27,9 +27,9 @@ ELECTIONS_MAX: Final = 4096
 ELECTIONS_EACH_MAX: Final = 2048
 
 
-def _read(key: str, value: bytes) -> Holder:
+def _read(key: str, value: bytes) -> LeaseHolder:
     try:
-        return msgspec.json.decode(value, type=Holder)
+        return msgspec.json.decode(value, type=LeaseHolder)
     except msgspec.MsgspecError as error:
         raise StoreDamaged(f"the entry {key} of the control log is not a valid lease: {error}") from None
 
@@ -37,8 +37,8 @@ def _read(key: str, value: bytes) -> Holder:
 class Elections:
     """Grants, renews and frees leases. Works only while this node leads the voters.
 
-    :param may_answer: returns whether a majority of the voters has answered so recently that no other voter
-        can have become leader and granted a lease
+    :param has_leader_lease: returns whether a majority of the voters has answered so recently that no other
+        voter can have become leader and granted a lease
     :param owner_of: returns who is charged for the elections of the node with a name
     """
 
@@ -48,14 +48,14 @@ class Elections:
         clock: Clock,
         *,
         timing: LeaseTiming = LAN,
-        may_answer: Callable[[], bool] = lambda: True,
+        has_leader_lease: Callable[[], bool] = lambda: True,
         owner_of: Callable[[str], str] = str,
     ) -> None:
         self._log = log
         self._clock = clock
         #: The lease times of this voter. `LeaseTiming.lasting` adapts them to the duration of a lease.
         self.timing = timing
-        self._may_answer = may_answer
+        self._has_leader_lease = has_leader_lease
         self._owner_of = owner_of
         self._term = log.status().term
         self._table = LeaseTable(timing, self._now_ns())
@@ -76,7 +76,7 @@ class Elections:
                 group=status.group,
                 leader=status.leader,
             )
-        if status.leader is None or not self._may_answer():
+        if status.leader is None or not self._has_leader_lease():
             raise NoQuorum(
                 f"group {status.group} has no leader that a majority follows",
                 fix="try again shortly",
@@ -99,8 +99,8 @@ class Elections:
             table.inherit(name, _read(PREFIX + name, saved.value), saved.version)
         return table, saved.version if saved is not None else 0
 
-    async def campaign(self, name: str, asker: Holder) -> Token | Busy:
-        """Grant the lease of the election `name` to `asker` if it is free.
+    async def campaign(self, name: str, candidate: LeaseHolder) -> Token | Busy:
+        """Grant the lease of the election `name` to `candidate` if it is free.
 
         Returns the fencing token, or `Busy` if another node holds the lease.
         The grant is committed when this returns; its log index is the number of the token.
@@ -111,13 +111,13 @@ class Elections:
         :raises WiringError: if `name` is not a valid name of an election
         """
         table, version = await self._known(name)
-        outcome = table.campaign(name, asker, self._now_ns())
-        if not isinstance(outcome, Wanted):
+        outcome = table.campaign(name, candidate, self._now_ns())
+        if not isinstance(outcome, Vacant):
             return outcome
-        record = msgspec.json.encode(asker)
+        record = msgspec.json.encode(candidate)
         try:
             if version == 0:
-                await self._make_room(table, asker)
+                await self._make_room(table, candidate)
             index = await self._log.compare_and_set(PREFIX + name, record, version)
             still_leads = self._lead() is table
         except BaseException:
@@ -128,9 +128,9 @@ class Elections:
             return Busy("", self.timing.keep_alive_ms)
         return table.granted(name, index, self._now_ns())
 
-    async def _make_room(self, table: LeaseTable, asker: Holder) -> None:
+    async def _make_room(self, table: LeaseTable, candidate: LeaseHolder) -> None:
         known = await self._log.snapshot(PREFIX)
-        owner = self._owner_of(asker.name)
+        owner = self._owner_of(candidate.name)
         own: list[str] = []
         if len(known) >= ELECTIONS_EACH_MAX:
             own = [

@@ -19,7 +19,7 @@ from meshfold_consensus.timing import LEASE_S, LeaseTiming
 from meshfold_consensus.token import Token
 from meshfold_core.errors import Fenced
 
-__all__ = ("Busy", "Holder", "Leadership", "LeaseTable", "Wanted")
+__all__ = ("Busy", "Leadership", "LeaseHolder", "LeaseTable", "Vacant")
 
 #: How long a node that had to step down cannot campaign after the end of its lease,
 #: so that others can campaign first.
@@ -28,7 +28,7 @@ RETRY_MS_MIN: Final = 20
 RETRY_MS_MAX: Final = 250
 
 
-class Holder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class LeaseHolder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A candidate or leader: id and name of the node, the claim of its campaign,
     and the duration of its lease.
 
@@ -61,13 +61,13 @@ class Busy:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class Vacant:
     """The lease is free. Write the grant to the log, then call `granted`, or `forget` if the write failed."""
 
 
 @dataclass(slots=True)
 class _Lease:
-    holder: Holder
+    holder: LeaseHolder
     number: int
     free_at_ns: int
     stepping_down: bool = False
@@ -84,14 +84,14 @@ class LeaseTable:
         self.timing = timing
         self._since_ns = since_ns
         self._leases: dict[str, _Lease] = {}
-        self._pending: dict[str, Holder] = {}
+        self._pending: dict[str, LeaseHolder] = {}
         self._barred: dict[str, tuple[str, int]] = {}
 
     def knows(self, name: str) -> bool:
         """Return whether the table has the current state of the election."""
         return name in self._leases or name in self._pending
 
-    def inherit(self, name: str, holder: Holder, number: int) -> None:
+    def inherit(self, name: str, holder: LeaseHolder, number: int) -> None:
         """Add a lease from the log.
 
         It is extended once, because an earlier leader of the voters may have renewed it.
@@ -99,7 +99,7 @@ class LeaseTable:
         free_at_ns = self._since_ns + self.timing_of(holder).inherited_ns
         self._leases.setdefault(name, _Lease(holder, number, free_at_ns))
 
-    def timing_of(self, holder: Holder) -> LeaseTiming:
+    def timing_of(self, holder: LeaseHolder) -> LeaseTiming:
         """Return the times of this holder's lease."""
         return self.timing.lasting(holder.lease_ms)
 
@@ -111,24 +111,24 @@ class LeaseTable:
         self._leases.pop(name, None)
         self._pending.pop(name, None)
 
-    def campaign(self, name: str, asker: Holder, now_ns: int) -> Wanted | Busy | Token:
+    def campaign(self, name: str, candidate: LeaseHolder, now_ns: int) -> Vacant | Busy | Token:
         """Ask for the lease.
 
-        Returns its token if this claim already holds it, `Wanted` if it is free, and `Busy` otherwise.
+        Returns its token if this claim already holds it, `Vacant` if it is free, and `Busy` otherwise.
         """
         lease = self._leases.get(name)
         if name in self._pending:
             return Busy(self._pending[name].name, RETRY_MS_MIN)
-        if lease is not None and lease.holder == asker and not lease.stepping_down:
-            lease.free_at_ns = now_ns + self.timing_of(asker).kept_ns
+        if lease is not None and lease.holder == candidate and not lease.stepping_down:
+            lease.free_at_ns = now_ns + self.timing_of(candidate).kept_ns
             return Token(name, lease.number)
         if lease is not None and now_ns < lease.free_at_ns:
             return Busy(lease.holder.name, self._retry_ms(lease.free_at_ns - now_ns))
         barred, until_ns = self._barred.get(name, ("", 0))
-        if barred == asker.id and now_ns < until_ns:
+        if barred == candidate.id and now_ns < until_ns:
             return Busy("", self._retry_ms(until_ns - now_ns))
-        self._pending[name] = asker
-        return Wanted()
+        self._pending[name] = candidate
+        return Vacant()
 
     @staticmethod
     def _retry_ms(wait_ns: int) -> int:

@@ -40,7 +40,7 @@ log = get_logger("meshfold.consensus")
 #: An empty file. It says that other voters rely on this log,
 #: so that no recovery may discard its entries or its vote.
 SHARED: Final = "shared"
-_LEAVE_OUT: Final = (
+_EXCLUDE_VOTER: Final = (
     "restore the file, or leave this voter out: the others have all entries,"
     " and continue as long as they are a majority"
 )
@@ -159,7 +159,7 @@ class LogStore:
     def _damaged(self, name: str, offset: int, what: str, fix: str) -> StoreDamaged:
         path = str(self._folder / name)
         return StoreDamaged(
-            f"{path} {what}", fix=_LEAVE_OUT if self._shared else fix, path=path, offset=offset
+            f"{path} {what}", fix=_EXCLUDE_VOTER if self._shared else fix, path=path, offset=offset
         )
 
     def _recover(self, recover_to: int | None) -> None:
@@ -168,7 +168,7 @@ class LogStore:
             raise ConfigError(
                 f"{self._folder} is the log of one of several voters, so acknowledged entries cannot"
                 " be discarded",
-                fix=_LEAVE_OUT,
+                fix=_EXCLUDE_VOTER,
                 item=str(self._folder),
             )
         hard = self.hard
@@ -186,7 +186,7 @@ class LogStore:
                 raise self._damaged(snapshot_name, 0, "is damaged", "restore the folder from a backup")
         whole = scan(data, self.base_index)
         if recover_to is None:
-            self._refuse_damage(generation, data, whole.end, whole.clean)
+            self._check_for_damage(generation, data, whole.end, whole.clean)
         else:
             data = data[:recover_to]
             whole = scan(data, self.base_index)
@@ -201,7 +201,7 @@ class LogStore:
             self._log.write(data[hard.acked : whole.end], hard.acked)
         self._log.sync()
         self._disk.sync_folder()
-        self._take_up(generation, recover_to is not None)
+        self._write_initial_state(generation, recover_to is not None)
         for name in names - {"lock", "state", log_name, snapshot_name}:
             if name.partition(".")[0] in ("log", "snapshot"):
                 self._disk.remove(name)
@@ -232,7 +232,7 @@ class LogStore:
             ),
         )
 
-    def _refuse_damage(self, generation: int, data: bytes, end: int, clean: bool) -> None:
+    def _check_for_damage(self, generation: int, data: bytes, end: int, clean: bool) -> None:
         assert self._hard is not None
         hard = self.hard
         if end < hard.acked:
@@ -250,7 +250,7 @@ class LogStore:
                 ),
             )
 
-    def _take_up(self, generation: int, recovered: bool) -> None:
+    def _write_initial_state(self, generation: int, recovered: bool) -> None:
         """Write the hard state for this opening, and skip indexes that may have been acknowledged before."""
         assert self._hard is not None and self._log is not None
         hard = self.hard

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Sequence
 
 from meshfold_consensus.commands import Command
-from meshfold_consensus.key_values import KeyValues
+from meshfold_consensus.key_value_store import KeyValueStore
 from meshfold_consensus.log_store import LogStore
 from meshfold_consensus.timing import RaftTiming
 from meshfold_consensus.wal import Entry, Kind, Snapshot
@@ -32,9 +32,9 @@ def unpack(snapshot: Snapshot) -> tuple[bytes, Snapshot]:
     return members, Snapshot(snapshot.index, snapshot.term, state)
 
 
-def replay(store: LogStore) -> KeyValues:
+def replay(store: LogStore) -> KeyValueStore:
     """Return the state that results from everything on disk, also from entries that may not be committed."""
-    state = KeyValues()
+    state = KeyValueStore()
     if store.snapshot is not None:
         state.load(unpack(store.snapshot)[1])
     for entry in store.entries:
@@ -66,7 +66,7 @@ def open_raft(
         store.mark_shared()
     if founders is not None and store.snapshot is None and not store.entries:
         # Entry 1 contains the founders. Nodes that join later receive it in a snapshot.
-        store.replace(pack(1, 1, raft_members(founders), KeyValues().dump(1).state), [])
+        store.replace(pack(1, 1, raft_members(founders), KeyValueStore().dump(1).state), [])
     _close_gap(store)
     base = None
     if store.snapshot is not None:

@@ -22,11 +22,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol
 
+from meshfold_consensus.adaptive_timeout import AdaptiveTimeout
 from meshfold_consensus.commands import Command, Op
 from meshfold_consensus.disk import Disk, OsDisk
-from meshfold_consensus.key_values import KeyValues
+from meshfold_consensus.key_value_store import KeyValueStore
 from meshfold_consensus.log_store import LogStore, Owner
-from meshfold_consensus.pace import Pace
 from meshfold_consensus.raft_disk import open_raft, pack, persist, unpack
 from meshfold_consensus.timing import LAN, RaftTiming
 from meshfold_consensus.wal import Kind
@@ -44,7 +44,7 @@ from meshfold_core.ports.clock import Clock
 from meshfold_core.ports.control_log import Change, LogStatus, Versioned
 from meshfold_native import Raft, RaftReady
 
-__all__ = ("RaftLog", "Wire")
+__all__ = ("RaftLog", "RaftTransport")
 
 #: How many commands and reads are processed at the same time. Further callers wait.
 WAITING_MAX: Final = 1024
@@ -64,7 +64,7 @@ LEADERLESS_NS: Final = 5_000_000_000
 logger = get_logger("meshfold.consensus")
 
 
-class Wire(Protocol):
+class RaftTransport(Protocol):
     """Sends messages to other voters. Messages may be lost. The receiver passes them to `RaftLog.receive`."""
 
     def send(self, to: int, data: bytes) -> None:
@@ -72,7 +72,7 @@ class Wire(Protocol):
         ...
 
 
-class _NoWire:
+class _NullTransport:
     """The wire of a voter that stays alone."""
 
     def send(self, to: int, data: bytes) -> None:
@@ -104,7 +104,7 @@ class RaftLog:
         *,
         group: str,
         names: Callable[[int], str],
-        wire: Wire,
+        wire: RaftTransport,
         clock: Clock,
         timing: RaftTiming,
     ) -> None:
@@ -118,7 +118,7 @@ class RaftLog:
         self._timing = timing
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="meshfold-raft")
         #: the state that results from the committed commands
-        self.state = KeyValues()
+        self.state = KeyValueStore()
         #: the term of the last entry that was applied
         self._applied_term = 0
         #: number of refused messages by reason
@@ -128,16 +128,16 @@ class RaftLog:
         self._commands_term = 0
         self._reads: dict[int, asyncio.Future[int]] = {}
         self._contexts = 0
-        self._turns = asyncio.Semaphore(WAITING_MAX)
+        self._concurrency = asyncio.Semaphore(WAITING_MAX)
         self._input = asyncio.Event()
         self._changed = asyncio.Event()
         self._rounds: deque[_Round] = deque()
         self._last_tick_ns = self._led_ns = clock.now()[1]
-        self._pace = Pace(timing)
+        self._timeout = AdaptiveTimeout(timing)
         #: after a failed compaction: the length of the log at which the next one is tried
         self._compact_at = 0
         #: why the disk cannot be written at the moment
-        self._disk_trouble: str | None = None
+        self._disk_error: str | None = None
         self._failure: MeshfoldError | None = None
         self._ended = asyncio.Event()
         self._closed = False
@@ -152,7 +152,7 @@ class RaftLog:
         node: int,
         names: Callable[[int], str],
         founders: Sequence[int] | None,
-        wire: Wire,
+        wire: RaftTransport,
         clock: Clock,
         seed: int,
         timing: RaftTiming | None = None,
@@ -202,7 +202,7 @@ class RaftLog:
             node=1,
             names="voter-{}".format,
             founders=(1,),
-            wire=_NoWire(),
+            wire=_NullTransport(),
             clock=SystemClock(),
             seed=1,
             disk=disk,
@@ -215,7 +215,7 @@ class RaftLog:
         self._last_tick_ns = self._clock.now()[1]
         self._scope = Scope(f"log {self._group}", on_failure=self._on_failure)
         self._scope.spawn("ticking", self._tick())
-        self._scope.spawn("writing", self._work())
+        self._scope.spawn("writing", self._process_ready())
         self._input.set()
 
     def _on_failure(self, name: str, error: BaseException) -> None:
@@ -242,7 +242,7 @@ class RaftLog:
             return
         raft.forget_leader()
         await asyncio.sleep(NOTICE_S + TURN_S * others.index(raft.id))
-        if self._takes_part and raft.term == term:
+        if self._is_participating and raft.term == term:
             raft.pre_vote()
             self._react()
 
@@ -255,9 +255,9 @@ class RaftLog:
 
         Returns None, or the reason if the message was refused. Refused messages are counted in `rejected`.
         """
-        if not self._takes_part:
+        if not self._is_participating:
             return None
-        self._notice_stall()
+        self._detect_stall()
         reason = self._raft.step(data, sender)
         if reason is not None:
             self.rejected[reason] = self.rejected.get(reason, 0) + 1
@@ -265,8 +265,8 @@ class RaftLog:
         return reason
 
     @property
-    def _takes_part(self) -> bool:
-        return not self._closed and self._failure is None and self._disk_trouble is None
+    def _is_participating(self) -> bool:
+        return not self._closed and self._failure is None and self._disk_error is None
 
     @property
     def _is_alone(self) -> bool:
@@ -275,11 +275,11 @@ class RaftLog:
         return running and self._raft.role == "leader" and self.has_members([self._raft.id])
 
     @property
-    def _patience_s(self) -> float | None:
+    def _quorum_timeout_s(self) -> float | None:
         """How long a caller waits for a majority; None for no limit."""
         return None if self._is_alone else WAIT_S
 
-    async def wait_for_company(self) -> None:
+    async def wait_for_peers(self) -> None:
         """Return when the group has other members than this voter. Until then nobody has to be watched."""
         while self._is_alone:
             await self._changed.wait()
@@ -288,44 +288,44 @@ class RaftLog:
         """Do what needs no disk, at once after each input."""
         raft = self._raft
         leads = raft.role == "leader"
-        self._note_round(leads)
+        self._record_round(leads)
         for to, data in raft.urgent():
             self._wire.send(to, data)
         if self._commands and not (leads and raft.term == self._commands_term):
-            self._refuse(
+            self._fail_waiters(
                 self._commands, "this voter is no longer the leader; the entry may or may not be applied"
             )
         self._input.set()
 
-    def _notice_stall(self) -> None:
+    def _detect_stall(self) -> None:
         """Check whether this process stood still for longer than an election timeout.
 
         Another voter may be leader then, so this one must find out before it answers anything.
         """
         now_ns = self._clock.now()[1]
         late_ns = now_ns - self._last_tick_ns - self._timing.tick_ns
-        if late_ns > self._pace.election_ticks * self._timing.tick_ns:
+        if late_ns > self._timeout.election_ticks * self._timing.tick_ns:
             self._last_tick_ns = now_ns
             self._raft.stalled()
 
     async def _tick(self) -> None:
         while True:
             if self._is_alone:
-                await self.wait_for_company()
+                await self.wait_for_peers()
                 self._last_tick_ns = self._led_ns = self._clock.now()[1]
             await asyncio.sleep(self._timing.tick_ms / 1000)
             now_ns = self._clock.now()[1]
-            self._pace.note(now_ns - self._last_tick_ns - self._timing.tick_ns, now_ns)
-            self._notice_stall()
+            self._timeout.record(now_ns - self._last_tick_ns - self._timing.tick_ns, now_ns)
+            self._detect_stall()
             self._last_tick_ns = now_ns
-            if self._takes_part:
-                self._raft.set_patience(self._pace.election_ticks)
+            if self._is_participating:
+                self._raft.set_patience(self._timeout.election_ticks)
                 self._raft.tick()
                 self._react()
             if self.leader is not None:
                 self._led_ns = now_ns
 
-    async def _work(self) -> None:
+    async def _process_ready(self) -> None:
         loop = asyncio.get_running_loop()
         try:
             while True:
@@ -334,7 +334,7 @@ class RaftLog:
                 while (ready := self._raft.ready()) is not None:
                     if ready.entries or ready.snapshot is not None or ready.hard_state is not None:
                         await self._persist(loop, ready)
-                    self._do(ready)
+                    self._advance(ready)
                 await self._compact(loop)
                 changed = self._changed
                 self._changed = asyncio.Event()
@@ -366,31 +366,31 @@ class RaftLog:
             except OSError as error:
                 if self._store.poisoned is not None:
                     raise
-                self._fall_silent(error.strerror or str(error))
+                self._suspend(error.strerror or str(error))
                 await asyncio.sleep(DISK_RETRY_S)
                 continue
             now_ns = self._clock.now()[1]
-            self._pace.note(now_ns - began_ns, now_ns)
-            if self._disk_trouble is not None:
+            self._timeout.record(now_ns - began_ns, now_ns)
+            if self._disk_error is not None:
                 logger.warning("%s can be written again; this voter takes part again", self._directory)
-                self._disk_trouble = None
+                self._disk_error = None
                 self._raft.stalled()
             return
 
-    def _fall_silent(self, why: str) -> None:
+    def _suspend(self, why: str) -> None:
         """Stop leading and voting until the disk can be written again. Its content is intact."""
-        if self._disk_trouble is None:
+        if self._disk_error is None:
             logger.warning(
                 "%s cannot be written: %s; this voter does not take part until a retry succeeds",
                 self._directory,
                 why,
             )
-            self._disk_trouble = why
+            self._disk_error = why
             self._raft.stalled()
-            self._refuse(self._commands, f"{why}; the entry may or may not be applied")
-            self._refuse(self._reads, why)
+            self._fail_waiters(self._commands, f"{why}; the entry may or may not be applied")
+            self._fail_waiters(self._reads, why)
 
-    def _do(self, ready: RaftReady) -> None:
+    def _advance(self, ready: RaftReady) -> None:
         """Send messages, apply entries and answer callers, now that the changes are durable."""
         for to, data in ready.messages:
             self._wire.send(to, data)
@@ -415,8 +415,8 @@ class RaftLog:
         if entries:
             self._raft.persisted(entries[-1][0], entries[-1][1])
 
-    def _note_round(self, leads: bool) -> None:
-        """Record the earliest time at which each heartbeat round was sent, for `may_answer`."""
+    def _record_round(self, leads: bool) -> None:
+        """Record the earliest time at which each heartbeat round was sent, for `has_leader_lease`."""
         if not leads:
             self._rounds.clear()
             return
@@ -453,7 +453,7 @@ class RaftLog:
             self._compact_at = 2 * length
             logger.warning("%s cannot be compacted now: %s", self._directory, error.strerror or error)
 
-    def _refuse(self, waiting: dict[int, asyncio.Future[Any]], why: str) -> None:
+    def _fail_waiters(self, waiting: dict[int, asyncio.Future[Any]], why: str) -> None:
         """Fail all waiting callers with `NoQuorum`."""
         for future in waiting.values():
             if not future.done():
@@ -463,8 +463,8 @@ class RaftLog:
     def _end(self, error: MeshfoldError | None) -> None:
         """Stop taking part, because the log is closed or because of an error that needs a restart."""
         self._failure = self._failure or error
-        self._refuse(self._commands, error.what if error else "closed")
-        self._refuse(self._reads, error.what if error else "closed")
+        self._fail_waiters(self._commands, error.what if error else "closed")
+        self._fail_waiters(self._reads, error.what if error else "closed")
         self.state.end()
         self._ended.set()
 
@@ -490,16 +490,14 @@ class RaftLog:
         if self._failure is not None:
             return self._failure.what
         return (
-            f"its control log cannot be written: {self._disk_trouble}"
-            if self._disk_trouble is not None
-            else None
+            f"its control log cannot be written: {self._disk_error}" if self._disk_error is not None else None
         )
 
     def _no_quorum(self, why: str) -> NoQuorum:
         fix = "try again shortly"
         if self._failure is not None:
             fix = "restart the voter"
-        elif self._disk_trouble is not None:
+        elif self._disk_error is not None:
             fix = "free some disk space and try again"
         return NoQuorum(f"group {self._group}: {why}", fix=fix, group=self._group)
 
@@ -514,7 +512,7 @@ class RaftLog:
         )
 
     def _check(self) -> None:
-        if not self._takes_part:
+        if not self._is_participating:
             raise self._no_quorum(self.trouble() or "closed")
         if self._raft.role != "leader":
             raise self._not_leader()
@@ -532,7 +530,7 @@ class RaftLog:
         :raises WiringError: if the key is not valid
         """
         command.check()
-        async with self._turns:
+        async with self._concurrency:
             self._check()
             if (index := self.state.done(command)) is not None:
                 return index
@@ -543,7 +541,7 @@ class RaftLog:
         waiting: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
         index: int | None = None
         try:
-            async with asyncio.timeout(self._patience_s):
+            async with asyncio.timeout(self._quorum_timeout_s):
                 while (index := self._raft.propose(command.encode())) is None:
                     # The leadership is being transferred, or too many entries are in flight.
                     await asyncio.sleep(RETRY_S)
@@ -570,13 +568,13 @@ class RaftLog:
             # Nobody else can have committed anything,
             # and this voter applies each entry before it acknowledges it.
             return
-        async with self._turns:
+        async with self._concurrency:
             self._check()
             self._contexts += 1
             context = self._contexts
             waiting: asyncio.Future[int] = asyncio.get_running_loop().create_future()
             try:
-                async with asyncio.timeout(self._patience_s):
+                async with asyncio.timeout(self._quorum_timeout_s):
                     while not self._raft.read_index(context):
                         await asyncio.sleep(RETRY_S)
                         self._check()
@@ -646,16 +644,16 @@ class RaftLog:
     @property
     def leader(self) -> int | None:
         """The id of the leader that this voter knows, or None."""
-        return self._raft.leader if self._takes_part or self._is_alone else None
+        return self._raft.leader if self._is_participating or self._is_alone else None
 
-    def may_answer(self) -> bool:
+    def has_leader_lease(self) -> bool:
         """Return whether this voter is certain to be the only leader.
 
         That is so if a majority answered a heartbeat that was sent less than the duration of a lease ago.
         """
         if self._is_alone:
             return True
-        if not self._takes_part or self._raft.role != "leader":
+        if not self._is_participating or self._raft.role != "leader":
             return False
         if self._raft.members[0] == [self._raft.id]:
             return True

@@ -8,7 +8,7 @@ import contextlib
 from pathlib import Path
 
 from meshfold_consensus.disk import Disk, OsDisk
-from meshfold_consensus.key_values import KeyValues
+from meshfold_consensus.key_value_store import KeyValueStore
 from meshfold_consensus.log_store import LogStore, Owner
 from meshfold_consensus.raft_disk import pack, replay
 from meshfold_native import raft_members
@@ -21,7 +21,7 @@ def _open(directory: Path, node: int) -> contextlib.closing[LogStore]:
     return contextlib.closing(LogStore(directory, OsDisk(directory, owner.names(node)), owner=owner))
 
 
-def read_replica(directory: Path, node: int) -> tuple[KeyValues, int]:
+def read_replica(directory: Path, node: int) -> tuple[KeyValueStore, int]:
     """Return the state and the term of a stopped Raft voter.
 
     Entries that may not have been committed are included.
@@ -33,7 +33,7 @@ def read_replica(directory: Path, node: int) -> tuple[KeyValues, int]:
         return replay(store), store.hard.term
 
 
-def write_group(directory: Path, node: int, state: KeyValues, term: int) -> None:
+def write_group(directory: Path, node: int, state: KeyValueStore, term: int) -> None:
     """Replace the Raft log in `directory` by that of a group with this state, whose only voter is `node`.
 
     Atomic and durable.
@@ -46,7 +46,7 @@ def write_group(directory: Path, node: int, state: KeyValues, term: int) -> None
         store.mark_alone()
 
 
-def discard_damage(directory: Path, offset: int, *, disk: Disk | None = None) -> tuple[KeyValues, int]:
+def discard_damage(directory: Path, offset: int, *, disk: Disk | None = None) -> tuple[KeyValueStore, int]:
     """Discard the log of a single voter from a byte offset on. Return the state that is left, and the term.
 
     The discarded indexes are never used again.

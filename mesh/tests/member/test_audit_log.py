@@ -226,7 +226,7 @@ async def test_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decides(me
                 last.incarnation,
                 parts_of(edge).me.clock.stamp(),
             )
-            starts.note(clone, parts_of(hub).me.clock.mono_ms())
+            starts.add_start(clone, parts_of(hub).me.clock.mono_ms())
             status = await operator.admin.query(REPORT, AskReport(), node="hub")
             assert any("two copies of edge" in problem.text for problem in status.problems)
             edge.graph.publish(FLOW, 2)

@@ -25,14 +25,14 @@ from meshfold_mesh.member.enrolment.join_client import join_over
 from meshfold_security import NodeKeys
 from meshfold_security.join import (
     REQUEST_DOMAIN,
-    UNKNOWN_ANSWER,
+    UNKNOWN_TOKEN_RESPONSE,
     JoinRequest,
     JoinToken,
     _mac,
     _transcript,
     new_body,
-    seal_answer,
-    seal_refusal,
+    seal_rejection,
+    seal_response,
 )
 from meshfold_security.key_tree import wrap
 
@@ -56,7 +56,7 @@ class OwnedWire:
         self._keys = NodeKeys.generate()
         self._rogue = AuthorityFolder.found(folder, bytes(16), LOCK, mesh.clock.now()[0] // 1_000_000).issuer
         self.requests: list[bytes] = []
-        self.answers: list[bytes] = [UNKNOWN_ANSWER]
+        self.answers: list[bytes] = [UNKNOWN_TOKEN_RESPONSE]
         self.tried = 0
 
     @property
@@ -151,11 +151,11 @@ class OwnedWire:
         body = new_body(node, self._victim)
         request = JoinRequest(node.node_pub, node.wrap_pub, node.login_pub, body)
         guess = msgspec.structs.replace(self._victim, secret=self._chance.randbytes(32))
-        return seal_answer(self._chance.randbytes(200), guess, request, self._rogue)
+        return seal_response(self._chance.randbytes(200), guess, request, self._rogue)
 
     def _refusal(self) -> bytes:
         guess = msgspec.structs.replace(self._victim, secret=self._chance.randbytes(32))
-        return seal_refusal("used", "go away", guess, self._chance.randbytes(176))
+        return seal_rejection("used", "go away", guess, self._chance.randbytes(176))
 
     @property
     def _folder_of_victim(self) -> Path:

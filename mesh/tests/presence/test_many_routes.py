@@ -26,7 +26,7 @@ from meshfold_mesh.protocol import paging
 from meshfold_mesh.protocol.call import Call
 from meshfold_mesh.protocol.records import CONTROL_BYTES_MAX, Heartbeat, Tally, decode, encode
 from meshfold_security.grant import CHAIN_BYTES_MAX
-from meshfold_security.grant_book import GRANTS_EACH_MAX
+from meshfold_security.grant_store import GRANTS_EACH_MAX
 
 Reading = dataclasses.make_dataclass("Reading", [(f"channel_{number}", float) for number in range(40)])
 ROUTES: list[Route[Any]] = [

@@ -179,7 +179,7 @@ def test_the_synchronous_form_reads_and_writes(mesh: LocalMesh) -> None:
 async def test_one_node_cannot_take_the_room_of_others_and_an_administrator_makes_room(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_consensus.usage.OWNER_BYTES_MAX", 1000)
+    monkeypatch.setattr("meshfold_consensus.storage_quota.OWNER_BYTES_MAX", 1000)
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("operator") as operator:
         await edge.control_log.put("app/edge/a", bytes(900))
         with pytest.raises(TooLarge, match="edge"):

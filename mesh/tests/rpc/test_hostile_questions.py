@@ -21,7 +21,7 @@ from meshfold_mesh.protocol.discovery import CLOCK
 from meshfold_mesh.protocol.records import Query, encode
 from meshfold_mesh.protocol.report import REPORT, AskReport
 from meshfold_mesh.protocol.subjects import GROUP
-from meshfold_security.allowance import Allowance
+from meshfold_security.rate_limiter import RateLimiter
 
 #: Deeper than any decoder of Python follows.
 DEEP = b'{"command":"status","args":{"a":' + b"[" * 300_000 + b"]" * 300_000 + b"}}"
@@ -104,7 +104,7 @@ async def test_large_heartbeats_are_read_up_to_an_allowance(mesh: LocalMesh) -> 
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         liar = Liar(intruder)
         size = 800_000
-        parts_of(hub).presence.receiver._read_bytes = Allowance(5 * size // 2, 1)
+        parts_of(hub).presence.receiver._read_bytes = RateLimiter(5 * size // 2, 1)
         before = parts_of(hub).diagnostics.refusals.rejected["limit"]
         for _ in range(4):
             await liar.says(groups=[{"group": "x" * size}])

@@ -20,8 +20,8 @@ from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS
 from meshfold.connectors import Setup
 from meshfold.core.actors import Effects
 from meshfold.testing import SimulatedMesh
-from meshfold_connectors.gateway.plan import Surroundings
-from meshfold_connectors.gateway.running import Gateway
+from meshfold_connectors.gateway.plan import GatewayEnvironment
+from meshfold_connectors.gateway.runner import Gateway
 
 #: `KIND` has its checkpoints on the disk. `KIND+failover` and `KIND+partitions` have them at the broker.
 EFFECTS: Final = ("handler", "handler+failover", "sink", "sink+failover")
@@ -176,7 +176,7 @@ class Job:
         file = self.mesh.folder("source") / "job.toml"
         retry = self.options.get("retry")
         file.write_text(_GATEWAY + ("" if retry is None else f"retry = {retry.times}\n"))
-        await Gateway(file, Surroundings(Effects(), {"step": self._actor()})).run(node, stop)
+        await Gateway(file, GatewayEnvironment(Effects(), {"step": self._actor()})).run(node, stop)
 
     async def _queue(self, node: mf.Node, stop: asyncio.Event) -> None:
         async def work() -> None:

@@ -13,7 +13,9 @@ from meshfold_mesh.voter.grants.grant_expiry import ENDED
 
 def rotations(voter: Node) -> list[tuple[tuple[str, ...], int]]:
     """Path and epoch of each rotation in the policy."""
-    return [(raised.path, raised.epoch) for raised in control_of(voter).policy_store.record.epochs.raises]
+    return [
+        (rotation.path, rotation.epoch) for rotation in control_of(voter).policy_store.record.epochs.rotations
+    ]
 
 
 async def ended(voter: Node, *grants: Grant) -> None:

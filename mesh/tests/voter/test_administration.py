@@ -48,7 +48,7 @@ from meshfold_mesh.protocol.node_queries import (
 )
 from meshfold_mesh.protocol.route_rows import ROWS, AskRows
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
-from meshfold_security import GrantBook, NodeKeys
+from meshfold_security import GrantStore, NodeKeys
 
 SECRET = route("hub", "plan", "secret", schema=Schema.int())
 LINE = route("gate", "line", "speed", schema=Schema.int())
@@ -133,7 +133,7 @@ def test_routes_that_a_node_has_no_grant_for_cost_no_more_than_its_allowance(mes
     now_ns = [0]
     with mesh.node("hub") as hub:
         identity = parts_of(hub).me.identity
-    book = mock.Mock(wraps=GrantBook(identity.cluster, frozenset(), clock=SystemClock()))
+    book = mock.Mock(wraps=GrantStore(identity.cluster, frozenset(), clock=SystemClock()))
     entitled = RouteClaims(book, lambda: now_ns[0])
     names = [f"read.logical.a.b.c{number}.meta" for number in range(2 * REFUSED_MAX)]
     for _ in range(3):

@@ -22,7 +22,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold_mesh.voter.state.credential_renewal import logged_grants, renew_grants
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
-from meshfold_security.grant_book import GRANTS_EACH_MAX
+from meshfold_security.grant_store import GRANTS_EACH_MAX
 
 DAY_MS = DAY_S * 1000
 

@@ -18,8 +18,8 @@ from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.member.known_voters import KnownVoters
-from meshfold_security import Authority, GrantBook, Identity, Issuer, NodeKeys
-from meshfold_security.term import TERM_MS, Confirmation
+from meshfold_security import Authority, GrantStore, Identity, Issuer, NodeKeys
+from meshfold_security.issuer_validity import ISSUER_VALIDITY_MS, Confirmation
 from meshfold_security.voter_list import Voter, VoterList
 
 DAY_MS = 86_400_000
@@ -36,7 +36,9 @@ class Papers:
         self.root = Authority.generate(os.urandom(16))
         self.keys = {name: NodeKeys.generate() for name in VOTERS}
         self.issuers = {
-            name: Issuer.generate(self.root, not_before_ms=0, not_after_ms=self.founded_ms + TERM_MS)
+            name: Issuer.generate(
+                self.root, not_before_ms=0, not_after_ms=self.founded_ms + ISSUER_VALIDITY_MS
+            )
             for name in VOTERS
         }
         self.directory = Directory(self.issuers["a"].trust, clock)
@@ -73,8 +75,8 @@ class Papers:
         Both or none have to count.
         """
         keys = NodeKeys.generate()
-        book = GrantBook(self.root.cluster, frozenset({self.root.grant_pub}), clock=SystemClock())
-        book.set_terms(self.directory.terms)
+        book = GrantStore(self.root.cluster, frozenset({self.root.grant_pub}), clock=SystemClock())
+        book.set_issuer_expiries(self.directory.terms)
         everything = (Capability(Action.OWN, ">"),)
         grant = self.issuers[signer].issue_grant(
             keys.node_pub, everything, not_after_ms=self.now_ms + 1000 * DAY_MS

@@ -510,7 +510,7 @@ async def test_a_member_that_declares_all_it_can_stops_no_revocation(
         own = route("hub", "vault", "one", schema=Schema.int()).address
         await parts_of(hub).voter_client.ask(KEY_DECLARE, DeclareShreddable(own), WAIT_S)
         size = parts_of(hub).sealing.keyring.epochs.size_bytes
-        monkeypatch.setattr("meshfold_security.epochs.RAISES_BYTES_MAX", size)
+        monkeypatch.setattr("meshfold_security.epochs.ROTATIONS_BYTES_MAX", size)
         rows = (await operator.admin.query(GRANT_LIST, NOTHING, node="hub")).grants
         (wide,) = [row.id for row in rows if row.subject == "edge"]
         before = parts_of(hub).trust.policy_epoch

@@ -55,14 +55,14 @@ async def test_one_voter_grows_to_three_and_shrinks_to_another_one(tmp_path: Pat
             for name in ("hub-2", "hub-3", "hub-3"):
                 await admin.add(name)
         await until(lambda: machines.voters_at("edge") == set(NAMES))
-        stock = machines.control("hub").policy_store.tree.store.stock()
-        assert machines.control("hub-3").policy_store.tree.store.stock() == stock
+        stock = machines.control("hub").policy_store.tree.store.export_keys()
+        assert machines.control("hub-3").policy_store.tree.store.export_keys() == stock
         async with machines.admin("hub-3") as admin:
             for name in ("hub", "hub-2", "hub-2"):
                 await admin.remove(name)
             with pytest.raises(ConfigError, match="only voter"):
                 await admin.remove("hub-3")
-            assert "root/d/2" in machines.control("hub-3").policy_store.tree.store.stock()
+            assert "root/d/2" in machines.control("hub-3").policy_store.tree.store.export_keys()
             await until(lambda: not [*tmp_path.glob("hub-2/authority"), *tmp_path.glob("hub-2/voter/*/keys")])
             await flows(machines, "hub-2")
             await admin.add("hub-2")
@@ -243,7 +243,7 @@ async def test_a_rebuild_from_an_old_copy_is_followed_by_nodes_that_saw_more(
         lost = await edge.control_log.put("app/edge/lost", b"2")
         async with machines.operator() as operator:
             await parts_of(operator).voter_client.ask(KEY_ROTATE, RotateKey(">"), WAIT_S)
-        await until(lambda: parts_of(edge).trust.policy.record.epochs.raises)
+        await until(lambda: parts_of(edge).trust.policy.record.epochs.rotations)
         await machines.stop(*voters)
         shutil.rmtree(tmp_path / last)
         shutil.move(tmp_path / "backup", tmp_path / last)

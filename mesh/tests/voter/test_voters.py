@@ -37,7 +37,7 @@ from meshfold_mesh.protocol.voters import (
     ChangeVoters,
     SetGrace,
 )
-from meshfold_security import Identity, PolicyRecord, Raise
+from meshfold_security import Identity, KeyRotation, PolicyRecord
 
 ASK_S = 5.0
 SECRET = route("edge", "vault", "secret", schema=Schema.str())
@@ -59,7 +59,7 @@ async def test_three_voters_keep_one_log_and_the_same_keys(voters: Voters) -> No
     for name in NAMES:
         state = voters.control(name).log.state
         await until(lambda state=state: "app/edge/x" in state.values)
-    stock = control.policy_store.tree.store.stock()
+    stock = control.policy_store.tree.store.export_keys()
     assert len(stock) == 4
     assert await holding(voters, stock)
     record: PolicyRecord = control.policy_store.record
@@ -85,7 +85,7 @@ async def holding(voters: Voters, stock: dict[str, bytes], least: int = 2) -> bo
 
     def same() -> bool:
         return (
-            sum(voters.control(name).policy_store.tree.store.stock() == stock for name in voters.nodes)
+            sum(voters.control(name).policy_store.tree.store.export_keys() == stock for name in voters.nodes)
             >= least
         )
 
@@ -169,7 +169,7 @@ async def test_a_voter_that_was_away_has_every_key_before_it_decides(voters: Vot
         # Its only grant: with it the members' key goes.
         await revoked(voters, operator, "outsider")
         leader = await voters.leader()
-        stock = voters.control(leader).policy_store.tree.store.stock()
+        stock = voters.control(leader).policy_store.tree.store.export_keys()
         assert "root/d/1" in stock and any(name.startswith("members/1/") for name in stock)
         await voters.start(away)
         await voters.stop(leader)
@@ -177,7 +177,7 @@ async def test_a_voter_that_was_away_has_every_key_before_it_decides(voters: Vot
         # The one that drew the keys is gone; whoever of the others leads, both come to hold them.
         for name in (other, away):
             await voters.lead(name)
-            assert voters.control(name).policy_store.tree.store.stock() == stock
+            assert voters.control(name).policy_store.tree.store.export_keys() == stock
         async with voters.mesh.node("edge") as edge:
             bridge = voters.nodes[away].read(SECRET)
             await edge.share(SECRET).ready(WAIT_S)
@@ -233,8 +233,8 @@ async def test_a_voter_signs_for_the_leader_only_what_follows_its_log(voters: Vo
     with pytest.raises(NotLeader):
         await ask(voters.nodes[third], following)
     node, vector = record.epochs.next_of(())
-    raised = Raise(node, vector[-1], 1, 0, (bytes(32),) * 3, above=vector[:-1])
-    forged = replace(following, epochs=record.epochs.with_raise(raised, 1))
+    rotation = KeyRotation(node, vector[-1], 1, 0, (bytes(32),) * 3, above=vector[:-1])
+    forged = replace(following, epochs=record.epochs.with_rotation(rotation, 1))
     for proposed, reason in (
         (replace(following, log_index=record.log_index), "policy"),
         (replace(following, voters=bytes(32)), "member"),
@@ -304,7 +304,9 @@ def test_a_folder_is_refused_with_other_founders(tmp_path: Path, monkeypatch: py
 async def test_a_leader_that_the_server_reports_gone_is_given_up_without_a_timeout(
     voters: Voters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshfold_consensus.pace.Pace.election_ticks", property(lambda pace: 100_000))
+    monkeypatch.setattr(
+        "meshfold_consensus.adaptive_timeout.AdaptiveTimeout.election_ticks", property(lambda pace: 100_000)
+    )
     leader = await voters.leader()
     first, second = (voters.control(name).log for name in NAMES if name != leader)
     await until(lambda: first.status().leader == second.status().leader == leader)
@@ -312,5 +314,7 @@ async def test_a_leader_that_the_server_reports_gone_is_given_up_without_a_timeo
     await wire._scope.close()
     await until(lambda: leader not in (first.status().leader, second.status().leader))
     # If the vote was split, the timeout decides.
-    monkeypatch.setattr("meshfold_consensus.pace.Pace.election_ticks", property(lambda pace: 20))
+    monkeypatch.setattr(
+        "meshfold_consensus.adaptive_timeout.AdaptiveTimeout.election_ticks", property(lambda pace: 20)
+    )
     await until(lambda: first.status().leader is not None)

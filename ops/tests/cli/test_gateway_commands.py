@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from meshfold.connectors.conformance import ServerProcess
 from meshfold.core.errors import WiringError
 from meshfold.mesh import LocalMesh
-from meshfold_connectors.conformance.bench import until
+from meshfold_connectors.conformance.harness import until
 from meshfold_ops.cli.app import app
 from meshfold_ops.deploy.systemd import node_unit
 

@@ -13,7 +13,7 @@ import pytest
 
 from meshfold.connectors.conformance import ServerProcess
 from meshfold.mesh import LocalMesh
-from meshfold_connectors.conformance.bench import until
+from meshfold_connectors.conformance.harness import until
 
 README = (Path(__file__).parents[3] / "README.md").read_text("utf-8")
 

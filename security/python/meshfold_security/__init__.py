@@ -14,28 +14,28 @@ from meshfold_core.errors import (
 )
 from meshfold_security.audit import AuditChain, AuditReport, read_audit
 from meshfold_security.authority import Authority
-from meshfold_security.budget import Budgets
 from meshfold_security.capability import Capability, covers, matches
 from meshfold_security.caveat import Caveat, CaveatKind
-from meshfold_security.epochs import Epochs, Raise
+from meshfold_security.epochs import Epochs, KeyRotation
 from meshfold_security.frame import Header
 from meshfold_security.freshness import CLOCK_MS_MAX, FreshnessNonce
 from meshfold_security.grant import AT_ONCE, Grant, Link
-from meshfold_security.grant_book import GrantBook, Policy
+from meshfold_security.grant_rate_limiter import GrantRateLimiter
+from meshfold_security.grant_store import GrantStore, Policy
 from meshfold_security.identity import Identity
+from meshfold_security.incarnations import IncarnationRegistry, StartRecord
 from meshfold_security.issuer import Issuer, IssuerCertificate, Trust
 from meshfold_security.key_store import KeyStore
 from meshfold_security.key_tree import KeyTree
 from meshfold_security.keyring import Keyring
 from meshfold_security.keys import NodeKeys, check_ed25519_public, check_x25519_public, tag_of, verify
 from meshfold_security.open import Opened, OpenedControl, Opener
-from meshfold_security.policy_keeper import PolicyKeeper
 from meshfold_security.policy_record import PolicyRecord, voters_hash
-from meshfold_security.pop import Challenges, prove_possession
+from meshfold_security.policy_tracker import PolicyTracker
+from meshfold_security.proof_of_possession import Challenges, prove_possession
 from meshfold_security.replay import ReplayGuard
 from meshfold_security.seal import EventFrame, Sealer
-from meshfold_security.sealed import seal_secret, unseal_secret
-from meshfold_security.starts import StartBook, StartRecord
+from meshfold_security.secret_encryption import seal_secret, unseal_secret
 from meshfold_security.wrap_record import WrapRecord
 
 __all__ = (
@@ -44,7 +44,6 @@ __all__ = (
     "AuditChain",
     "AuditReport",
     "Authority",
-    "Budgets",
     "Capability",
     "Caveat",
     "CaveatKind",
@@ -55,15 +54,18 @@ __all__ = (
     "FrameRejected",
     "FreshnessNonce",
     "Grant",
-    "GrantBook",
     "GrantDenied",
     "GrantExpired",
+    "GrantRateLimiter",
     "GrantRevoked",
+    "GrantStore",
     "Header",
     "Identity",
+    "IncarnationRegistry",
     "Issuer",
     "IssuerCertificate",
     "KeyMissing",
+    "KeyRotation",
     "KeyStore",
     "KeyTree",
     "Keyring",
@@ -73,13 +75,11 @@ __all__ = (
     "OpenedControl",
     "Opener",
     "Policy",
-    "PolicyKeeper",
     "PolicyRecord",
-    "Raise",
+    "PolicyTracker",
     "ReplayGuard",
     "Sealer",
     "SecurityError",
-    "StartBook",
     "StartRecord",
     "Trust",
     "WrapRecord",

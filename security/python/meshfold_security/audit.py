@@ -136,7 +136,7 @@ def read_audit(lines: Iterable[bytes], node_pub: bytes, *, first: bool = True) -
         if not is_head and known and seq != report.seq + 1:
             report.broken = f"line {number} has the number {seq}, but the entry before it has {report.seq}"
             return report
-        if is_head and not _head_holds(document, node_pub):
+        if is_head and not _is_head_valid(document, node_pub):
             report.broken = f"line {number}: the signature of the head for entry {seq} is not valid"
             return report
         if is_head and known and seq != report.seq:
@@ -152,10 +152,10 @@ def read_audit(lines: Iterable[bytes], node_pub: bytes, *, first: bool = True) -
     return report
 
 
-def _head_holds(document: dict[str, Any], node_pub: bytes) -> bool:
-    said = {name: value for name, value in document.items() if name != "sig"}
+def _is_head_valid(document: dict[str, Any], node_pub: bytes) -> bool:
+    signed_data = {name: value for name, value in document.items() if name != "sig"}
     try:
-        verify(node_pub, DOMAIN, _line(said), bytes.fromhex(str(document.get("sig", ""))))
+        verify(node_pub, DOMAIN, _line(signed_data), bytes.fromhex(str(document.get("sig", ""))))
     except (FrameRejected, ValueError):
         return False
     return True

@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from meshfold_core.errors import FrameRejected
 from meshfold_native import SectionKey
-from meshfold_security.fork import Guarded
+from meshfold_security.fork import ForkGuarded
 from meshfold_security.freshness import CLOCK_MS_MAX
 from meshfold_security.keys import check_x25519_public, tag_of
 from meshfold_security.replay import WINDOW
@@ -33,9 +33,9 @@ from meshfold_security.replay import WINDOW
 __all__ = ("REQUEST", "REQUEST_HEADER", "Channel", "KeyShare", "Party")
 
 REQUEST: Final = b"MC\x01"
-ANSWER: Final = b"MA\x01"
+RESPONSE: Final = b"MA\x01"
 REQUEST_HEADER: Final = struct.Struct(">3sBI8s8s16sQ")
-_ANSWER_HEADER: Final = struct.Struct(">3sQ")
+_RESPONSE_HEADER: Final = struct.Struct(">3sQ")
 _WINDOW_BITS: Final = (1 << WINDOW) - 1
 
 
@@ -59,27 +59,27 @@ class KeyShare:
         self._made_ms = mono_ms
         self.public = self._private.public_key().public_bytes_raw()
 
-    def agree(self, cluster: bytes, suite: int, asker: Party, answerer: Party) -> Channel:
+    def agree(self, cluster: bytes, suite: int, initiator: Party, responder: Party) -> Channel:
         """Derive the channel, once.
 
         One party has this share. The other's must come from a message that it signed.
 
         :raises FrameRejected: with reason `key` if the other share is unusable
         """
-        asks = asker.share == self.public
-        ours, theirs = (asker, answerer) if asks else (answerer, asker)
+        is_initiator = initiator.share == self.public
+        ours, theirs = (initiator, responder) if is_initiator else (responder, initiator)
         check_x25519_public(theirs.share)
         secret = self._private.exchange(X25519PublicKey.from_public_bytes(theirs.share))
         del self._private
-        info = b"".join((b"MC1 keys", bytes([suite]), *asker, *answerer))
+        info = b"".join((b"MC1 keys", bytes([suite]), *initiator, *responder))
         raw = HKDF(SHA256(), 80, cluster, info).derive(secret)
         requests = SectionKey(suite, raw[:32])
-        answers = SectionKey(suite, raw[32:64])
-        keys = (requests, answers) if asks else (answers, requests)
+        responses = SectionKey(suite, raw[32:64])
+        keys = (requests, responses) if is_initiator else (responses, requests)
         return Channel(raw[64:], keys, ours, theirs, self._made_ms)
 
 
-class Channel(Guarded):
+class Channel(ForkGuarded):
     """One side of a channel.
 
     Times are ms of the monotonic clock. In a forked child every method raises `KeyMissing`.
@@ -126,38 +126,38 @@ class Channel(Guarded):
         _, its_kind, age_ms, _, _, _, counter = REQUEST_HEADER.unpack(head)
         if its_kind != kind:
             raise FrameRejected("kind", "a request of another kind")
-        behind = self._top - counter
-        if behind >= 0 and (behind >= WINDOW or self._seen >> behind & 1):
+        distance = self._top - counter
+        if distance >= 0 and (distance >= WINDOW or self._seen >> distance & 1):
             raise FrameRejected("replay", "the request was seen before, or is too old to tell")
         body = self._keys[1].open(counter, request[REQUEST_HEADER.size :], head + subject.encode())
         if body is None:
             raise FrameRejected("tag", "the request cannot be decrypted")
         if now_ms - self.begun_ms - age_ms > CLOCK_MS_MAX:
             raise FrameRejected("age", "the request was held back")
-        if behind < 0:
+        if distance < 0:
             self._top = counter
-            self._seen = (self._seen << min(-behind, WINDOW) | 1) & _WINDOW_BITS
+            self._seen = (self._seen << min(-distance, WINDOW) | 1) & _WINDOW_BITS
         else:
-            self._seen |= 1 << behind
+            self._seen |= 1 << distance
         self.used_ms = now_ms
         return body
 
-    def seal_answer(self, body: bytes, request: bytes) -> bytes:
+    def seal_response(self, body: bytes, request: bytes) -> bytes:
         """Encrypt the answer to a request."""
         self.check_fork()
         self._sent += 1
-        head = _ANSWER_HEADER.pack(ANSWER, self._sent)
+        head = _RESPONSE_HEADER.pack(RESPONSE, self._sent)
         return head + self._keys[0].seal(self._sent, body, head + request[: REQUEST_HEADER.size])
 
-    def open_answer(self, answer: bytes, request: bytes) -> bytes:
+    def open_response(self, response: bytes, request: bytes) -> bytes:
         """Decrypt the answer to a request.
 
         :raises FrameRejected: with reason `tag` if it is not authentic, or answers another request
         """
         self.check_fork()
-        head = answer[: _ANSWER_HEADER.size]
-        sealed = answer[_ANSWER_HEADER.size :]
-        counter = int.from_bytes(head[len(ANSWER) :])
+        head = response[: _RESPONSE_HEADER.size]
+        sealed = response[_RESPONSE_HEADER.size :]
+        counter = int.from_bytes(head[len(RESPONSE) :])
         body = self._keys[1].open(counter, sealed, head + request[: REQUEST_HEADER.size])
         if body is None:
             raise FrameRejected("tag", "the answer cannot be decrypted")

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.arguments import check_size
 
-__all__ = ("CHUNK_BYTES", "Chunk", "Reassembly", "cut")
+__all__ = ("CHUNK_BYTES", "Chunk", "Reassembler", "split_batch")
 
 CHUNK_BYTES: Final = 512 * 1024
 #: 64 MiB in total.
@@ -43,7 +43,7 @@ class Chunk(NamedTuple):
     last: bool
 
 
-def cut(meta: bytes, payload: bytes, name: bytes) -> list[Chunk]:
+def split_batch(meta: bytes, payload: bytes, name: bytes) -> list[Chunk]:
     """Split a batch into chunks, in order.
 
     :raises TooLarge: if the batch is larger than 64 MiB
@@ -60,7 +60,7 @@ def cut(meta: bytes, payload: bytes, name: bytes) -> list[Chunk]:
     return chunks
 
 
-class _Whole:
+class _PartialBatch:
     """The chunks of a batch that have arrived."""
 
     __slots__ = ("count", "name", "parts", "size_bytes")
@@ -72,11 +72,11 @@ class _Whole:
         self.size_bytes = 0
 
 
-class Reassembly:
+class Reassembler:
     """Reassembles batches from chunks."""
 
     def __init__(self) -> None:
-        self._open: OrderedDict[Key, _Whole] = OrderedDict()
+        self._open: OrderedDict[Key, _PartialBatch] = OrderedDict()
         self._size_bytes = 0
         #: how many incomplete batches were dropped to make room for newer ones
         self.evicted = 0
@@ -108,7 +108,7 @@ class Reassembly:
         if whole is not None and index in whole.parts:
             raise FrameRejected("chunk", "the chunk has arrived before")
         if whole is None:
-            whole = self._begin(key, _Whole(count, name))
+            whole = self._begin(key, _PartialBatch(count, name))
         whole.parts[index] = chunk.part
         whole.size_bytes += len(chunk.part)
         self._size_bytes += len(chunk.part)
@@ -118,7 +118,7 @@ class Reassembly:
         self._drop(key)
         return _opened(whole)
 
-    def _begin(self, key: Key, whole: _Whole) -> _Whole:
+    def _begin(self, key: Key, whole: _PartialBatch) -> _PartialBatch:
         mine = [other for other in self._open if other[1] == key[1]]
         if len(mine) >= OPEN_OF_ONE_MAX:
             self._evict(mine[0])
@@ -140,7 +140,7 @@ class Reassembly:
         self._size_bytes -= self._open.pop(key).size_bytes
 
 
-def _opened(whole: _Whole) -> tuple[bytes, bytes]:
+def _opened(whole: _PartialBatch) -> tuple[bytes, bytes]:
     """Return the metadata and the payload. Each byte of the payload is copied once."""
     parts = [memoryview(whole.parts[index]) for index in range(whole.count)]
     head_bytes = 4 + int.from_bytes(parts[0][:4])

@@ -2,7 +2,7 @@
 
 Nouns
 - A **held right** says since when a node has had one class of keys for a pattern, without a break.
-- The **term** of a key is the time in which a route was sealed with it.
+- The **period** of a key is the time in which a route was sealed with it.
 
 Rules
 - A node that has a right now gets every key whose term ended after it got that right.
@@ -20,10 +20,10 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_security.capability import Capability, matches, pattern_covers
 from meshfold_security.caveat import CaveatKind
-from meshfold_security.epochs import OUTSIDE, Raise, Vector
+from meshfold_security.epochs import OUTSIDE, KeyRotation, Vector
 from meshfold_security.key_tree import key_classes
 
-__all__ = ("HeldPermission", "KeyTerm", "held_permissions", "may_have", "term_of")
+__all__ = ("HeldPermission", "KeyPeriod", "held_permissions", "key_period_of", "may_have")
 
 
 class HeldPermission(NamedTuple):
@@ -38,7 +38,7 @@ class HeldPermission(NamedTuple):
         return self.key_class == other.key_class and pattern_covers(self.pattern, other.pattern)
 
 
-class KeyTerm(NamedTuple):
+class KeyPeriod(NamedTuple):
     """From when until when a key was used, in ms since 1970."""
 
     began_ms: int
@@ -81,7 +81,7 @@ def held_permissions(
     ]
 
 
-def term_of(raises: Iterable[Raise], address: Address, vector: Vector) -> KeyTerm | None:
+def key_period_of(rotations: Iterable[KeyRotation], address: Address, vector: Vector) -> KeyPeriod | None:
     """Return the term of a route's key.
 
     None if it has not ended, or is that of a shreddable route and no longer listed.
@@ -90,15 +90,15 @@ def term_of(raises: Iterable[Raise], address: Address, vector: Vector) -> KeyTer
     """
     tokens = address.tokens
     begins = {
-        (raised.vector + (0,) * len(vector))[: len(vector)]: raised.activate_ms
-        for raised in raises
-        if tokens[: len(raised.path)] == raised.path
+        (rotation.vector + (0,) * len(vector))[: len(vector)]: rotation.activate_ms
+        for rotation in rotations
+        if tokens[: len(rotation.path)] == rotation.path
     }
     ends_ms = [began_ms for later, began_ms in begins.items() if later > vector]
     if not ends_ms or (vector[0] == OUTSIDE and vector not in begins):
         return None
     before = [earlier for earlier in begins if earlier <= vector]
-    return KeyTerm(begins[max(before)] if before else 0, min(ends_ms))
+    return KeyPeriod(begins[max(before)] if before else 0, min(ends_ms))
 
 
 def _since_ms(capability: Capability) -> int:
@@ -108,7 +108,7 @@ def _since_ms(capability: Capability) -> int:
 def may_have(
     key_class: str,
     address: Address,
-    term: KeyTerm,
+    period: KeyPeriod,
     capabilities: Iterable[Capability],
     held: Iterable[HeldPermission],
 ) -> bool:
@@ -118,15 +118,15 @@ def may_have(
     """
     matching = [capability for capability in capabilities if matches(capability.pattern, address)]
     limits_ms = [_since_ms(reading) for reading in matching if key_class in key_classes(reading.actions)]
-    if not limits_ms or term.ended_ms <= min(limits_ms):
+    if not limits_ms or period.ended_ms <= min(limits_ms):
         return False
     was_held = any(
         permission.key_class == key_class
-        and permission.since_ms < term.ended_ms
+        and permission.since_ms < period.ended_ms
         and matches(permission.pattern, address)
         for permission in held
     )
     is_replayed = any(
-        replay.actions & Action.REPLAY_READ and _since_ms(replay) < term.ended_ms for replay in matching
+        replay.actions & Action.REPLAY_READ and _since_ms(replay) < period.ended_ms for replay in matching
     )
-    return was_held or (is_replayed and min(limits_ms) <= term.began_ms)
+    return was_held or (is_replayed and min(limits_ms) <= period.began_ms)

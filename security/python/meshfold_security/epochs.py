@@ -28,7 +28,7 @@ __all__ = (
     "OVERLAP_MS",
     "ZERO",
     "Epochs",
-    "Raise",
+    "KeyRotation",
     "Vector",
     "pack_vector",
     "unpack_vector",
@@ -46,7 +46,7 @@ EPOCH_MAX: Final = OUTSIDE - 1
 OVERLAP_MS: Final = 60_000
 #: Maximum size of the rotations in a policy record,
 #: so that the record fits into one message together with the revocations.
-RAISES_BYTES_MAX: Final = 320 * 1024
+ROTATIONS_BYTES_MAX: Final = 320 * 1024
 #: New epochs are announced a few seconds before they begin, and at most so long before.
 ANNOUNCED_MS_MAX: Final = 10_000
 _FORWARD_MS: Final = 2**63
@@ -64,7 +64,7 @@ def unpack_vector(raw: bytes) -> Vector:
 
 
 @dataclass(frozen=True, slots=True)
-class Raise:
+class KeyRotation:
     """A key rotation: a node of the tree gets a new epoch.
 
     `kc` contains the commitments to its new keys, for the classes m (metadata), d (payload) and x (debug).
@@ -105,7 +105,7 @@ class Raise:
         return head + struct.pack(">QI", self.activate_ms, self.policy_epoch) + b"".join(self.kc)
 
     @classmethod
-    def read(cls, reader: Reader) -> Raise:
+    def read(cls, reader: Reader) -> KeyRotation:
         """Read a rotation from a record.
 
         :raises FrameRejected: with reason `short`, `format` or `epoch`
@@ -133,7 +133,7 @@ class Epochs:
     The object is immutable: methods that add a rotation return a new one.
     """
 
-    raises: tuple[Raise, ...] = ()
+    rotations: tuple[KeyRotation, ...] = ()
     _lines: dict[tuple[str, ...], tuple[tuple[int, Vector], ...]] = field(
         default_factory=dict[tuple[str, ...], tuple[tuple[int, Vector], ...]], compare=False, repr=False
     )
@@ -152,14 +152,14 @@ class Epochs:
         size = len(tokens) + 1
         line: list[tuple[int, Vector]] = [(0, (0,) * size)]
         own = sorted(
-            (raised for raised in self.raises if raised.shreddable and raised.path == tokens),
-            key=lambda raised: raised.epoch,
+            (rotation for rotation in self.rotations if rotation.shreddable and rotation.path == tokens),
+            key=lambda rotation: rotation.epoch,
         )
-        for raised in own or self.raises:
-            if raised.shreddable and not own:
+        for rotation in own or self.rotations:
+            if rotation.shreddable and not own:
                 continue
-            if tokens[: len(raised.path)] == raised.path:
-                line.append((raised.activate_ms, (raised.vector + (0,) * size)[:size]))
+            if tokens[: len(rotation.path)] == rotation.path:
+                line.append((rotation.activate_ms, (rotation.vector + (0,) * size)[:size]))
         return tuple(line[1:] if own else line)
 
     def begun_by(self, now_ms: int) -> Epochs:
@@ -169,12 +169,12 @@ class Epochs:
         clock is ahead.
         """
         late_ms = now_ms + ANNOUNCED_MS_MAX
-        if all(raised.activate_ms <= late_ms for raised in self.raises):
+        if all(rotation.activate_ms <= late_ms for rotation in self.rotations):
             return self
         return Epochs(
             tuple(
-                replace(raised, activate_ms=now_ms) if raised.activate_ms > late_ms else raised
-                for raised in self.raises
+                replace(rotation, activate_ms=now_ms) if rotation.activate_ms > late_ms else rotation
+                for rotation in self.rotations
             )
         )
 
@@ -203,7 +203,7 @@ class Epochs:
         """Return whether the route at `tokens` has keys outside the tree."""
         return self.timeline(tokens)[0][1][0] == OUTSIDE
 
-    def judge(
+    def classify(
         self, tokens: tuple[str, ...], vector: Vector, sent_ms: int, now_ms: int
     ) -> Literal["known", "next", "no"]:
         """Return what to do with a frame that names `vector`.
@@ -236,13 +236,13 @@ class Epochs:
     @property
     def size_bytes(self) -> int:
         """The size of all rotations in a policy record, in bytes."""
-        return sum(raised.size_bytes for raised in self.raises)
+        return sum(rotation.size_bytes for rotation in self.rotations)
 
-    def with_raise(self, raised: Raise, now_ms: int) -> Epochs:
-        """Return a copy with one more rotation. Raises the same errors as `with_raises`."""
-        return self.with_raises((raised,), now_ms)
+    def with_rotation(self, rotation: KeyRotation, now_ms: int) -> Epochs:
+        """Return a copy with one more rotation. Raises the same errors as `with_rotations`."""
+        return self.with_rotations((rotation,), now_ms)
 
-    def with_raises(self, fresh: Sequence[Raise], now_ms: int) -> Epochs:
+    def with_rotations(self, fresh: Sequence[KeyRotation], now_ms: int) -> Epochs:
         """Return a copy with further rotations, and without those that no frame can use any more.
 
         If there is too little space, all replaced epochs are removed, even if frames that use them are still
@@ -252,32 +252,38 @@ class Epochs:
         :raises FrameRejected: with reason `limit` if too many nodes have been rotated;
             rotate a node above them then
         """
-        raised = Epochs((*self.raises, *fresh))
-        kept = raised._without_ended(now_ms - 2 * OVERLAP_MS)
-        if kept.size_bytes > RAISES_BYTES_MAX:
-            kept = raised._without_ended(now_ms)
-        if kept.size_bytes > max(RAISES_BYTES_MAX, self.size_bytes) and all(raised.path for raised in fresh):
+        rotation = Epochs((*self.rotations, *fresh))
+        kept = rotation._without_ended(now_ms - 2 * OVERLAP_MS)
+        if kept.size_bytes > ROTATIONS_BYTES_MAX:
+            kept = rotation._without_ended(now_ms)
+        if kept.size_bytes > max(ROTATIONS_BYTES_MAX, self.size_bytes) and all(
+            rotation.path for rotation in fresh
+        ):
             raise FrameRejected(
                 "limit",
                 (
-                    f"the key rotations would need more than {RAISES_BYTES_MAX} bytes;"
+                    f"the key rotations would need more than {ROTATIONS_BYTES_MAX} bytes;"
                     " rotate the keys of a shorter prefix"
                 ),
             )
         return kept
 
-    def with_shredded(self, raised: Raise) -> Epochs:
+    def with_shredded(self, rotation: KeyRotation) -> Epochs:
         """Return a copy that records that the keys of an epoch outside the tree were erased.
 
         If there is too little space, the oldest such records are removed.
         """
         others = [
-            known for known in self.raises if (known.path, known.vector) != (raised.path, raised.vector)
+            known
+            for known in self.rotations
+            if (known.path, known.vector) != (rotation.path, rotation.vector)
         ]
-        made = Epochs((replace(raised, kc=(bytes(32),) * _CLASSES), *others))
-        while made.size_bytes > RAISES_BYTES_MAX and (old := [known for known in others if known.shredded]):
+        made = Epochs((replace(rotation, kc=(bytes(32),) * _CLASSES), *others))
+        while made.size_bytes > ROTATIONS_BYTES_MAX and (
+            old := [known for known in others if known.shredded]
+        ):
             others.remove(old[-1])
-            made = Epochs((made.raises[0], *others))
+            made = Epochs((made.rotations[0], *others))
         return made
 
     def _without_ended(self, before_ms: int) -> Epochs:
@@ -285,17 +291,17 @@ class Epochs:
 
         Records of erased keys are kept, because nodes that were offline still have to erase theirs.
         """
-        kept: list[Raise] = []
+        kept: list[KeyRotation] = []
         #: (outside the tree, path) of the nodes that were rotated by that time
-        raised: set[tuple[bool, tuple[str, ...]]] = set()
-        for candidate in reversed(self.raises):
+        rotation: set[tuple[bool, tuple[str, ...]]] = set()
+        for candidate in reversed(self.rotations):
             above = range(len(candidate.path) if candidate.shreddable else 0, len(candidate.path) + 1)
             if candidate.shredded or not any(
-                (candidate.shreddable, candidate.path[:size]) in raised for size in above
+                (candidate.shreddable, candidate.path[:size]) in rotation for size in above
             ):
                 kept.append(candidate)
             if candidate.activate_ms <= before_ms:
-                raised.add((candidate.shreddable, candidate.path))
+                rotation.add((candidate.shreddable, candidate.path))
         return Epochs(tuple(reversed(kept)))
 
 

@@ -14,12 +14,12 @@ from typing import Final
 
 from meshfold_core.errors import KeyMissing
 
-__all__ = ("Guarded",)
+__all__ = ("ForkGuarded",)
 
-_LIVE: Final[weakref.WeakSet[Guarded]] = weakref.WeakSet()
+_LIVE: Final[weakref.WeakSet[ForkGuarded]] = weakref.WeakSet()
 
 
-class Guarded(ABC):
+class ForkGuarded(ABC):
     """Base class of objects with secrets. In a forked child, the secrets are erased.
 
     `check_fork` also detects a fork if the hook of the operating system did not run.

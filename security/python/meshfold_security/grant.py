@@ -36,7 +36,7 @@ CHAIN_BYTES_MAX: Final = 4096
 #: `not_before_ms` of a grant that is valid immediately,
 #: even if the signer's clock is ahead of the verifier's.
 AT_ONCE: Final = 0
-#: `not_after_ms` of the delegation of an issuer. It holds for the issuer's term, which `GrantBook` knows.
+#: `not_after_ms` of the delegation of an issuer. It holds for the issuer's term, which `GrantStore` knows.
 NO_END: Final = 2**63 - 1
 _HEAD: Final = ">2sBBH16s32s32s32s16sQQIBB"
 

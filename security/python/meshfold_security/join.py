@@ -39,24 +39,24 @@ from meshfold_security.key_tree import unwrap, wrap
 from meshfold_security.keys import NodeKeys, check_ed25519_public, check_x25519_public, verify
 
 __all__ = (
-    "UNKNOWN_ANSWER",
+    "UNKNOWN_TOKEN_RESPONSE",
     "JoinRequest",
     "JoinToken",
-    "check_answer_signature",
+    "check_response_signature",
     "new_body",
-    "open_answer",
     "open_request",
-    "seal_answer",
-    "seal_refusal",
+    "open_response",
+    "seal_rejection",
     "seal_request",
+    "seal_response",
 )
 
 PREFIX: Final = "mfj1_"
 SECRET_BYTES: Final = 32
 TOKEN_TEXT_MAX: Final = 16_384
-ANSWER_BYTES_MAX: Final = 512 * 1024
+RESPONSE_BYTES_MAX: Final = 512 * 1024
 REQUEST_DOMAIN: Final = b"MF1 enrol request"
-ANSWER_DOMAIN: Final = b"MF1 enrol answer"
+RESPONSE_DOMAIN: Final = b"MF1 enrol answer"
 #: Length of the part after the dash in the names of a fleet's nodes.
 FLEET_SUFFIX_CHARS: Final = 8
 BODY_BYTES: Final = 32 * 3 + 16 + 64
@@ -64,7 +64,7 @@ MAC_BYTES: Final = 32
 GRANTED: Final = 1
 REFUSED: Final = 2
 UNKNOWN: Final = 3
-UNKNOWN_ANSWER: Final = bytes([UNKNOWN, 0])
+UNKNOWN_TOKEN_RESPONSE: Final = bytes([UNKNOWN, 0])
 
 
 class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -166,10 +166,10 @@ def _transcript(token: JoinToken, body: bytes) -> bytes:
     Each part has a fixed length or is preceded by its length.
     """
     names = [token.mesh, token.name, *token.roles]
-    said = b"".join(bytes([len(name.encode())]) + name.encode() for name in names)
+    signed_data = b"".join(bytes([len(name.encode())]) + name.encode() for name in names)
     kind = b"fleet" if token.fleet else b""
     fixed = token.cluster + token.authority + token.enrol_pub + token.id + token.expires_ms.to_bytes(8, "big")
-    return REQUEST_DOMAIN + fixed + said + kind + body
+    return REQUEST_DOMAIN + fixed + signed_data + kind + body
 
 
 def _mac(key: bytes, *parts: bytes) -> bytes:
@@ -213,39 +213,41 @@ def open_request(data: bytes, token: JoinToken, enrol_private: X25519PrivateKey)
     return JoinRequest(node_pub, wrap_pub, login_pub, body)
 
 
-def seal_answer(document: bytes, token: JoinToken, request: JoinRequest, issuer: Issuer) -> bytes:
+def seal_response(document: bytes, token: JoinToken, request: JoinRequest, issuer: Issuer) -> bytes:
     """Sign the document that admits the node, and encrypt it with the key from the request."""
-    signature = issuer.sign(ANSWER_DOMAIN, _transcript(token, request.body) + document)
+    signature = issuer.sign(RESPONSE_DOMAIN, _transcript(token, request.body) + document)
     mac = _mac(token.key(b"answer"), _transcript(token, request.body), document, signature)
-    info = ANSWER_DOMAIN + token.cluster + token.id
+    info = RESPONSE_DOMAIN + token.cluster + token.id
     return bytes([GRANTED]) + wrap(document + signature + mac, request.wrap_pub, info)
 
 
-def seal_refusal(code: str, text: str, token: JoinToken, body: bytes) -> bytes:
+def seal_rejection(code: str, text: str, token: JoinToken, body: bytes) -> bytes:
     """Create a refusal that is authenticated with the token, so that nobody else can forge it."""
     parts = [part.encode()[:255] for part in (code, text)]
-    said = b"".join(bytes([len(part)]) + part for part in parts)
-    return bytes([REFUSED]) + said + _mac(token.key(b"answer"), b"refused", token.id + body, said)
+    signed_data = b"".join(bytes([len(part)]) + part for part in parts)
+    return (
+        bytes([REFUSED]) + signed_data + _mac(token.key(b"answer"), b"refused", token.id + body, signed_data)
+    )
 
 
-def open_answer(data: bytes, token: JoinToken, keys: NodeKeys, body: bytes) -> tuple[bytes, bytes]:
+def open_response(data: bytes, token: JoinToken, keys: NodeKeys, body: bytes) -> tuple[bytes, bytes]:
     """Decrypt an answer, on the side of the new node. Returns the document and the issuer's signature of it.
 
-    Check the signature with `check_answer_signature`.
+    Check the signature with `check_response_signature`.
 
     :param body: the body of the request
     :raises ConfigError: if the issuer refused the request; its field `reason` is the issuer's code
     :raises FrameRejected: if the bytes are not an answer from the token's issuer
     """
-    if not 1 < len(data) <= ANSWER_BYTES_MAX:
+    if not 1 < len(data) <= RESPONSE_BYTES_MAX:
         raise FrameRejected("short" if len(data) < 2 else "size", f"a join answer of {len(data)} bytes")
     if data[0] == REFUSED:
         raise _refusal(data, token, body)
-    if data == UNKNOWN_ANSWER:
+    if data == UNKNOWN_TOKEN_RESPONSE:
         raise FrameRejected("member", "an unauthenticated answer says that this token is unknown")
     if data[0] != GRANTED:
         raise FrameRejected("kind", f"a join answer of the unknown kind {data[0]}")
-    info = ANSWER_DOMAIN + token.cluster + token.id
+    info = RESPONSE_DOMAIN + token.cluster + token.id
     inner = unwrap(data[1:], keys.wrap_privates[:1], info, "the join answer")
     if len(inner) < 64 + MAC_BYTES:
         raise FrameRejected("short", "the join answer is too short")
@@ -259,7 +261,7 @@ def open_answer(data: bytes, token: JoinToken, keys: NodeKeys, body: bytes) -> t
     return document, signature
 
 
-def check_answer_signature(
+def check_response_signature(
     document: bytes, signature: bytes, token: JoinToken, body: bytes, issuer_pub: bytes
 ) -> None:
     """Check the issuer's signature of the document.
@@ -268,16 +270,16 @@ def check_answer_signature(
 
     :raises FrameRejected: with reason `sig`
     """
-    verify(issuer_pub, ANSWER_DOMAIN, _transcript(token, body) + document, signature)
+    verify(issuer_pub, RESPONSE_DOMAIN, _transcript(token, body) + document, signature)
 
 
 def _refusal(data: bytes, token: JoinToken, body: bytes) -> Exception:
     reader = Reader(data[1:])
     code = reader.text()
     text = reader.text()
-    said = data[1 : 1 + reader.at]
+    signed_data = data[1 : 1 + reader.at]
     mac = reader.take(MAC_BYTES)
     reader.end()
-    if not hmac.compare_digest(mac, _mac(token.key(b"answer"), b"refused", token.id + body, said)):
+    if not hmac.compare_digest(mac, _mac(token.key(b"answer"), b"refused", token.id + body, signed_data)):
         return FrameRejected("tag", "the refusal is not from the token's issuer")
     return ConfigError(f"the mesh refused to let {token.name} join: {text}", item="token", reason=code)

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from meshfold_core.errors import FrameRejected, KeyMissing, WiringError
 from meshfold_core.files import sync_path
 from meshfold_core.model.address import Address
-from meshfold_security.fork import Guarded
+from meshfold_security.fork import ForkGuarded
 from meshfold_security.keys import check_random_source, destroy, load_secret, save_secret
 
 __all__ = ("CLASSES", "KeyStore")
@@ -32,7 +32,7 @@ EPOCH_MAX: Final = 65_535
 OutsideSlot = tuple[str, tuple[str, ...], int]
 
 
-class KeyStore(Guarded):
+class KeyStore(ForkGuarded):
     """Stores keys in memory, and also on disk if it has a folder. Its `repr` does not show them."""
 
     def __init__(self, folder: Path | None = None) -> None:
@@ -54,8 +54,8 @@ class KeyStore(Guarded):
         if folder is not None:
             folder.mkdir(mode=0o700, parents=True)
         store = cls(folder)
-        store.draw_roots(0)
-        store.draw_members(0, 0)
+        store.generate_root_keys(0)
+        store.generate_members_key(0, 0)
         return store
 
     @classmethod
@@ -96,7 +96,7 @@ class KeyStore(Guarded):
             key = ChaCha20Poly1305(load_secret(file_key)).decrypt(raw[:12], raw[12:], path.stem.encode())
             self._outside[key_class, tuple(tokens), int(epoch)] = key
 
-    def draw_roots(self, epoch: int) -> None:
+    def generate_root_keys(self, epoch: int) -> None:
         """Generate the root keys of an epoch that do not exist yet.
 
         They are random, not derived from earlier ones.
@@ -127,7 +127,7 @@ class KeyStore(Guarded):
             raise KeyMissing(f"this voter has no root key of epoch {epoch}", key_class=key_class)
         return key
 
-    def draw_members(self, epoch: int, activate_ms: int) -> None:
+    def generate_members_key(self, epoch: int, activate_ms: int) -> None:
         """Generate a new members' key.
 
         The previous one is kept for the time of the overlap, and older ones are erased.
@@ -151,7 +151,7 @@ class KeyStore(Guarded):
         """Return the members' keys as (epoch, begin in ms since 1970, key), oldest first."""
         return list(self._members)
 
-    def draw_enrol(self) -> int:
+    def generate_enrol_key(self) -> int:
         """Generate an enrol key, and return its id.
 
         The id is random, so a key of a failed attempt is never used later.
@@ -180,7 +180,7 @@ class KeyStore(Guarded):
         digest = hashlib.sha256("\n".join((key_class, *tokens)).encode()).hexdigest()[:32]
         return f"outside-{digest}-{epoch}"
 
-    def draw_outside(self, tokens: tuple[str, ...], epoch: int) -> None:
+    def generate_shreddable_keys(self, tokens: tuple[str, ...], epoch: int) -> None:
         """Generate the keys of a shreddable route for an epoch, if they do not exist yet."""
         for key_class in CLASSES:
             if not self.holds_outside(key_class, tokens, epoch):
@@ -228,7 +228,7 @@ class KeyStore(Guarded):
         gone = [self._outside.pop((key_class, tokens, epoch), None) for key_class in CLASSES]
         return any(key is not None for key in gone)
 
-    def stock(self) -> dict[str, bytes]:
+    def export_keys(self) -> dict[str, bytes]:
         """Return all keys by name. The names are the same at all voters.
 
         They are `root/CLASS/EPOCH`, `members/EPOCH/FROM`, `enrol/ID` and `outside/CLASS/EPOCH/ADDRESS`.
@@ -247,7 +247,7 @@ class KeyStore(Guarded):
 
         It replaces a key with the same name, and is on disk when this returns.
 
-        :param name: a name as in `stock`
+        :param name: a name as in `export_keys`
         :raises FrameRejected: with reason `format` if the name or the key is not valid
         """
         kind, *rest = name.split("/")

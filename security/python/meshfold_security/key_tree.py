@@ -185,7 +185,9 @@ class KeyTree:
         return derive(self.store.root(key_class, vector[0]), key_class, (), tokens, vector)
 
     def commitments(self, tokens: Sequence[str], vector: Vector) -> tuple[bytes, ...]:
-        """Return the commitments to the keys of a node, one for each class, as a `Raise` contains them."""
+        """Return the commitments to the keys of a node, one for each class,
+        as a `KeyRotation` contains them.
+        """
         return tuple(
             commitment(key_class, tokens, vector, self.key(key_class, tokens, vector))
             for key_class in CLASSES
@@ -254,15 +256,15 @@ class KeyTree:
         self, keys: dict[Slot, bytes], pattern: str, classes: set[str], epochs: Epochs, now_ms: int
     ) -> None:
         """Add the keys of shreddable routes that match a pattern. They cannot be derived from other keys."""
-        for raised in epochs.raises:
-            if not raised.shreddable or not pattern_covers(pattern, ".".join(raised.path)):
+        for rotation in epochs.rotations:
+            if not rotation.shreddable or not pattern_covers(pattern, ".".join(rotation.path)):
                 continue
-            if raised.vector != epochs.vector(raised.path, now_ms) and raised.activate_ms <= now_ms:
+            if rotation.vector != epochs.vector(rotation.path, now_ms) and rotation.activate_ms <= now_ms:
                 continue
             for key_class in classes:
-                if self.store.holds_outside(key_class, raised.path, raised.epoch):
-                    keys[key_class, raised.path, raised.vector] = self.store.outside(
-                        key_class, raised.path, raised.epoch
+                if self.store.holds_outside(key_class, rotation.path, rotation.epoch):
+                    keys[key_class, rotation.path, rotation.vector] = self.store.outside(
+                        key_class, rotation.path, rotation.epoch
                     )
 
     def packet(

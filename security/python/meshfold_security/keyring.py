@@ -20,7 +20,7 @@ from meshfold_core.errors import FrameRejected, KeyMissing
 from meshfold_core.model.address import Address
 from meshfold_security.codec import Reader
 from meshfold_security.epochs import ANNOUNCED_MS_MAX, DEPTH, OUTSIDE, OVERLAP_MS, Epochs, Vector
-from meshfold_security.fork import Guarded
+from meshfold_security.fork import ForkGuarded
 from meshfold_security.identity import Identity
 from meshfold_security.key_store import CLASSES
 from meshfold_security.key_tree import PACKET_DOMAIN, Slot, commitment, derive, unwrap
@@ -40,7 +40,7 @@ _NAMES: Final = {"m": "metadata", "d": "payload", "x": "debug"}
 _Members = list[tuple[int, int, bytes]]
 
 
-class Keyring(Guarded):
+class Keyring(ForkGuarded):
     """The keys that this node may use. Its `repr` does not show them."""
 
     def __init__(self, keys: NodeKeys, identity: Identity) -> None:
@@ -75,14 +75,14 @@ class Keyring(Guarded):
         :param now_ms: the current time, in ms since 1970
         :raises FrameRejected: with reason `commit` if an installed key does not match the voters' commitment
         """
-        for raised in epochs.raises:
-            if raised.shredded:
-                self.forget(raised.path, raised.vector)
+        for rotation in epochs.rotations:
+            if rotation.shredded:
+                self.forget(rotation.path, rotation.vector)
                 continue
-            for key_class, kc in zip(CLASSES, raised.kc, strict=True):
-                held = self._slots.get((key_class, raised.path, raised.vector))
-                if held is not None and commitment(key_class, raised.path, raised.vector, held) != kc:
-                    place = ".".join(raised.path) or ">"
+            for key_class, kc in zip(CLASSES, rotation.kc, strict=True):
+                held = self._slots.get((key_class, rotation.path, rotation.vector))
+                if held is not None and commitment(key_class, rotation.path, rotation.vector, held) != kc:
+                    place = ".".join(rotation.path) or ">"
                     raise FrameRejected("commit", f"the key of {place} does not match the voters' commitment")
         self._epochs = epochs.begun_by(now_ms)
         self.suite = suite
@@ -145,12 +145,12 @@ class Keyring(Guarded):
         """Refuse keys that differ from an installed key,
         or from the key that a majority of the voters committed to.
         """
-        raised = {(raised.path, raised.vector): raised.kc for raised in self._epochs.raises}
+        rotation = {(rotation.path, rotation.vector): rotation.kc for rotation in self._epochs.rotations}
         for (key_class, tokens, vector), key in slots.items():
             held = self._slots.get((key_class, tokens, vector))
             if held is not None and held != key:
                 raise FrameRejected("commit", f"a second, different key of {'.'.join(tokens) or '>'}")
-            kc = raised.get((tokens, vector))
+            kc = rotation.get((tokens, vector))
             if kc is not None and commitment(key_class, tokens, vector, key) != kc[CLASSES.index(key_class)]:
                 place = ".".join(tokens) or ">"
                 raise FrameRejected("commit", f"the key of {place} does not match the voters' commitment")
@@ -244,7 +244,8 @@ class Keyring(Guarded):
         """Return whether the policy says that an epoch of a route was shredded."""
         epoch = (address.tokens, vector)
         return any(
-            raised.shredded and (raised.path, raised.vector) == epoch for raised in self._epochs.raises
+            rotation.shredded and (rotation.path, rotation.vector) == epoch
+            for rotation in self._epochs.rotations
         )
 
     def forget_past(self) -> None:
@@ -273,7 +274,7 @@ class Keyring(Guarded):
         """Return the class, path and epochs of every installed key. They are not secret."""
         return sorted(self._slots)
 
-    def held_of_the_past(self) -> list[tuple[str, tuple[str, ...], Vector]]:
+    def held_past_keys(self) -> list[tuple[str, tuple[str, ...], Vector]]:
         """Return the class, path and epochs of every key of an earlier epoch."""
         return sorted(self._past)
 

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from meshfold_core.errors import ConfigError, FrameRejected
 from meshfold_native import SigningKey, VerifyingKey
-from meshfold_security.fork import Guarded
+from meshfold_security.fork import ForkGuarded
 
 __all__ = (
     "NodeKeys",
@@ -197,7 +197,7 @@ def _finish_rotation(directory: Path) -> None:
         coming.rename(path)
 
 
-class NodeKeys(Guarded):
+class NodeKeys(ForkGuarded):
     """The three private keys of a node.
 
     Its `repr` does not show them, and they are erased in a forked child.

@@ -23,13 +23,13 @@ __all__ = ("check_leadership", "sign_leadership")
 DOMAIN: Final = b"MF1 leader"
 
 
-def _said(cluster: bytes, leader: bytes, election: str, number: int) -> bytes:
+def _signed_bytes(cluster: bytes, leader: bytes, election: str, number: int) -> bytes:
     return cluster + leader + struct.pack(">Q", number) + election.encode()
 
 
 def sign_leadership(keys: NodeKeys, cluster: bytes, leader: bytes, election: str, number: int) -> bytes:
     """Sign, as a voter, that the node with the tag `leader` has the token `number` of an election."""
-    return keys.tag + keys.sign(DOMAIN, _said(cluster, leader, election, number))
+    return keys.tag + keys.sign(DOMAIN, _signed_bytes(cluster, leader, election, number))
 
 
 def check_leadership(
@@ -42,7 +42,7 @@ def check_leadership(
     voter = next((voter for voter in voters if voter.tag == proof[:8]), None)
     if voter is not None and number < 2**64:
         try:
-            verify(voter.node_pub, DOMAIN, _said(voter.cluster, leader, election, number), proof[8:])
+            verify(voter.node_pub, DOMAIN, _signed_bytes(voter.cluster, leader, election, number), proof[8:])
             return
         except FrameRejected:
             pass

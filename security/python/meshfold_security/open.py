@@ -18,23 +18,23 @@ from meshfold_core.model.registry import Action, FrameKind
 from meshfold_core.ports.access import AccessDecider, Decision, Reason
 from meshfold_core.ports.clock import Clock
 from meshfold_native import SectionKey
-from meshfold_security.budget import Budgets
-from meshfold_security.chunks import Chunk, Reassembly
+from meshfold_security.chunks import Chunk, Reassembler
 from meshfold_security.compress import unpack
 from meshfold_security.epochs import ZERO, unpack_vector
-from meshfold_security.fork import Guarded
+from meshfold_security.fork import ForkGuarded
 from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Flags, Header
 from meshfold_security.freshness import CLOCK_MS_MAX
+from meshfold_security.grant_rate_limiter import GrantRateLimiter
 from meshfold_security.identity import Identity
+from meshfold_security.incarnations import IncarnationRegistry
 from meshfold_security.key_tree import unwrap
 from meshfold_security.keyring import Keyring
 from meshfold_security.keys import NodeKeys, verify, verifying_key
 from meshfold_security.linked_frames import LINK_BYTES, LinkedFrame, follow_links, inflate
-from meshfold_security.policy_keeper import PolicyKeeper
+from meshfold_security.policy_tracker import PolicyTracker
 from meshfold_security.prediction import FIXED, PREDICTED_BYTES_MAX, Prediction
 from meshfold_security.replay import ReplayGuard
 from meshfold_security.seal import SIG_DOMAIN, box_info, section_aad, signed_bytes, subkey
-from meshfold_security.starts import StartBook
 from meshfold_security.stored import stored_address
 
 __all__ = ("RESTARTED", "Opened", "OpenedControl", "Opener")
@@ -43,7 +43,7 @@ __all__ = ("RESTARTED", "Opened", "OpenedControl", "Opener")
 SEQ_MAX: Final = 2**64 - 1
 #: Incarnations whose tallies are kept, so that frames sent before a revocation are still accepted.
 TALLIES_MAX: Final = 16_384
-LIVES_EACH_MAX: Final = 16
+INCARNATIONS_EACH_MAX: Final = 16
 DIGEST_BYTES: Final = 32
 #: Subkeys of senders that are cached.
 SUBKEYS_MAX: Final = 16_384
@@ -83,7 +83,7 @@ class OpenedControl:
     stale: str = ""
 
 
-class Opener(Guarded):
+class Opener(ForkGuarded):
     """Opens the frames that this node may read.
 
     An invalid frame raises `FrameRejected` with a reason. The refusal is counted by reason;
@@ -98,8 +98,8 @@ class Opener(Guarded):
         directory: Callable[[bytes], Identity | None],
         access: AccessDecider,
         clock: Clock,
-        keeper: PolicyKeeper | None = None,
-        starts: StartBook | None = None,
+        keeper: PolicyTracker | None = None,
+        starts: IncarnationRegistry | None = None,
     ) -> None:
         super().__init__()
         self._keyring = keyring
@@ -113,7 +113,7 @@ class Opener(Guarded):
         #: by route digest and sender
         self._predictions: dict[bytes, Prediction] = {}
         self._rejected: Counter[str] = Counter()
-        self._budgets = Budgets()
+        self._budgets = GrantRateLimiter()
         #: (sender, incarnation) -> route digest -> (generation,
         #: counter) that the sender reported while it could own the route
         self._covered: OrderedDict[tuple[bytes, bytes], dict[bytes, tuple[int, int]]] = OrderedDict()
@@ -122,8 +122,8 @@ class Opener(Guarded):
         self._stale_until_ms = 0
         self.replay = ReplayGuard()
         #: chunks of incomplete batches
-        self.chunks = Reassembly()
-        self.starts = starts or StartBook()
+        self.chunks = Reassembler()
+        self.starts = starts or IncarnationRegistry()
 
     def restore_windows(self, saved: bytes | None) -> None:
         """Restore the replay windows that the last run saved.
@@ -139,7 +139,7 @@ class Opener(Guarded):
         wall_ns, mono_ns = self._clock.now()
         return wall_ns // 1_000_000, mono_ns // 1_000_000
 
-    def note_tallies(
+    def record_tallies(
         self, sender: bytes, incarnation: bytes, floors: Mapping[Address, tuple[int, int]]
     ) -> None:
         """Record the counters that a producer reports for its routes.
@@ -156,7 +156,7 @@ class Opener(Guarded):
         if (sender, incarnation) not in self._covered:
             # The bound is per sender: a node that restarts often cannot displace the tallies of others.
             lives = [life for life in self._covered if life[0] == sender]
-            for life in lives[: max(0, len(lives) - LIVES_EACH_MAX + 1)]:
+            for life in lives[: max(0, len(lives) - INCARNATIONS_EACH_MAX + 1)]:
                 del self._covered[life]
         held = self._covered.pop((sender, incarnation), {})
         for address, floor in floors.items():
@@ -212,8 +212,8 @@ class Opener(Guarded):
                 with contextlib.suppress(FrameRejected):
                     meta, rest, signature = self._split(header, form, frame)
                     digest = rest if form == "m" else (hashlib.sha256(rest).digest() if rest else b"")
-                    said = signed_bytes(address.digest, frame[:HEADER_BYTES], meta, digest)
-                    self._notice_clone(header, said, signature)
+                    signed_data = signed_bytes(address.digest, frame[:HEADER_BYTES], meta, digest)
+                    self._notice_clone(header, signed_data, signature)
             raise
         except KeyMissing as error:
             if error.because != "epoch":
@@ -344,8 +344,8 @@ class Opener(Guarded):
     ) -> None:
         if signature:
             digest = rest if form == "m" else (hashlib.sha256(rest).digest() if rest else b"")
-            said = signed_bytes(address.digest, frame[:HEADER_BYTES], meta, digest)
-            verify(sender.node_pub, SIG_DOMAIN, said, signature)
+            signed_data = signed_bytes(address.digest, frame[:HEADER_BYTES], meta, digest)
+            verify(sender.node_pub, SIG_DOMAIN, signed_data, signature)
 
     def _sections(
         self,
@@ -390,7 +390,7 @@ class Opener(Guarded):
         self.starts.check(header.sender_tag, header.incarnation, header.hlc, wall_ms, mono_ms)
         if self._keeper is not None:
             self._keeper.check_sender(header.policy_epoch, mono_ms)
-        standing = self._judge(header, address, wall_ms)
+        standing = self._classify_epochs(header, address, wall_ms)
         meta, rest, signature = self._split(header, form, frame)
         generation = header.generation.to_bytes(4, "big")
         replay = (form.encode(), address.digest, sender.tag, header.incarnation, generation)
@@ -476,7 +476,7 @@ class Opener(Guarded):
         if plain and not plain_ok:
             raise FrameRejected("flags", "plaintext on an encrypted route")
 
-    def _judge(self, header: Header, address: Address, now_ms: int) -> Literal["known", "next"]:
+    def _classify_epochs(self, header: Header, address: Address, now_ms: int) -> Literal["known", "next"]:
         """Return whether this node knows the key epochs of a frame, or expects them next.
 
         :raises FrameRejected: with reason `epoch` if the epochs are unknown or have ended, and `suite` if the
@@ -489,10 +489,10 @@ class Opener(Guarded):
             if vector != ZERO:
                 raise FrameRejected("epoch", "epochs of a frame without a key")
             return "known"
-        judged = self._keyring.epochs.judge(address.tokens, vector, header.hlc >> 16, now_ms)
-        if judged == "no":
+        verdict = self._keyring.epochs.classify(address.tokens, vector, header.hlc >> 16, now_ms)
+        if verdict == "no":
             raise FrameRejected("epoch", f"{address.short} does not use the key epochs {vector} at this time")
-        return judged
+        return verdict
 
     def _sender(self, header: Header) -> Identity:
         sender = self._directory(header.sender_tag)
@@ -601,20 +601,22 @@ class Opener(Guarded):
         except FrameRejected as error:
             self._rejected[error.reason] += 1
             if error.fields.get("ended"):
-                said = box_info(frame[:HEADER_BYTES], subject) + frame[HEADER_BYTES:-SIGNATURE_BYTES]
-                self._notice_clone(Header.parse(frame), said, frame[-SIGNATURE_BYTES:])
+                signed_data = box_info(frame[:HEADER_BYTES], subject) + frame[HEADER_BYTES:-SIGNATURE_BYTES]
+                self._notice_clone(Header.parse(frame), signed_data, frame[-SIGNATURE_BYTES:])
             raise
         self.replay.commit(replay, header.frame_ctr)
         return OpenedControl(header, sender, body, stale)
 
-    def _notice_clone(self, header: Header, said: bytes, signature: bytes) -> None:
+    def _notice_clone(self, header: Header, signed_data: bytes, signature: bytes) -> None:
         """Report a frame of an incarnation that has ended.
 
         If its signature is valid, the node's keys exist twice.
         """
         with contextlib.suppress(FrameRejected):
-            verify(self._sender(header).node_pub, SIG_DOMAIN, said, signature)
-            self.starts.spoke(header.sender_tag, header.incarnation, header.hlc, self._now_ms()[0])
+            verify(self._sender(header).node_pub, SIG_DOMAIN, signed_data, signature)
+            self.starts.record_stale_frame(
+                header.sender_tag, header.incarnation, header.hlc, self._now_ms()[0]
+            )
 
     def _check_control(self, header: Header, boxed: bool, any_time: bool) -> str:
         """Check suite, epochs, timestamp and incarnation of a control frame.

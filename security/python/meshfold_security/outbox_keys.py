@@ -18,7 +18,7 @@ from typing import Final
 from meshfold_core.errors import FrameRejected, KeyMissing
 from meshfold_core.model.address import Address
 from meshfold_security.epochs import Vector, pack_vector, unpack_vector
-from meshfold_security.fork import Guarded
+from meshfold_security.fork import ForkGuarded
 from meshfold_security.key_tree import commitment, unwrap, wrap
 from meshfold_security.keyring import Keyring
 from meshfold_security.keys import NodeKeys
@@ -31,7 +31,7 @@ __all__ = ("OutboxKeys",)
 _SAVED: Final = struct.Struct(">14s32s32s")
 
 
-class OutboxKeys(Guarded):
+class OutboxKeys(ForkGuarded):
     """The keys of one outbox, by the epochs in the header of a frame. Its `repr` does not show them."""
 
     def __init__(self, address: Address, keys: NodeKeys, keyring: Keyring, drafts: DraftKeyring) -> None:

@@ -5,8 +5,8 @@ A majority of the voters signs it.
 Layout, with sizes in bytes:
 
 head: magic 'PR' | version 1 | suite 1 | cluster 16 | voters_hash 32 | log_index 8 | policy_epoch 4 | digest
-32 (SHA-256 of body) body: n_revoked 4 | n x 32 | n_raises 2 | raises (`Raise`) | n_decided 2 | n x (tag 8,
-incarnation 8)
+32 (SHA-256 of body) body: n_revoked 4 | n x 32 | n_rotations 2 | raises (`KeyRotation`) | n_decided 2 | n x
+(tag 8, incarnation 8)
       | grace_ms 4 (only if it is not the default)
 record: head | body_len 4 | body | n_signatures 1 | n x (voter tag 8, signature 64 over "MF1 policy" NUL head)
 
@@ -24,9 +24,9 @@ from typing import Final
 
 from meshfold_core.errors import FrameRejected
 from meshfold_security.codec import Reader
-from meshfold_security.epochs import Epochs, Raise
+from meshfold_security.epochs import Epochs, KeyRotation
 from meshfold_security.frame import SUITES
-from meshfold_security.grant_book import Policy
+from meshfold_security.grant_store import Policy
 from meshfold_security.identity import Identity
 from meshfold_security.keys import NodeKeys, verify
 
@@ -73,14 +73,14 @@ class PolicyRecord:
 
     @property
     def policy(self) -> Policy:
-        """The revocations, for a `GrantBook`."""
+        """The revocations, for a `GrantStore`."""
         return Policy(self.policy_epoch, self.revoked)
 
     def _body(self) -> bytes:
         revoked = sorted(self.revoked)
-        raises = self.epochs.raises
+        rotations = self.epochs.rotations
         out = struct.pack(">I", len(revoked)) + b"".join(revoked)
-        out += struct.pack(">H", len(raises)) + b"".join(raised.encode() for raised in raises)
+        out += struct.pack(">H", len(rotations)) + b"".join(rotation.encode() for rotation in rotations)
         decided = sorted(self.decided)
         out += struct.pack(">H", len(decided)) + b"".join(tag + inc for tag, inc in decided)
         return out if self.grace_ms == GRACE_MS else out + struct.pack(">I", self.grace_ms)
@@ -182,7 +182,7 @@ def _read_body(body: bytes) -> tuple[frozenset[bytes], Epochs, tuple[tuple[bytes
         raise FrameRejected("limit", f"a policy with more than {REVOKED_MAX} revocations")
     revoked = [reader.take(32) for _ in range(count)]
     (count,) = reader.unpack(">H")
-    raises = tuple(Raise.read(reader) for _ in range(count))
+    rotations = tuple(KeyRotation.read(reader) for _ in range(count))
     (count,) = reader.unpack(">H")
     decided = [(reader.take(8), reader.take(8)) for _ in range(count)]
     grace_ms = GRACE_MS
@@ -193,4 +193,4 @@ def _read_body(body: bytes) -> tuple[frozenset[bytes], Epochs, tuple[tuple[bytes
     reader.end()
     if revoked != sorted(set(revoked)) or decided != sorted(set(decided)):
         raise FrameRejected("format", "the entries of the policy are repeated or not sorted")
-    return frozenset(revoked), Epochs(raises), tuple(decided), grace_ms
+    return frozenset(revoked), Epochs(rotations), tuple(decided), grace_ms

@@ -27,7 +27,7 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import FrameKind
 from meshfold_native import SectionKey
-from meshfold_security.epochs import OUTSIDE, ZERO, Epochs, Raise, Vector, pack_vector, unpack_vector
+from meshfold_security.epochs import OUTSIDE, ZERO, Epochs, KeyRotation, Vector, pack_vector, unpack_vector
 from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Header
 from meshfold_security.identity import Identity
 from meshfold_security.key_tree import commitment
@@ -49,7 +49,7 @@ class DraftKeyring(Keyring):
 
     def __init__(self, keys: NodeKeys, identity: Identity) -> None:
         super().__init__(keys, identity)
-        self._epochs = Epochs((Raise((), OUTSIDE, 0, 0),))
+        self._epochs = Epochs((KeyRotation((), OUTSIDE, 0, 0),))
 
     def key_at(self, key_class: str, address: Address, vector: Vector) -> tuple[bytes, bytes]:
         """Return (key, commitment) for the drafts of a route."""

@@ -63,10 +63,12 @@ class Revocations(NamedTuple):
         """
         body = raw[:-SIGNATURE_BYTES]
         try:
-            said = msgspec.msgpack.decode(body, type=_Statement)
+            signed_data = msgspec.msgpack.decode(body, type=_Statement)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
             raise FrameRejected("format", "not a list of revocations") from None
-        issuer = IssuerCertificate.parse(said.certificate)
+        issuer = IssuerCertificate.parse(signed_data.certificate)
         issuer.verify(cluster=issuer.cluster, root_pub=issuer.root_pub)
         verify(issuer.identity_pub, DOMAIN, body, raw[-SIGNATURE_BYTES:])
-        return cls(Trust(issuer.cluster, issuer.root_pub, said.grant_root).fingerprint, said.former)
+        return cls(
+            Trust(issuer.cluster, issuer.root_pub, signed_data.grant_root).fingerprint, signed_data.former
+        )

@@ -21,10 +21,10 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import FrameKind
 from meshfold_core.model.route import Secrecy
 from meshfold_native import EventFrame, RouteSeal, SectionKey
-from meshfold_security.chunks import cut
+from meshfold_security.chunks import split_batch
 from meshfold_security.compress import pack
 from meshfold_security.epochs import ZERO, pack_vector
-from meshfold_security.fork import Guarded
+from meshfold_security.fork import ForkGuarded
 from meshfold_security.frame import SIGNATURE_BYTES, Flags, Header
 from meshfold_security.identity import Identity
 from meshfold_security.key_tree import wrap
@@ -105,7 +105,7 @@ class BatchFields(TypedDict):
     secrecy: Secrecy
 
 
-class Sealer(Guarded):
+class Sealer(ForkGuarded):
     """Encrypts and signs what this process sends. There is one for each process and incarnation."""
 
     def __init__(
@@ -242,7 +242,7 @@ class Sealer(Guarded):
             self.events(
                 address, meta=chunk.place, payload=chunk.part, kind=FrameKind.CHUNK, last=chunk.last, **fields
             )
-            for chunk in cut(meta, payload, name)
+            for chunk in split_batch(meta, payload, name)
         ]
 
     def _control_header(

@@ -29,7 +29,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from meshfold_core.errors import FrameRejected
 from meshfold_native import NoiseHandshake, NoiseSession, SigningKey
-from meshfold_security.fork import Guarded
+from meshfold_security.fork import ForkGuarded
 from meshfold_security.frame import SIGNATURE_BYTES
 from meshfold_security.issuer import Trust
 from meshfold_security.keys import check_ed25519_public, check_x25519_public, verify
@@ -86,7 +86,7 @@ class Card(NamedTuple):
         return Trust(self.cluster, self.identity_root, self.grant_root).fingerprint
 
 
-class LinkKey(Guarded):
+class LinkKey(ForkGuarded):
     """The two private keys of an end. Whoever has their seed, 32 secret bytes, can be that end."""
 
     def __init__(self, seed: bytes) -> None:
@@ -216,7 +216,7 @@ class _Session:
             self.seen |= 1 << behind
 
 
-class Tunnel(Guarded):
+class Tunnel(ForkGuarded):
     """One end of a tunnel between two pinned keys.
 
     A refused message changes nothing. Times are those of a monotonic clock.

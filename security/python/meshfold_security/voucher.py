@@ -106,21 +106,21 @@ class Voucher:
         """
         body = raw[: -BOX_BYTES - SIGNATURE_BYTES]
         try:
-            said = msgspec.msgpack.decode(body, type=_Statement)
-            address = Address.parse(said.route)
+            signed_data = msgspec.msgpack.decode(body, type=_Statement)
+            address = Address.parse(signed_data.route)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, WiringError):
             raise FrameRejected("format", "not a voucher") from None
-        issuer = IssuerCertificate.parse(said.certificate)
+        issuer = IssuerCertificate.parse(signed_data.certificate)
         issuer.verify(cluster=issuer.cluster, root_pub=issuer.root_pub)
         verify(issuer.identity_pub, DOMAIN, body, raw[len(body) : -BOX_BYTES])
         return cls(
-            Trust(issuer.cluster, issuer.root_pub, said.grant_root).fingerprint,
+            Trust(issuer.cluster, issuer.root_pub, signed_data.grant_root).fingerprint,
             address,
-            Identity.parse(said.producer),
-            unpack_vector(said.key_epochs),
-            said.token,
-            dict(zip("md", said.commitments, strict=True)),
-            said.description,
+            Identity.parse(signed_data.producer),
+            unpack_vector(signed_data.key_epochs),
+            signed_data.token,
+            dict(zip("md", signed_data.commitments, strict=True)),
+            signed_data.description,
             raw,
         )
 

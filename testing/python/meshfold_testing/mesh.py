@@ -45,7 +45,7 @@ Who = Node | str
 Member = str | App | tuple[str, App]
 
 #: Seconds between two looks of `until`.
-LOOK_S: Final = 0.02
+POLL_S: Final = 0.02
 #: Seconds that a start may take, and that apps then get to share and read their routes.
 START_S: Final = 120.0
 SETTLE_S: Final = 1.0
@@ -394,7 +394,7 @@ class SimulatedMesh:
     async def _wait_for(self, condition: Callable[[], T], seconds: float) -> T:
         end_s = self.elapsed_s + seconds
         while not (result := condition()) and self.elapsed_s < end_s:  # noqa: ASYNC110 - it is any function
-            await asyncio.sleep(min(LOOK_S, end_s - self.elapsed_s))
+            await asyncio.sleep(min(POLL_S, end_s - self.elapsed_s))
         return result
 
     # Faults
@@ -414,7 +414,9 @@ class SimulatedMesh:
             )
         directions = ("in", "out") if direction == "both" else (direction,)
         text = f"{', '.join(machine.name for machine in machines)} cut off ({direction})"
-        return self._fault(text, [(machine.cuts, way) for machine in machines for way in directions])
+        return self._fault(
+            text, [(machine.blocked_directions, way) for machine in machines for way in directions]
+        )
 
     def delay(self, who: Who, duration: Duration) -> Fault:
         """Make everything that a machine sends, and everything that it receives, take so much longer."""
@@ -458,7 +460,7 @@ class SimulatedMesh:
         A broker that has met a full disk stores nothing more until it is restarted, as the real one.
         """
         machine = self._program(who).machine
-        return self._fault(f"the disk of {machine.name} is full", [(machine.disk_fillers, object())])
+        return self._fault(f"the disk of {machine.name} is full", [(machine.disk_full_faults, object())])
 
     def set_clock(self, who: Who, time: Duration | datetime) -> Fault:
         """Set the wall clock of a machine wrong.
@@ -494,7 +496,7 @@ class SimulatedMesh:
         self._simulation.network.reconnect()
         for program in self._all_programs():
             if isinstance(program, BrokerProgram):
-                program.store.full = bool(program.machine.disk_fillers)
+                program.store.full = bool(program.machine.disk_full_faults)
 
     def cut_power(self, *who: Who, unsynced: Duration = 0) -> None:
         """Kill processes at the same moment, as a power failure of their host does.
@@ -641,7 +643,7 @@ class SimulatedMesh:
 
     # Failures
 
-    def note(self, text: str) -> None:
+    def record(self, text: str) -> None:
         """Add a line to the timeline."""
         self.timeline.add("test", text)
 

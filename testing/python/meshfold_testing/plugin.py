@@ -16,7 +16,7 @@ import pytest
 
 if TYPE_CHECKING:
     from meshfold_testing.mesh import SimulatedMesh
-    from meshfold_testing.running import Run
+    from meshfold_testing.runner import Run
 
 __all__ = ("mesh", "simulated_mesh")
 
@@ -44,7 +44,7 @@ def pytest_configure(config: pytest.Config) -> None:
 @pytest.fixture
 def simulated_mesh(request: pytest.FixtureRequest) -> Iterator[SimulatedMesh]:
     """The same as `mesh`, for projects that have a fixture of their own with that name."""
-    from meshfold_testing.running import Run
+    from meshfold_testing.runner import Run
 
     options: dict[str, Any] = {"seed": request.config.getoption("--mesh-seed")}
     for marker in reversed(list(request.node.iter_markers("mesh"))):

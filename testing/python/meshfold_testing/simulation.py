@@ -94,7 +94,7 @@ class Simulation:
                 self._has_begun = True
                 start_program(self._loop.process, self._loop.run_forever)
             task = self.scheduler.context.run(self._loop.create_task, main())
-            watch = _HangWatch(self._loop)
+            watch = _HangDetector(self._loop)
             try:
                 self.scheduler.run_until(lambda: task.done() or watch.hangs)
             finally:
@@ -206,7 +206,7 @@ class Simulation:
         scheduler.run_until(lambda: scheduler.now_ns >= end_ns)
 
 
-class _HangWatch:
+class _HangDetector:
     """Notices that the test's event loop has had no turn for a long time, and has no timer."""
 
     def __init__(self, loop: EventLoop) -> None:

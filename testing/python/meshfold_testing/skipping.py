@@ -42,6 +42,6 @@ async def skip(simulation: Simulation, seconds: float, grace_ms: int) -> None:
 
 async def _quiet(simulation: Simulation) -> None:
     for _ in range(QUIET_TRIES):
-        if simulation.scheduler.is_idle and not simulation.network.under_way:
+        if simulation.scheduler.is_idle and not simulation.network.in_flight:
             return
         await asyncio.sleep(QUIET_S)

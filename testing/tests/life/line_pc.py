@@ -17,8 +17,8 @@ from typing import Any, ClassVar, Final
 import meshfold as mf
 from meshfold.connectors import Reading, Readings, Setup
 from meshfold.core.actors import Effects, Var
-from meshfold_connectors.gateway.plan import Surroundings
-from meshfold_connectors.gateway.running import Gateway
+from meshfold_connectors.gateway.plan import GatewayEnvironment
+from meshfold_connectors.gateway.runner import Gateway
 from testing.tests.life.model.history import FILE, Handled
 from testing.tests.life.world import POLL_S, World
 
@@ -150,4 +150,4 @@ def installed_connectors() -> Iterator[None]:
 
 async def line_pc(world: World, file: Path, node: mf.Node, stop: asyncio.Event) -> None:
     _Connector.world = world
-    await Gateway(file, Surroundings(Effects(), {"add": Add})).run(node, stop)
+    await Gateway(file, GatewayEnvironment(Effects(), {"add": Add})).run(node, stop)

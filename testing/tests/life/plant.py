@@ -107,7 +107,7 @@ class Plant:
         if not free:
             return None
         self._chosen.add(consumer := dice.choice(free))
-        self.mesh.note(f"{consumer} is chosen")
+        self.mesh.record(f"{consumer} is chosen")
         return consumer
 
     # Building
@@ -274,7 +274,7 @@ class Plant:
             await asyncio.sleep(RESPAWN_S)
             for name in self._switched_on:
                 if name not in self._claimed and not self.mesh.is_running(name):
-                    self.mesh.note(f"{name} has ended, and is started again")
+                    self.mesh.record(f"{name} has ended, and is started again")
                     self.mesh.launch(name)
 
     async def skip(self, duration: str) -> None:
@@ -294,7 +294,7 @@ class Plant:
             problems = (*status.problems, *status.silent)
             seen = StatusSeen(asked_at, self.mesh.elapsed_s, problems, warnings=tuple(status.warnings))
         self.history.statuses.append(seen)
-        self.mesh.note(f"status: {' | '.join(seen.problems) or 'clean'}")
+        self.mesh.record(f"status: {' | '.join(seen.problems) or 'clean'}")
         return not seen.problems
 
     async def resolve_dead_letters(self) -> None:

@@ -61,7 +61,7 @@ async def _live(plan: Plan, begun_s: float, mesh: SimulatedMesh) -> Outcome:
     try:
         await first_of(_play(plan, plant), plant.supervise())
     except Stuck as error:
-        mesh.note(str(error))
+        mesh.record(str(error))
         ended_early.append(Violation("stuck", "plant", str(error)))
     except Exception as error:  # noqa: BLE001 - reported with the seed and the timeline
         ended_early.append(Violation("action failed", type(error).__name__, str(error)))
@@ -108,6 +108,6 @@ async def _play(plan: Plan, plant: Plant) -> None:
 
 async def _act(plant: Plant, action: Action, dice: Random, overlaps: bool) -> None:
     await plant.mesh.advance(dice.uniform(0, OVERLAP_S if overlaps else 1))
-    plant.mesh.note(f"{action.name} begins")
+    plant.mesh.record(f"{action.name} begins")
     await action.run(plant, dice)
-    plant.mesh.note(f"{action.name} ends")
+    plant.mesh.record(f"{action.name} ends")

@@ -81,7 +81,7 @@ class SinkPeer(_Peer, Protocol):
         """Return the values that have arrived."""
         ...
 
-    async def unfit_event(self) -> tuple[float, str] | None:
+    async def rejected_event(self) -> tuple[float, str] | None:
         """Return the value and the key of an event that the sink rejects. None if it takes every float."""
         ...
 

@@ -6,22 +6,22 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
-from meshfold_connectors.conformance.bench import NUMBERS, SLOW_S, WAIT_S, Bench, run_trial, until
+from meshfold_connectors.conformance.harness import NUMBERS, SLOW_S, WAIT_S, Harness, run_scenario, until
 from meshfold_connectors.conformance.peers import SourcePeer
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 
 __all__ = ("SourceConformance",)
 
 
-class _Trial:
+class _Scenario:
     """Sends rising numbers from 1, and compares them with what is stored."""
 
-    def __init__(self, bench: Bench, peer: SourcePeer) -> None:
-        self.bench = bench
+    def __init__(self, harness: Harness, peer: SourcePeer) -> None:
+        self.harness = harness
         self.peer = peer
         self.source = peer.connector()()
-        self.events = bench.collect(NUMBERS)
-        self.qualities = bench.collect(quality_route(NUMBERS))
+        self.events = harness.collect(NUMBERS)
+        self.qualities = harness.collect(quality_route(NUMBERS))
         self._sent = 0
 
     async def send(self, count: int) -> None:
@@ -72,55 +72,55 @@ class SourceConformance:
     ) -> None:
         """Each outage is a problem, which ends by itself."""
 
-        async def test(trial: _Trial) -> None:
-            async with trial.bench.gateway(trial.source) as (node, run):
+        async def test(scenario: _Scenario) -> None:
+            async with scenario.harness.gateway(scenario.source) as (node, run):
                 for _ in range(2):
-                    await trial.bench.until_problem(node, "the source tested has failed")
+                    await scenario.harness.until_problem(node, "the source tested has failed")
                     await peer.start()
                     await run.ready(WAIT_S)
-                    await trial.deliver()
-                    await trial.bench.until_problem(node, "has failed", is_there=False)
-                    await trial.check(has_gap=run.counters["connections"] > 1)
-                    await trial.send(20)
+                    await scenario.deliver()
+                    await scenario.harness.until_problem(node, "has failed", is_there=False)
+                    await scenario.check(has_gap=run.counters["connections"] > 1)
+                    await scenario.send(20)
                     peer.kill()
 
-        run_trial(_Trial, test, peer, tmp_path, monkeypatch)
+        run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
 
     def test_the_node_is_killed(self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any) -> None:
         """It is killed while numbers arrive, and more are sent before it is back."""
 
-        async def test(trial: _Trial) -> None:
+        async def test(scenario: _Scenario) -> None:
             await peer.start()
-            async with trial.bench.doomed_gateway(peer.connector()):
-                await trial.deliver()
-                await trial.send(100)
-            await trial.send(20)
-            async with trial.bench.gateway(trial.source):
-                await trial.deliver()
-                await trial.check(has_gap=True)
+            async with scenario.harness.killable_gateway(peer.connector()):
+                await scenario.deliver()
+                await scenario.send(100)
+            await scenario.send(20)
+            async with scenario.harness.gateway(scenario.source):
+                await scenario.deliver()
+                await scenario.check(has_gap=True)
 
-        run_trial(_Trial, test, peer, tmp_path, monkeypatch)
+        run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
 
     def test_a_bad_record_and_a_slow_peer(self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any) -> None:
         """The record is kept or shown as bad quality, and neither stops the source."""
 
-        async def test(trial: _Trial) -> None:
-            refused = trial.bench.collect(refused_route(NUMBERS))
+        async def test(scenario: _Scenario) -> None:
+            refused = scenario.harness.collect(refused_route(NUMBERS))
             await peer.start()
-            async with trial.bench.gateway(trial.source) as (node, run):
+            async with scenario.harness.gateway(scenario.source) as (node, run):
                 await run.ready(WAIT_S)
-                await trial.deliver()
+                await scenario.deliver()
                 await peer.send_bad()
                 await until(
-                    lambda: refused or any(event.value.quality != "good" for event in trial.qualities)
+                    lambda: refused or any(event.value.quality != "good" for event in scenario.qualities)
                 )
-                await trial.bench.until_problem(node, "the source tested: ")
-                await trial.deliver()
+                await scenario.harness.until_problem(node, "the source tested: ")
+                await scenario.deliver()
                 assert not run.counters["failures"], "a bad record has ended the connection"
                 peer.pause()
                 await asyncio.sleep(SLOW_S)
                 peer.resume()
-                await trial.deliver()
-                await trial.check(has_gap=False)
+                await scenario.deliver()
+                await scenario.check(has_gap=False)
 
-        run_trial(_Trial, test, peer, tmp_path, monkeypatch)
+        run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)

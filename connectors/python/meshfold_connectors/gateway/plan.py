@@ -17,9 +17,9 @@ from msgspec import structs
 
 from meshfold_connectors.catalog import Kind, extra_of, find_class
 from meshfold_connectors.endpoint import Reach
-from meshfold_connectors.gateway.arguments import Arguments
+from meshfold_connectors.gateway.connector_factory import ConnectorFactory
 from meshfold_connectors.gateway.document import SinkEntry, SourceEntry, read_document
-from meshfold_connectors.gateway.named_files import NamedFiles
+from meshfold_connectors.gateway.referenced_files import ReferencedFiles
 from meshfold_core.actors.effects import Effects
 from meshfold_core.actors.files.loader import Loader, PackSource
 from meshfold_core.actors.files.syntax import located
@@ -35,13 +35,13 @@ from meshfold_mesh.connectors.options import SinkOptions, SourceOptions, electio
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.member.consumer_names import default_name
 
-__all__ = ("Plan", "Planned", "Surroundings")
+__all__ = ("GatewayEnvironment", "Plan", "PlannedConnector")
 
 _Since: TypeAlias = Literal["first", "last"] | datetime | None
 
 
 @dataclass(frozen=True, slots=True)
-class Surroundings:
+class GatewayEnvironment:
     """What the operator gives a file.
 
     :param enforces: False only lists what the file needs, for `meshfold network check`
@@ -53,7 +53,7 @@ class Surroundings:
     enforces: bool = True
 
 
-class Planned(NamedTuple):
+class PlannedConnector(NamedTuple):
     """A source or a sink, with the further arguments of `Node.source` or `Node.sink`."""
 
     kind: Kind
@@ -75,27 +75,27 @@ class Plan:
         self,
         file: Path,
         data: bytes,
-        surroundings: Surroundings,
+        environment: GatewayEnvironment,
         *,
         with_sinks: bool = True,
         copies: Mapping[Path, Path] | None = None,
     ) -> None:
         self.file = file
         self.data = data
-        self._surroundings = surroundings
+        self._environment = environment
         document = self.document = read_document(data, file)
         self.errors: list[MeshfoldError] = []
         self.needs: dict[Reach, None] = {}
         #: the files that its connectors have read, and those that its actors have read so far
-        self.connector_files = NamedFiles(copies or {})
-        self.actor_files = NamedFiles(copies or {})
+        self.connector_files = ReferencedFiles(copies or {})
+        self.actor_files = ReferencedFiles(copies or {})
         self.routes: dict[str, Route[Any]] = {}
-        self.connectors: dict[str, Planned] = {}
+        self.connectors: dict[str, PlannedConnector] = {}
         self._sources: list[SourceOptions] = []
         #: the connections from or to a route
         self.links: list[ConnectionSpec] = []
-        self._arguments = Arguments(
-            file.absolute().parent, surroundings.effects, self._require, self.connector_files
+        self._arguments = ConnectorFactory(
+            file.absolute().parent, environment.effects, self._require, self.connector_files
         )
         for name, entry in document.routes.items():
             with self._at(f"routes.{name:.100}"):
@@ -129,10 +129,10 @@ class Plan:
 
     def _require(self, need: Reach) -> None:
         self.needs[need] = None
-        if not self._surroundings.enforces:
+        if not self._environment.enforces:
             return
         try:
-            self._surroundings.effects.check(*need)
+            self._environment.effects.check(*need)
         except EffectDenied as error:
             if error.fields["effect"] != need.effect:
                 # Allowing more would not help.
@@ -182,7 +182,7 @@ class Plan:
             self._sources.append(checked)
         else:
             SinkOptions.of(name, connector, route, **options)
-        self.connectors[name] = Planned(kind, connector, route, options, (entry, route, digests))
+        self.connectors[name] = PlannedConnector(kind, connector, route, options, (entry, route, digests))
 
     def _require_free(self, binding: WriteBinding[Any, Any], address: str) -> None:
         for name, planned in self.connectors.items():
@@ -257,13 +257,13 @@ class Plan:
 
         :param errors: gets what is wrong. None: the first error is raised
         """
-        surroundings = self._surroundings
-        effects = self.actor_files.noting(surroundings.effects)
+        environment = self._environment
+        effects = self.actor_files.recording(environment.effects)
         net = Network(graph, self.network.name, effects=effects)
         loader = Loader(
             lambda name: Network(Graph(), name, effects=effects),
-            surroundings.actors,
-            surroundings.packs,
+            environment.actors,
+            environment.packs,
             errors,
         )
         before = len(errors or ())

@@ -9,13 +9,13 @@ from typing import Any, Final
 
 import msgspec
 
-from meshfold_connectors.gateway.plan import Plan, Planned
+from meshfold_connectors.gateway.plan import Plan, PlannedConnector
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.durations import instant_ns
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.ports.connectors import Reading, Setup
 
-__all__ = ("Probed", "ProbedReading", "probe")
+__all__ = ("ProbeResult", "ProbedReading", "probe")
 
 CLOSE_S: Final = 5.0
 READINGS_MAX: Final = 1000
@@ -31,7 +31,7 @@ class ProbedReading(msgspec.Struct, frozen=True):
     reason: str
 
 
-class Probed(msgspec.Struct, frozen=True):
+class ProbeResult(msgspec.Struct, frozen=True):
     """What a source has given, or why it has given nothing."""
 
     source: str
@@ -39,13 +39,13 @@ class Probed(msgspec.Struct, frozen=True):
     error: str = ""
 
 
-async def probe(plan: Plan, timeout_s: float) -> list[Probed]:
+async def probe(plan: Plan, timeout_s: float) -> list[ProbeResult]:
     """Return the first readings of each source that arrive within a time."""
     sources = {name: planned for name, planned in plan.connectors.items() if planned.kind == "source"}
     return await all_of(_probe(name, planned, timeout_s) for name, planned in sources.items())
 
 
-async def _probe(name: str, planned: Planned, timeout_s: float) -> Probed:
+async def _probe(name: str, planned: PlannedConnector, timeout_s: float) -> ProbeResult:
     source = planned.connector
     setup = Setup(name, f"meshfold-probe-{os.urandom(4).hex()}", planned.route, is_probe=True)
     is_open = False
@@ -55,18 +55,18 @@ async def _probe(name: str, planned: Planned, timeout_s: float) -> Probed:
             is_open = True
             while not (items := (await source.read()).items):
                 pass
-        return Probed(name, [_plain(planned, reading) for reading in items[:READINGS_MAX]])
+        return ProbeResult(name, [_plain(planned, reading) for reading in items[:READINGS_MAX]])
     except Exception as error:  # noqa: BLE001 - each library has errors of its own
         is_quiet = is_open and isinstance(error, TimeoutError)
         quiet = f"it is connected, but nothing has arrived in {timeout_s:g} s"
-        return Probed(name, [], quiet if is_quiet else setup.describe(error))
+        return ProbeResult(name, [], quiet if is_quiet else setup.describe(error))
     finally:
         with contextlib.suppress(Exception):
             async with asyncio.timeout(CLOSE_S):
                 await source.close()
 
 
-def _plain(planned: Planned, reading: Reading) -> ProbedReading:
+def _plain(planned: PlannedConnector, reading: Reading) -> ProbedReading:
     if reading.quality != "good":
         return ProbedReading(reading.key, None, None, reading.quality, reading.reason)
     try:

@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, Literal, NoReturn
 
-from meshfold_consensus import Electorate, Leadership
+from meshfold_consensus import ElectionClient, Leadership
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.errors import ConfigError, MeshfoldError, NotLeader, TransportTimeout
 from meshfold_mesh.member.consumer_names import TaskName
@@ -42,7 +42,7 @@ class TaskClient:
         directory: Directory,
         requester: Requester,
         responder: Responder,
-        electorate: Electorate,
+        electorate: ElectionClient,
         find: Callable[[bytes], Awaitable[Identity | None]],
     ) -> None:
         self._name = name

@@ -25,7 +25,7 @@ from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.records import Credit, decode
-from meshfold_security import GrantBook, Opener
+from meshfold_security import GrantStore, Opener
 
 __all__ = ("HEARTBEATS_MISSED_MAX", "READERS_MAX", "CreditReceiver", "RemoteCredit")
 
@@ -161,7 +161,7 @@ class CreditReceiver:
     def __init__(
         self,
         me: ThisNode,
-        book: GrantBook,
+        book: GrantStore,
         opener: Opener,
         connection: BrokerConnection,
         refusals: Refusals,

@@ -29,7 +29,7 @@ from meshfold_mesh.protocol.paging import pages
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import Identity
-from meshfold_security.allowance import Allowance
+from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("MissedFrames",)
 
@@ -58,7 +58,7 @@ class MissedFrames:
         self._connection = connection
         self._requester = requester
         self._bridges = bridges
-        self._pages = Allowance(PAGES_MAX, PAGES_PER_S)
+        self._pages = RateLimiter(PAGES_MAX, PAGES_PER_S)
         #: the bridges that are paused, and their producers
         self._paused: dict[IncomingBridge, set[Producer]] = {}
         self._scope = scope

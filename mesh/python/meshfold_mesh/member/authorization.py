@@ -13,7 +13,7 @@ from meshfold_core.errors import GrantDenied
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.rules.verbs import advice
-from meshfold_security import Grant, GrantBook, Identity
+from meshfold_security import Grant, GrantStore, Identity
 from meshfold_security.capability import matches, pattern_covers
 
 __all__ = (
@@ -46,7 +46,7 @@ def patterns_of(grant: Grant) -> tuple[str, ...]:
     return tuple(capability.pattern for capability in grant.capabilities) or EVERYTHING
 
 
-def administers(book: GrantBook, member: Identity, patterns: Iterable[str] = EVERYTHING) -> bool:
+def administers(book: GrantStore, member: Identity, patterns: Iterable[str] = EVERYTHING) -> bool:
     """Whether the member's grants with KEY_ADMIN cover each of the patterns."""
     held = [
         capability.pattern
@@ -57,7 +57,7 @@ def administers(book: GrantBook, member: Identity, patterns: Iterable[str] = EVE
     return all(any(pattern_covers(capability, pattern) for capability in held) for pattern in patterns)
 
 
-def require_admin(book: GrantBook, member: Identity, to: str, patterns: Iterable[str] = EVERYTHING) -> None:
+def require_admin(book: GrantStore, member: Identity, to: str, patterns: Iterable[str] = EVERYTHING) -> None:
     """Return if the member administers all of the patterns.
 
     :param to: what it asks for, in words
@@ -68,7 +68,7 @@ def require_admin(book: GrantBook, member: Identity, to: str, patterns: Iterable
         raise missing_grant(member, Action.KEY_ADMIN, missing[0], to)
 
 
-def holds_action(book: GrantBook, member: Identity, action: Action) -> bool:
+def holds_action(book: GrantStore, member: Identity, action: Action) -> bool:
     """Whether the member holds a grant with the action, on any route."""
     return any(
         capability.actions & action
@@ -77,7 +77,7 @@ def holds_action(book: GrantBook, member: Identity, action: Action) -> bool:
     )
 
 
-def require_action(book: GrantBook, member: Identity, action: Action, to: str) -> None:
+def require_action(book: GrantStore, member: Identity, action: Action, to: str) -> None:
     """Return if the member holds a grant with the action, on any route.
 
     :param to: what it asks for, in words

@@ -17,7 +17,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
 from meshfold_mesh.member.authorization import EVERYTHING, missing_grant, require_admin
-from meshfold_security import GrantBook, Identity
+from meshfold_security import GrantStore, Identity
 from meshfold_security.capability import Capability, pattern_covers
 
 __all__ = (
@@ -113,7 +113,7 @@ def is_valid_name(name: str) -> bool:
     return True
 
 
-def require_consumer_grant(book: GrantBook, member: Identity, consumer: str, *actions: Action) -> None:
+def require_consumer_grant(book: GrantStore, member: Identity, consumer: str, *actions: Action) -> None:
     """Return if a member holds a grant with one of the actions on the routes of a consumer.
 
     :raises GrantDenied: if it does not; the message names the first action
@@ -123,7 +123,7 @@ def require_consumer_grant(book: GrantBook, member: Identity, consumer: str, *ac
         raise missing_grant(member, actions[0], consumer_pattern(consumer), f"take part in {consumer}")
 
 
-def may_run(book: GrantBook, member: Identity, name: str) -> bool:
+def may_run(book: GrantStore, member: Identity, name: str) -> bool:
     """Return whether a member may run the consumer with a name with failover."""
     return book.probe(member.tag, Action.OWN, _address(name, "main", "state")).allowed
 
@@ -137,7 +137,7 @@ def allow_running(capabilities: Iterable[Capability], name: str) -> bool:
     )
 
 
-def may_list_consumer(book: GrantBook, member: Identity, name: str, inputs: Collection[str]) -> bool:
+def may_list_consumer(book: GrantStore, member: Identity, name: str, inputs: Collection[str]) -> bool:
     """Return whether a member may see a consumer:
     it may read or administer all inputs, or may run or administer the name.
     """
@@ -154,7 +154,7 @@ def may_list_consumer(book: GrantBook, member: Identity, name: str, inputs: Coll
 
 
 def require_consumer_control(
-    book: GrantBook, member: Identity, name: str, inputs: Collection[str], action: str, *, failover: bool
+    book: GrantStore, member: Identity, name: str, inputs: Collection[str], action: str, *, failover: bool
 ) -> None:
     """Return if a member may change a consumer, and see its dead letters.
 

@@ -11,7 +11,7 @@ from typing import Final
 from meshfold_core.errors import ConfigError, FrameRejected
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_security import CLOCK_MS_MAX, Keyring, PolicyKeeper
+from meshfold_security import CLOCK_MS_MAX, Keyring, PolicyTracker
 from meshfold_security.policy_record import GRACE_MS_MAX, GRACE_MS_MIN
 
 __all__ = ("SavedKeys", "check_grace")
@@ -37,7 +37,7 @@ class SavedKeys:
     """The file `keys` of one node."""
 
     def __init__(
-        self, me: ThisNode, known_voters: KnownVoters, policy: PolicyKeeper, keyring: Keyring
+        self, me: ThisNode, known_voters: KnownVoters, policy: PolicyTracker, keyring: Keyring
     ) -> None:
         self._me = me
         self._known_voters = known_voters

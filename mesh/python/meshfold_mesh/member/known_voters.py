@@ -1,6 +1,6 @@
 """`KnownVoters`: who the voters are, as far as one node knows. The number of its voter list never goes back.
 
-It also knows the term of each issuer (`meshfold_security.term`).
+It also knows the term of each issuer (`meshfold_security.issuer_validity`).
 Only confirmations of the list in force count, and they extend only the terms of the issuers that it names.
 """
 
@@ -15,7 +15,12 @@ from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.enrolment.voter_state import PROPOSALS_MAX, VoterState, saved_files
 from meshfold_security import IssuerCertificate, NodeKeys
 from meshfold_security.identity import SKEW_MS
-from meshfold_security.term import RENEW_BEFORE_MS, TERM_MS, Confirmation, majority_until_ms
+from meshfold_security.issuer_validity import (
+    ISSUER_VALIDITY_MS,
+    RENEW_BEFORE_MS,
+    Confirmation,
+    majority_until_ms,
+)
 from meshfold_security.voter_list import VoterList
 
 __all__ = ("KnownVoters",)
@@ -165,13 +170,15 @@ class KnownVoters:
 
     def confirm(self, keys: NodeKeys, now_ms: int) -> None:
         """Confirm the list in force for another term, as the voter with these keys."""
-        confirmation = Confirmation.issue(keys, self._directory.trust.cluster, self.number, now_ms + TERM_MS)
+        confirmation = Confirmation.issue(
+            keys, self._directory.trust.cluster, self.number, now_ms + ISSUER_VALIDITY_MS
+        )
         self.take(VoterState(confirmations=(confirmation.raw,)))
 
     def _first_term_ends_ms(self) -> int:
         """When the term ends that the root key has given to the voters."""
         if self.current is not None:
-            return self.current.issued_ms + TERM_MS
+            return self.current.issued_ms + ISSUER_VALIDITY_MS
         certificates = map(IssuerCertificate.parse, self._directory.trust.certificates)
         return min((certificate.not_after_ms for certificate in certificates), default=0)
 

@@ -125,7 +125,7 @@ class PolicySync:
                 state.begin, keys, cluster, me.graph.incarnation, me.clock.stamp()
             )
             me.start_record = start
-            self._sealing.opener.starts.note(start, me.clock.mono_ms())
+            self._sealing.opener.starts.add_start(start, me.clock.mono_ms())
             self._sealing.opener.restore_windows(windows)
             wrap = await asyncio.to_thread(state.announced_wrap, keys, me.identity)
         else:
@@ -228,13 +228,13 @@ class PolicySync:
         :param fresh: whether it answers a query with a nonce of ours
         :param confirms: whether it comes from a voter, so that the grace period begins again.
             A voter whose term has ended does not count: it may be a stolen one
-        :raises FrameRejected: as `PolicyKeeper.take`; nothing changed then
+        :raises FrameRejected: as `PolicyTracker.accept`; nothing changed then
         """
         policy = self._trust.policy
         was_stalled = not self.may_send(GRACE_MS_MIN)
         self.outages += not self.may_send(POLICY_LATE_MS)
         confirms = confirms and self._trust.known_voters.in_term(self._me.clock.now_ms())
-        newer = policy.take(raw, self._me.clock.mono_ms(), fresh=fresh, confirms=confirms)
+        newer = policy.accept(raw, self._me.clock.mono_ms(), fresh=fresh, confirms=confirms)
         self.saved_keys.confirmed()
         self._wake_waiting()
         if newer:
@@ -274,9 +274,9 @@ class PolicySync:
         """
         state = self._me.store.restart_state
         names = {
-            f"{'.'.join(raised.path)} {raised.epoch}": raised
-            for raised in record.epochs.raises
-            if raised.shredded
+            f"{'.'.join(rotation.path)} {rotation.epoch}": rotation
+            for rotation in record.epochs.rotations
+            if rotation.shredded
         }
         fresh = frozenset(names) - state.shredded()
         if not fresh or state.writer is None:

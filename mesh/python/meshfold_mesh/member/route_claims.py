@@ -18,9 +18,9 @@ from meshfold_core.errors import FrameRejected, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.protocol.paging import ROUTES_MAX
-from meshfold_security import GrantBook, Identity
-from meshfold_security.allowance import Allowance
+from meshfold_security import GrantStore, Identity
 from meshfold_security.capability import Capability, pattern_covers
+from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("RouteClaims", "RouteUse", "parse_address")
 
@@ -87,11 +87,11 @@ class RouteUse(NamedTuple):
 class RouteClaims:
     """Checks the claims of other nodes against their grants."""
 
-    def __init__(self, book: GrantBook, mono_ns: Callable[[], int]) -> None:
+    def __init__(self, book: GrantStore, mono_ns: Callable[[], int]) -> None:
         self._book = book
         self._mono_ns = mono_ns
-        self._refused = Allowance(REFUSED_MAX, REFUSED_PER_S)
-        self._checked = Allowance(CHECKED_MAX, CHECKED_PER_S)
+        self._refused = RateLimiter(REFUSED_MAX, REFUSED_PER_S)
+        self._checked = RateLimiter(CHECKED_MAX, CHECKED_PER_S)
         #: by node; the one that named routes last is at the end
         self._known: OrderedDict[bytes, _Known] = OrderedDict()
 

@@ -17,14 +17,14 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.wildcard_routes import WildcardRoutes
 from meshfold_mesh.rules.verbs import advice
 from meshfold_security import (
-    Budgets,
     Grant,
-    GrantBook,
+    GrantRateLimiter,
+    GrantStore,
     Identity,
-    PolicyKeeper,
+    PolicyTracker,
 )
 from meshfold_security.capability import matches
-from meshfold_security.starts import StartBook
+from meshfold_security.incarnations import IncarnationRegistry
 
 __all__ = ("GRANTS_SHOWN_MAX", "MeshTrust")
 
@@ -51,7 +51,7 @@ class MeshTrust:
         self.known_voters = KnownVoters(directory, enrolment.voters)
         self.known_voters.load(me.context)
         directory.pin(me.identity.raw)
-        self.book = GrantBook(
+        self.book = GrantStore(
             cluster,
             frozenset({enrolment.trust.grant_root}),
             clock=me.clock.physical,
@@ -59,16 +59,16 @@ class MeshTrust:
             decided=diagnostics.refusals.on_decision,
             advice=advice,
         )
-        self.book.set_terms(directory.terms)
-        self.known_voters.on_change(lambda: self.book.set_terms(directory.terms))
+        self.book.set_issuer_expiries(directory.terms)
+        self.known_voters.on_change(lambda: self.book.set_issuer_expiries(directory.terms))
         #: the incarnations of the members, and their clones
-        self.starts = StartBook()
+        self.starts = IncarnationRegistry()
         #: by the tag of a voter: whether its last heartbeat named this node as a clone
         self.sees_us_twice: dict[bytes, bool] = {}
         self.wildcard_routes = WildcardRoutes(me)
-        self.budgets = Budgets()
+        self.budgets = GrantRateLimiter()
         self.claims = RouteClaims(self.book, me.clock.mono_ns)
-        self.policy = PolicyKeeper(
+        self.policy = PolicyTracker(
             cluster, lambda: self.known_voters.by_tag, me.store.restart_state.save_policy
         )
         for grant in enrolment.grants:

@@ -20,7 +20,7 @@ from meshfold_mesh.member.enrolment.voter_state import VOTER_LIST_FILE, VoterSta
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_security.allowance import Allowance
+from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("VoterListSync",)
 
@@ -49,7 +49,7 @@ class VoterListSync:
         self._known = known_voters
         self._asked_ms = -ASK_MS
         self.subscribed = False
-        self._answers = Allowance(ANSWERS_MAX, ANSWERS_PER_S)
+        self._answers = RateLimiter(ANSWERS_MAX, ANSWERS_PER_S)
         self._saving = asyncio.Lock()
         self._saved: VoterState | None = None
         self._changed = asyncio.Event()

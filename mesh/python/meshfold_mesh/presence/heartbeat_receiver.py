@@ -34,7 +34,7 @@ from meshfold_mesh.presence.heartbeats import Heartbeats
 from meshfold_mesh.protocol.records import CONTROL_BYTES_MAX, Difference, Heartbeat, Tally, decode
 from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_security import Header, Identity, Opener, StartRecord
-from meshfold_security.allowance import Allowance
+from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("HeartbeatReceiver",)
 
@@ -95,7 +95,7 @@ class HeartbeatReceiver:
         self._scope = scope
         #: by subject: at most three for each member of the directory
         self._followed: dict[str, _Followed] = {}
-        self._read_bytes = Allowance(READ_BYTES_MAX, READ_BYTES_PER_S)
+        self._read_bytes = RateLimiter(READ_BYTES_MAX, READ_BYTES_PER_S)
         self._echo_ns: int | None = None
         connection.transport.on_event(self._on_transport_event)
         trust.known_voters.on_change(self._follow_role)
@@ -218,7 +218,7 @@ class HeartbeatReceiver:
             self._echo_ns = mono_ms * 1_000_000
             return
         if self._is_still_entitled(followed, difference, mono_ms):
-            self._opener.note_tallies(sender.tag, incarnation, _floors(difference.routes))
+            self._opener.record_tallies(sender.tag, incarnation, _floors(difference.routes))
             if self._uses_ours(difference.reads):
                 self._heartbeats.beat_soon()
             self._take(sender, incarnation, heartbeat, difference)
@@ -355,7 +355,7 @@ class HeartbeatReceiver:
         if heartbeat.wrap:
             self._trust.directory.take_wrap(sender.tag, heartbeat.wrap)
         floors = _floors(heartbeat.routes)
-        opener.note_tallies(sender.tag, incarnation, floors)
+        opener.record_tallies(sender.tag, incarnation, floors)
         hears_us = heartbeat.heard.get(me.identity.tag.hex()) == me.graph.incarnation
         if hears_us and opener.replay.guarded:
             opener.replay.prove(
@@ -372,7 +372,7 @@ class HeartbeatReceiver:
             raise FrameRejected("incarnation", "the start record of another incarnation")
         clock = self._me.clock
         may_restore = sender.tag not in self._trust.known_voters.replicas
-        starts.note(record, clock.mono_ms(), wall_ms=clock.now_ms(), may_restore=may_restore)
+        starts.add_start(record, clock.mono_ms(), wall_ms=clock.now_ms(), may_restore=may_restore)
 
     def note_silent(self) -> None:
         """Note that producers which fell silent have ended without a clean stop."""

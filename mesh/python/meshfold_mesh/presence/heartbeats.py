@@ -34,7 +34,7 @@ from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.records import FAILURE_CHARS_MAX, Heartbeat, encode
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import Identity, Sealer
-from meshfold_security.allowance import Allowance
+from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("Heartbeats",)
 
@@ -82,8 +82,8 @@ class Heartbeats:
         self._beating: asyncio.Task[object] | None = None
         #: by the subjects that they are sent on
         self._streams: dict[tuple[str, ...], HeartbeatWriter] = {}
-        self._early = Allowance(EARLY_MAX, EARLY_PER_S)
-        self._resyncs = Allowance(RESYNC_NAMES_MAX, RESYNC_NAMES_PER_S)
+        self._early = RateLimiter(EARLY_MAX, EARLY_PER_S)
+        self._resyncs = RateLimiter(RESYNC_NAMES_MAX, RESYNC_NAMES_PER_S)
         self._soon: asyncio.Handle | None = None
         connection.transport.on_event(self._on_transport_event)
         responder.serve(HEARTBEAT, self.answer)

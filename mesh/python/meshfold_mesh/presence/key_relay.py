@@ -27,7 +27,7 @@ from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_security import Identity
-from meshfold_security.allowance import Allowance
+from meshfold_security.rate_limiter import RateLimiter
 
 __all__ = ("KeyRelay",)
 
@@ -61,7 +61,7 @@ class KeyRelay:
         self._voter_client = voter_client
         self._policy_sync = policy_sync
         self._contacts = contacts
-        self._relayed = Allowance(RELAYED_MAX, RELAYED_PER_S)
+        self._relayed = RateLimiter(RELAYED_MAX, RELAYED_PER_S)
         responder.serve(RELAY_KEYS, self.answer)
 
     def start(self, scope: Scope) -> None:

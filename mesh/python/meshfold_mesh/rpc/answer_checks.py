@@ -24,7 +24,7 @@ from meshfold_mesh.protocol.paging import ROUTES_MAX
 from meshfold_mesh.protocol.report import Report
 from meshfold_mesh.protocol.route_rows import RouteRow, Rows
 from meshfold_mesh.protocol.traces import Trace
-from meshfold_security import GrantBook, Identity
+from meshfold_security import GrantStore, Identity
 
 __all__ = ("check_answer",)
 
@@ -39,7 +39,7 @@ _ANY: Final = (*_OWNING, *_READING, Action.WRITE_REQUEST, Action.DEBUG_READ)
 _NEEDED: Final = {"share": _OWNING, "out": _OWNING, "read": _READING, "in": _READING, "local": _ANY}
 
 
-def check_answer(answer: AnswerT, sender: Identity, book: GrantBook) -> AnswerT:
+def check_answer(answer: AnswerT, sender: Identity, book: GrantStore) -> AnswerT:
     """Return an answer without the rows of routes for which its sender has no grant.
 
     :raises FrameRejected: with reason `format` if it is nested too deeply, `member` if it names another node
@@ -49,7 +49,7 @@ def check_answer(answer: AnswerT, sender: Identity, book: GrantBook) -> AnswerT:
 
 
 class _Checks:
-    def __init__(self, sender: Identity, book: GrantBook) -> None:
+    def __init__(self, sender: Identity, book: GrantStore) -> None:
         self._sender = sender
         self._book = book
 

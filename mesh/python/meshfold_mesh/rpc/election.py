@@ -15,15 +15,15 @@ from meshfold_consensus import (
     Candidate,
     FencedSink,
     Granted,
+    LeaderContext,
     Leadership,
-    Leading,
     Lease,
     LeaseTiming,
     Token,
     check_lease,
     check_name,
 )
-from meshfold_consensus.holding import Holding
+from meshfold_consensus.lease_deadline import LeaseDeadline
 from meshfold_core.durations import Duration, to_seconds
 from meshfold_core.errors import NoQuorum, NotLeader, TransportClosed, TransportTimeout, WiringError
 from meshfold_core.ports.clock import Clock
@@ -55,14 +55,17 @@ class _Campaign:
 
 
 class MeshElectorate:
-    """Campaigns and renews leases over queries to the voters. Implements `meshfold_consensus.Electorate`."""
+    """Campaigns and renews leases over queries to the voters.
+
+    Implements `meshfold_consensus.ElectionClient`.
+    """
 
     def __init__(self, voters: VoterClient) -> None:
         self._voters = voters
         self._campaign_s = ELECTION_CAMPAIGN.timeout_s
         self._campaigns: dict[str, _Campaign] = {}
         #: by election and number of the token
-        self._leases: dict[tuple[str, int], Holding] = {}
+        self._leases: dict[tuple[str, int], LeaseDeadline] = {}
 
     def campaigns(self) -> dict[str, float]:
         """The elections in which this node is a candidate,
@@ -116,7 +119,9 @@ class MeshElectorate:
         timing = LeaseTiming(won.lease_ms, won.keep_alive_ms, won.election_ms)
         token = Token(name, won.token, won.proof)
         self._forget_ended()
-        self._leases[name, token.number] = Holding(sent_ns=sent_ns, held_ns=timing.held_ns, now_ns=sent_ns)
+        self._leases[name, token.number] = LeaseDeadline(
+            sent_ns=sent_ns, held_ns=timing.held_ns, now_ns=sent_ns
+        )
         return Granted(token, timing)
 
     async def keep_alive(self, token: Token, timeout_s: float) -> None:
@@ -170,7 +175,7 @@ class Election:
     def _candidate(self, lease_s: float) -> Candidate:
         return Candidate(self._name, self._electorate(), self._clock, lease_s)
 
-    def lead(self, *, lease: Duration = LEASE_S, barrier: Iterable[FencedSink] = ()) -> Leading:
+    def lead(self, *, lease: Duration = LEASE_S, barrier: Iterable[FencedSink] = ()) -> LeaderContext:
         """Lead while a block runs: `async with election.lead() as lease`, or `with`.
 
         Before the block runs, this node has won the election, and the sinks of `barrier` have accepted its
@@ -188,7 +193,7 @@ class Election:
         """
         lease = to_seconds(lease, "lease")
         check_lease(lease)
-        return Leading(lambda: self._candidate(lease), barrier, self._run)
+        return LeaderContext(lambda: self._candidate(lease), barrier, self._run)
 
     def campaign(self, *, lease: Duration = LEASE_S) -> Reply[Lease]:
         """Wait until this node leads. The lease is renewed until `resign`, or until it is lost.

@@ -138,7 +138,9 @@ class RequestListener(Generic[Request]):
             raise FrameRejected("member", "a request on the channel of another node")
         sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, now_ms)
         request = self._decode(sender, channel.open_request(self._kind, data, message.subject, now_ms))
-        self._begin(sender, request, message.reply, lambda answer: channel.seal_answer(encode(answer), data))
+        self._begin(
+            sender, request, message.reply, lambda answer: channel.seal_response(encode(answer), data)
+        )
 
     def _take_from_box(self, message: Message) -> None:
         sealing = self._sealing

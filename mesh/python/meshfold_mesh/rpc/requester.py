@@ -172,7 +172,7 @@ class Requester:
                 subject=subject,
             )
         sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, sent_ms)
-        answer = decode(channel.open_answer(data, request), AnswerMessage)
+        answer = decode(channel.open_response(data, request), AnswerMessage)
         self._answered_ms[channel] = self._me.clock.mono_ms()
         if answer.error is not None:
             self._shown.pop(channel, None)

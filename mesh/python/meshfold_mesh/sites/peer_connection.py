@@ -61,7 +61,7 @@ class PeerConnection:
         #: the `answer` of the ping that has to be sent; None if none has
         self._ping: bool | None = None
         #: whether the allowance had room when this round began
-        self._may_answer = False
+        self._has_leader_lease = False
         #: said in each packet
         self.lagging = False
         #: how often the ends have met anew
@@ -178,14 +178,14 @@ class PeerConnection:
         tunnel.expire(now.mono_ms)
         is_back = online and not self._online
         self._online = online
-        self._may_answer = online and self._meter.allows_control()
+        self._has_leader_lease = online and self._meter.allows_control()
         if not tunnel.connected:
             self._ping = None
-        if self._may_answer:
+        if self._has_leader_lease:
             for reply in self._replies:
                 self._emit(reply, control=True)
         self._replies = {}
-        if (self._may_answer or not online) and (is_back or now.mono_ms >= self._call_due_ms()):
+        if (self._has_leader_lease or not online) and (is_back or now.mono_ms >= self._call_due_ms()):
             self._liveness.called(now.mono_ms)
             if online:
                 self._call(now)
@@ -249,7 +249,7 @@ class PeerConnection:
         """End a round, and return what has to be sent."""
         if self._filling.messages:
             self._flush(now)
-        if self._may_answer and self._tunnel.connected:
+        if self._has_leader_lease and self._tunnel.connected:
             due_ms = self._inbound.due_ms
             if self._ping is not None:
                 self._send_packet(Ping(self._ping, now.mono_ms), control=True)

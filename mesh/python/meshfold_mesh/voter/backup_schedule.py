@@ -69,9 +69,11 @@ class BackupSchedule:
     async def _write_if_due(self) -> None:
         """Write a backup if one is due, and delete those that are not kept. Raises as `create_backup`."""
         record = self._trust.policy.record
-        raises = record.epochs.raises
-        policy = _digest((record.voters, *sorted(record.revoked), *(raised.encode() for raised in raises)))
-        shredded = _digest(raised.encode() for raised in raises if raised.shredded)
+        rotations = record.epochs.rotations
+        policy = _digest(
+            (record.voters, *sorted(record.revoked), *(rotation.encode() for rotation in rotations))
+        )
+        shredded = _digest(rotation.encode() for rotation in rotations if rotation.shredded)
         if (writer := self._me.store.restart_state.writer) is not None:
             # It erases the shredded keys.
             await writer.settled()

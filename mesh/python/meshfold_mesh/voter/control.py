@@ -71,7 +71,9 @@ class Control:
         self.policy_store = policy_store
         self.members = MemberRegistry(trust.known_voters, log, lambda: policy_store.record.revoked)
         self.log_handlers = LogHandlers(trust, responder, log)
-        elections = Elections(log, me.clock.physical, may_answer=log.may_answer, owner_of=member_of)
+        elections = Elections(
+            log, me.clock.physical, has_leader_lease=log.has_leader_lease, owner_of=member_of
+        )
         self._elections = ElectionHandlers(me.context, me.keys, trust, responder, elections)
         RosterHandlers(me.clock, trust.book, responder, elections)
         self.authority = authority

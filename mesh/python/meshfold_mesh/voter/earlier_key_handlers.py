@@ -13,8 +13,8 @@ from meshfold_mesh.protocol.keys import EARLIER_KEY, EarlierKey, FetchEarlierKey
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.voter.control import Control
-from meshfold_security import GrantBook, Identity
-from meshfold_security.earlier_keys import may_have, term_of
+from meshfold_security import GrantStore, Identity
+from meshfold_security.earlier_keys import key_period_of, may_have
 
 __all__ = ("EarlierKeyHandlers",)
 
@@ -28,7 +28,7 @@ class EarlierKeyHandlers:
     def __init__(
         self,
         me: ThisNode,
-        book: GrantBook,
+        book: GrantStore,
         audit: AuditLog,
         scope: Scope,
         handlers: Handlers,
@@ -63,7 +63,7 @@ class EarlierKeyHandlers:
         # grant has had.
         if request.epochs >= store.record.epochs.vector(address.tokens, self._me.clock.now_ms()):
             return EarlierKey("not_ended")
-        term = term_of(store.history, address, request.epochs)
+        term = key_period_of(store.history, address, request.epochs)
         keys = {
             key_class: key
             for key_class in wanted

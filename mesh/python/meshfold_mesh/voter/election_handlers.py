@@ -7,7 +7,7 @@ consumer instead of LEAD.
 
 from __future__ import annotations
 
-from meshfold_consensus import Busy, Elections, Holder, Leadership, check_lease, election_address
+from meshfold_consensus import Busy, Elections, Leadership, LeaseHolder, check_lease, election_address
 from meshfold_core.errors import WiringError
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.authorization import require_action, require_admin
@@ -79,7 +79,7 @@ class ElectionHandlers:
     async def campaign(self, sender: Identity, request: Campaign) -> CampaignResult:
         """Answer `election_campaign`: a token with the times of its lease, or when to ask again."""
         self._require_lead(sender, request.name)
-        holder = Holder(
+        holder = LeaseHolder(
             sender.tag.hex(), sender.name, request.claim, int(check_lease(request.lease_s) * 1000)
         )
         outcome = await self._elections.campaign(request.name, holder)

@@ -11,7 +11,7 @@ from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.voter_list_sync import VoterListSync
 from meshfold_mesh.rpc.clock_check import ClockCheck
-from meshfold_security.term import RENEW_BEFORE_MS
+from meshfold_security.issuer_validity import RENEW_BEFORE_MS
 
 __all__ = ("IssuerRenewal",)
 

@@ -53,7 +53,7 @@ from meshfold_mesh.voter.policy.key_rotation import AGE_MS_MAX
 from meshfold_security import Identity, Opener
 from meshfold_security.capability import check_pattern
 from meshfold_security.key_tree import path_of
-from meshfold_security.policy_keeper import HEARTBEAT_MS
+from meshfold_security.policy_tracker import HEARTBEAT_MS
 
 __all__ = ("KeyHandlers",)
 
@@ -182,15 +182,15 @@ class KeyHandlers:
         record = self._store.record
         rows = [
             EpochRow(
-                node=".".join(raised.path if len(raised.path) == 6 else (*raised.path, ">")),
-                epoch=raised.epoch,
-                epochs=list(raised.vector),
-                since_ms=raised.activate_ms,
-                policy_epoch=raised.policy_epoch,
-                shreddable=raised.shreddable,
-                shredded=raised.shredded,
+                node=".".join(rotation.path if len(rotation.path) == 6 else (*rotation.path, ">")),
+                epoch=rotation.epoch,
+                epochs=list(rotation.vector),
+                since_ms=rotation.activate_ms,
+                policy_epoch=rotation.policy_epoch,
+                shreddable=rotation.shreddable,
+                shredded=rotation.shredded,
             )
-            for raised in self._store.listed()
+            for rotation in self._store.listed()
         ]
         next_rotation_ms = self._me.clock.now_ms() + AGE_MS_MAX - await self._store.root_age_ms()
         return EpochList(rows, record.policy_epoch, record.suite, next_rotation_ms)
@@ -203,7 +203,7 @@ class KeyHandlers:
         )
         before = self._store.packets
         record = await self._store.rotate(path)
-        last = record.epochs.raises[-1]
+        last = record.epochs.rotations[-1]
         rotation = Rotation(
             ".".join(last.path) or ">", last.epoch, last.activate_ms, self._store.packets - before
         )

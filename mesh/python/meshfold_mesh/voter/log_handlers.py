@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from meshfold_consensus import Command, Op, RaftLog
-from meshfold_consensus.usage import APP_PREFIX, owner_of
+from meshfold_consensus.storage_quota import APP_PREFIX, owner_of
 from meshfold_core.errors import GrantDenied, QueueFull, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.arguments import check_size

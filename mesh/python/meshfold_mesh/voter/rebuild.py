@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from meshfold_consensus import Command, Op
-from meshfold_consensus.key_values import KeyValues
+from meshfold_consensus.key_value_store import KeyValueStore
 from meshfold_consensus.repair import read_replica, write_group
 from meshfold_core.errors import ConfigError, FrameRejected
 from meshfold_core.model.clocks import SystemClock
@@ -43,7 +43,7 @@ from meshfold_mesh.voter.policy.policy_store import NEXT_KEY, POLICY_KEY, VOTERS
 from meshfold_mesh.voter.policy.shared_keys import PREFIX as KEYS
 from meshfold_mesh.voter.raft.files import group_folder
 from meshfold_mesh.voter.raft.transport import raft_id
-from meshfold_security import Epochs, KeyStore, KeyTree, PolicyRecord, Raise, voters_hash
+from meshfold_security import Epochs, KeyRotation, KeyStore, KeyTree, PolicyRecord, voters_hash
 from meshfold_security.voter_list import Voter, VoterList
 
 __all__ = ("MAY_BE_LOST", "Rebuilt", "rebuild")
@@ -111,7 +111,7 @@ def rebuild(
         voters = VoterList.propose(root, max(known.number + POLICIES_SKIPPED, now_ms), (), (voter,), now_ms)
         tree = KeyTree(context.cluster, KeyStore.load(folder / "keys"))
         record = _policy(seen, own, tree, {voter.node_pub for voter in lost}, now_ms)
-        _rewrite(state, record, voters, tree.store.draw_enrol())
+        _rewrite(state, record, voters, tree.store.generate_enrol_key())
         # The original of a backup may have started again.
         # With an incarnation in between, this copy is not taken for its clone.
         files.begin(own.keys, context.cluster, os.urandom(8), now_ms << 16)
@@ -133,7 +133,7 @@ def _enrolment(context: Context, name: str, now_ms: int) -> Enrolment:
     return enrol_locally(context, identity_of(context, name).name, now_ms)
 
 
-def _read(state_dir: Path, own: Enrolment, known: KnownVoters) -> tuple[KeyValues, int]:
+def _read(state_dir: Path, own: Enrolment, known: KnownVoters) -> tuple[KeyValueStore, int]:
     path = group_folder(state_dir, own.identity) / "raft"
     if own.identity.tag not in known.by_tag or not path.exists():
         raise _no_voter(own.identity.name)
@@ -143,7 +143,7 @@ def _read(state_dir: Path, own: Enrolment, known: KnownVoters) -> tuple[KeyValue
     return state, term
 
 
-def _policies(state: KeyValues, own: Enrolment, newer: bytes) -> list[PolicyRecord]:
+def _policies(state: KeyValueStore, own: Enrolment, newer: bytes) -> list[PolicyRecord]:
     """The policies that are known. As a node, this voter may have received a newer one than its log has."""
     raws = filter(None, (newer, state.values[POLICY_KEY].value, own.store.restart_state.policy()))
     with contextlib.suppress(FrameRejected):
@@ -186,19 +186,21 @@ def _new_keys(tree: KeyTree, epochs: Epochs, policy_epoch: int, now_ms: int) -> 
     skipped = root - max(
         (epoch for epoch in range(root - EPOCHS_SKIPPED + 1) if store.has_root(epoch)), default=0
     )
-    store.draw_members(max((members_key[0] for members_key in store.members()), default=0) + skipped, now_ms)
-    store.draw_roots(root)
-    raises = [Raise((), root, now_ms, policy_epoch, tree.commitments((), (root,)))]
+    store.generate_members_key(
+        max((members_key[0] for members_key in store.members()), default=0) + skipped, now_ms
+    )
+    store.generate_root_keys(root)
+    rotations = [KeyRotation((), root, now_ms, policy_epoch, tree.commitments((), (root,)))]
     for path in shreddable_below(epochs, [()]):
-        raised = Raise(
+        rotation = KeyRotation(
             path, epochs.timeline(path)[-1][1][-1] + EPOCHS_SKIPPED, now_ms, policy_epoch, shreddable=True
         )
-        store.draw_outside(path, raised.epoch)
-        raises.append(replace(raised, kc=tree.outside_commitments(path, raised.vector)))
-    return epochs.with_raises(raises, now_ms)
+        store.generate_shreddable_keys(path, rotation.epoch)
+        rotations.append(replace(rotation, kc=tree.outside_commitments(path, rotation.vector)))
+    return epochs.with_rotations(rotations, now_ms)
 
 
-def _rewrite(state: KeyValues, record: PolicyRecord, voters: VoterList, enrol_key_id: int) -> None:
+def _rewrite(state: KeyValueStore, record: PolicyRecord, voters: VoterList, enrol_key_id: int) -> None:
     """Change the state.
 
     The voter finishes the rebuild like any change of voters, and lists its keys again.

@@ -20,7 +20,7 @@ from meshfold_mesh.protocol.elections import (
     CandidateReports,
 )
 from meshfold_mesh.rpc.responder import Responder
-from meshfold_security import GrantBook, Identity
+from meshfold_security import GrantStore, Identity
 
 __all__ = ("RosterHandlers",)
 
@@ -38,7 +38,7 @@ class RosterHandlers:
     """Keeps the candidates of each consumer."""
 
     def __init__(
-        self, clock: HybridClock, book: GrantBook, responder: Responder, elections: Elections
+        self, clock: HybridClock, book: GrantStore, responder: Responder, elections: Elections
     ) -> None:
         self._clock = clock
         self._book = book

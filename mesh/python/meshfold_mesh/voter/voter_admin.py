@@ -33,7 +33,7 @@ from meshfold_mesh.protocol.voters import (
 )
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
-from meshfold_security import Authority, Identity, IssuerCertificate, PolicyKeeper
+from meshfold_security import Authority, Identity, IssuerCertificate, PolicyTracker
 from meshfold_security.voter_list import VOTERS_MAX, Voter, VoterList
 
 __all__ = ("VoterAdmin", "list_voters", "recorded_member")
@@ -76,7 +76,7 @@ def _row(node: Identity, state: _State | None, *, votes: bool) -> VoterRow:
     )
 
 
-async def list_voters(known_voters: KnownVoters, policy: PolicyKeeper, requester: Requester) -> VoterListing:
+async def list_voters(known_voters: KnownVoters, policy: PolicyTracker, requester: Requester) -> VoterListing:
     """Ask every voter and learner for its state. This needs no majority."""
     known = known_voters
     states = await _states(known_voters, requester, known.replicas.values())

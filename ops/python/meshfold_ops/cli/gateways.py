@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
-from meshfold_connectors.gateway.plan import Plan, Surroundings
-from meshfold_connectors.gateway.probe import Probed
-from meshfold_connectors.gateway.running import Gateway
+from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan
+from meshfold_connectors.gateway.probe import ProbeResult
+from meshfold_connectors.gateway.runner import Gateway
 from meshfold_core.actors.effects import Effects
 from meshfold_core.actors.files.syntax import read_file
 from meshfold_core.actors.network import Network
@@ -39,11 +39,11 @@ __all__ = (
 
 def surroundings_of(
     config: Path | None, modules: list[str] | None, allowed: Mapping[str, Any], *, enforces: bool = True
-) -> Surroundings:
+) -> GatewayEnvironment:
     """Return what the operator's settings and options give a file.
     Raises `ConfigError` if they are invalid.
     """
-    return Surroundings(
+    return GatewayEnvironment(
         Effects(**msgspec.structs.asdict(load_allow_settings(config, allowed))),
         actors_of(modules),
         Packs.open(config),
@@ -51,7 +51,7 @@ def surroundings_of(
     )
 
 
-def checked_plan(file: Path, surroundings: Surroundings, *, with_sinks: bool = True) -> Plan:
+def checked_plan(file: Path, surroundings: GatewayEnvironment, *, with_sinks: bool = True) -> Plan:
     """Return the plan of a file, or raise its first error."""
     plan = Plan(file, read_file(file), surroundings, with_sinks=with_sinks)
     if plan.errors:
@@ -90,7 +90,7 @@ def review_gateway(file: Path, modules: list[str] | None, config: Path | None) -
     }
 
 
-def open_gateway(file: Path, surroundings: Surroundings, find_folder: Callable[[], Path]) -> Gateway:
+def open_gateway(file: Path, surroundings: GatewayEnvironment, find_folder: Callable[[], Path]) -> Gateway:
     """Return a gateway that has a version to run,
     so that a mistake is found before its node joins or connects.
 
@@ -120,11 +120,11 @@ def serve_gateway(gateway: Gateway, open_node: Callable[[], Node], for_s: float 
         await gateway.run(node, stop)
 
     open_node().run(app)
-    while gateway.take_wish_for_new_node():
+    while gateway.pop_restart_request():
         open_node().run(app)
 
 
-def probe_lines(probed: list[Probed]) -> list[str]:
+def probe_lines(probed: list[ProbeResult]) -> list[str]:
     """Return a line for each reading, and for each source without one."""
     lines: list[str] = []
     for source in probed:

@@ -103,7 +103,9 @@ def shred(
     address = Address.parse(route)
 
     def done(_: Shredding, policy: PolicyRecord) -> bool:
-        shredded = {(raised.path, raised.epoch) for raised in policy.epochs.raises if raised.shredded}
+        shredded = {
+            (rotation.path, rotation.epoch) for rotation in policy.epochs.rotations if rotation.shredded
+        }
         return (address.tokens, epoch) in shredded
 
     def lines(answer: Shredding) -> list[str]:

@@ -29,7 +29,7 @@ from meshfold_security import Identity
 from meshfold_security.join import TOKEN_TEXT_MAX
 
 if TYPE_CHECKING:
-    from meshfold_connectors.gateway.running import Gateway
+    from meshfold_connectors.gateway.runner import Gateway
 
 __all__ = ("find_node_folder", "run_in_foreground")
 
@@ -57,7 +57,7 @@ def run_in_foreground(
     while True:
         signal.signal(signal.SIGTERM, signal.default_int_handler)
         asyncio.run(_run(config, options, settings, state_folder(Path(settings.dir)), app, wait_s, announces))
-        if gateway is None or not gateway.take_wish_for_new_node():
+        if gateway is None or not gateway.pop_restart_request():
             return
 
 

@@ -17,10 +17,10 @@ from meshfold_core.logs import get_logger
 from meshfold_testing.broker.accounts import Account, Accounts
 from meshfold_testing.broker.claims import Claims
 from meshfold_testing.broker.commands import CommandReader
+from meshfold_testing.broker.errors import ProtocolViolation, unsupported
 from meshfold_testing.broker.limits import BrokerLimits
 from meshfold_testing.broker.output import Output, WriteBatch
 from meshfold_testing.broker.permissions import Permissions
-from meshfold_testing.broker.refusals import ProtocolViolation, unsupported
 from meshfold_testing.broker.router import Packet, Router, Subscription
 from meshfold_testing.broker.subjects import is_pattern
 from meshfold_testing.broker.timers import Timer
@@ -78,7 +78,7 @@ class ClientConnection(asyncio.Protocol):
         self.login: Claims | None = None
         self._permissions = Permissions(None)
         self._subscriptions: dict[bytes, Subscription] = {}
-        self._login_timer = Timer(self._login_ended, patient=True)
+        self._login_timer = Timer(self._login_ended, restart_after_jump=True)
         self._expiry = Timer(partial(self.close, "User Authentication Expired"))
         self._ping_timer = Timer(self._ping)
         self._pings_out = 0

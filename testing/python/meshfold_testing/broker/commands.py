@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from meshfold_testing.broker.errors import ProtocolViolation
 from meshfold_testing.broker.limits import BrokerLimits
-from meshfold_testing.broker.refusals import ProtocolViolation
 from meshfold_testing.broker.router import Packet
 
 __all__ = ("CommandReader",)

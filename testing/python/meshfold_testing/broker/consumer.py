@@ -112,7 +112,7 @@ class Consumer:
         self._delivered_at = self._loop.time()
         self._heartbeat = Timer(self._beat)
         self._window_timer = Timer(self._expire_window)
-        self._unused_timer = Timer(unused, patient=True)
+        self._unused_timer = Timer(unused, restart_after_jump=True)
 
     def start(self) -> None:
         """Deliver from now on."""

@@ -12,8 +12,8 @@ from typing import Final, TypeVar
 import msgspec
 
 from meshfold_testing.broker.consumer import Consumer, ConsumerConfig, PullRequest
+from meshfold_testing.broker.errors import ApiError, unsupported
 from meshfold_testing.broker.open_stream import OpenStream
-from meshfold_testing.broker.refusals import ApiError, unsupported
 from meshfold_testing.broker.router import Packet, Router
 from meshfold_testing.broker.store import BrokerStore, Stream, StreamConfig
 from meshfold_testing.broker.subjects import overlap

@@ -14,7 +14,7 @@ from typing import Final
 
 from meshfold_core.logs import get_logger
 from meshfold_testing.broker.consumer import Consumer, ConsumerConfig
-from meshfold_testing.broker.refusals import ApiError, unsupported
+from meshfold_testing.broker.errors import ApiError, unsupported
 from meshfold_testing.broker.router import Packet, Router
 from meshfold_testing.broker.store import BrokerStore, Record, Stream
 from meshfold_testing.broker.subjects import is_literal, is_pattern, matches, overlap

@@ -43,7 +43,7 @@ class Output:
         self._written_bytes = 0
         #: so many of the written bytes must have left when the deadline ends
         self._due_bytes = 0
-        self._deadline = Timer(self._check_progress, patient=True)
+        self._deadline = Timer(self._check_progress, restart_after_jump=True)
 
     def send(self, data: bytes) -> None:
         """Write now, or at the end of the batch."""

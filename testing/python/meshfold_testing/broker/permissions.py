@@ -25,7 +25,7 @@ def _tree(patterns: tuple[str, ...]) -> PatternTree[str]:
     return tree
 
 
-class _Fence:
+class _SubjectFilter:
     def __init__(self, rule: SubjectRule, *, open_by_default: bool) -> None:
         self._allowed = None if open_by_default and not rule.allow else _tree(rule.allow)
         self._denied = _tree(rule.deny) if rule.deny else None
@@ -55,10 +55,10 @@ class Permissions:
 
     def __init__(self, login: Claims | None) -> None:
         self._responses = login.nats.resp if login else None
-        self._publish = _Fence(
+        self._publish = _SubjectFilter(
             login.nats.pub if login else SubjectRule(), open_by_default=not self._responses
         )
-        self._subscribe = _Fence(login.nats.sub if login else SubjectRule(), open_by_default=True)
+        self._subscribe = _SubjectFilter(login.nats.sub if login else SubjectRule(), open_by_default=True)
         self._requests: dict[bytes, _OpenRequest] = {}
 
     def may_subscribe(self, pattern: bytes) -> bool:

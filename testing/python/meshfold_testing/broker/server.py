@@ -14,9 +14,9 @@ from typing import Final
 from meshfold_mesh.transport.broker import BrokerAccounts
 from meshfold_testing.broker.accounts import Accounts
 from meshfold_testing.broker.client import ClientConnection, ServerState
+from meshfold_testing.broker.errors import unsupported
 from meshfold_testing.broker.jetstream import JetStreamApi
 from meshfold_testing.broker.limits import BrokerLimits
-from meshfold_testing.broker.refusals import unsupported
 from meshfold_testing.broker.router import Packet, Router
 from meshfold_testing.broker.store import BrokerStore
 

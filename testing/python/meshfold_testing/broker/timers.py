@@ -19,9 +19,9 @@ class Timer:
         because the client had no time to act
     """
 
-    def __init__(self, callback: Callable[[], None], *, patient: bool = False) -> None:
+    def __init__(self, callback: Callable[[], None], *, restart_after_jump: bool = False) -> None:
         self._callback = callback
-        self._patient = patient
+        self._restart_after_jump = restart_after_jump
         self._loop = asyncio.get_running_loop()
         self._handle: asyncio.TimerHandle | None = None
 
@@ -44,7 +44,7 @@ class Timer:
 
     def _fire(self, due_at: float, delay_s: float) -> None:
         self._handle = None
-        if self._patient and self._loop.time() - due_at > LATE_S:
+        if self._restart_after_jump and self._loop.time() - due_at > LATE_S:
             self.start(delay_s)
         else:
             self._callback()

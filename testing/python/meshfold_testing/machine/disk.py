@@ -26,7 +26,7 @@ __all__ = ("connect_database", "disk_usage", "lock_file", "sync_file", "write_fi
 
 DISK_BYTES: Final = 100 * 10**9
 #: Seconds between two attempts to lock a file.
-LOCK_AGAIN_S: Final = 0.01
+LOCK_RETRY_S: Final = 0.01
 _WRITES: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE)", re.IGNORECASE)
 _REAL: Final[dict[str, Any]] = {"flock": fcntl.flock, "connect": sqlite3.connect, "usage": shutil.disk_usage}
 
@@ -40,13 +40,13 @@ class _Usage(NamedTuple):
 def disk_usage(process: Process, path: Any) -> _Usage:
     """`shutil.disk_usage`."""
     _REAL["usage"](path)
-    used = DISK_BYTES if process.machine.disk_fillers else DISK_BYTES // 10
+    used = DISK_BYTES if process.machine.disk_full_faults else DISK_BYTES // 10
     return _Usage(DISK_BYTES, used, DISK_BYTES - used)
 
 
 def sync_file(process: Process, file: Any) -> None:
     """`os.fsync`. It fails on a full disk, as it does where the system allots blocks late."""
-    if process.machine.disk_fillers and stat.S_ISREG(os.fstat(_descriptor(file)).st_mode):
+    if process.machine.disk_full_faults and stat.S_ISREG(os.fstat(_descriptor(file)).st_mode):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
@@ -70,7 +70,7 @@ def lock_file(process: Process, file: Any, operation: int) -> None:
         except BlockingIOError:
             if operation & fcntl.LOCK_NB:
                 raise
-        Sleeper(process).sleep(LOCK_AGAIN_S)
+        Sleeper(process).sleep(LOCK_RETRY_S)
     process.world.file_locks[descriptor] = process
     if not isinstance(file, int):
         process.world.locked_files[descriptor] = file
@@ -104,7 +104,7 @@ class _Database(sqlite3.Connection):
         super().close()
 
     def _check_room(self, sql: str) -> None:
-        if self.process.machine.disk_fillers and _WRITES.match(sql):
+        if self.process.machine.disk_full_faults and _WRITES.match(sql):
             error = sqlite3.OperationalError("database or disk is full")
             error.sqlite_errorcode = sqlite3.SQLITE_FULL
             error.sqlite_errorname = "SQLITE_FULL"

@@ -171,11 +171,11 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
         asyncio would do so only when they are garbage.
         """
         for task in list(self.tasks.values()):
-            if getattr(task, "_log_traceback", False) and not self._was_about_to_ask(task):
+            if getattr(task, "_log_traceback", False) and not self._may_be_awaited(task):
                 message = f"the task {task.get_coro().__qualname__} has died"  # type: ignore[union-attr]
                 self.default_exception_handler({"message": message, "exception": task.exception()})
 
-    def _was_about_to_ask(self, task: asyncio.Task[Any]) -> bool:
+    def _may_be_awaited(self, task: asyncio.Task[Any]) -> bool:
         """Whether a kill or a pause may have come between the end of a task and its owner.
 
         Meshfold owns all of its tasks.

@@ -30,7 +30,7 @@ HIGH_WATER_BYTES: Final = 64 * 1024
 #: On a slow line, large writes arrive in pieces.
 SEGMENT_BYTES: Final = 16 * 1024
 #: Seconds between two attempts to connect over a cut line, and their number.
-CONNECT_AGAIN_S: Final = 1.0
+CONNECT_RETRY_S: Final = 1.0
 CONNECT_TRIES: Final = 127
 _THIS_MACHINE: Final = ("localhost", "127.0.0.1", "::1")
 _FIRST_FREE_PORT: Final = 49152
@@ -62,7 +62,7 @@ class Network:
         #: an ordered set of the sockets whose bytes wait at a cut
         self.stalled: dict[_Socket, None] = {}
         #: how many segments are on their way on a healthy line
-        self.under_way = 0
+        self.in_flight = 0
         #: over the time, the way and the size of all that has arrived
         self.hash = hashlib.sha256()
         self._random = random.Random(f"{seed} network")
@@ -105,7 +105,7 @@ class Network:
         there = here if host in _THIS_MACHINE else self.machines.get(host)
         if there is None:
             raise socket.gaierror(socket.EAI_NONAME, f"the simulation has no machine named {host}")
-        await self._shake_hands(here, there)
+        await self._handshake(here, there)
         server = self.servers.get(_Address(there.name, port))
         if server is None:
             raise ConnectionRefusedError(errno.ECONNREFUSED, f"nothing listens at {host}:{port}")
@@ -118,17 +118,19 @@ class Network:
         client.open(protocol)
         return client, protocol
 
-    async def _shake_hands(self, here: Machine, there: Machine) -> None:
+    async def _handshake(self, here: Machine, there: Machine) -> None:
         for _ in range(CONNECT_TRIES):
-            if not _is_cut(here, there) and not _is_cut(there, here):
+            if not _is_disconnected(here, there) and not _is_disconnected(there, here):
                 await asyncio.sleep(2 * (self.arrival_ns(here, there, 0) - self.scheduler.now_ns) / 1e9)
                 return
-            await asyncio.sleep(CONNECT_AGAIN_S)
+            await asyncio.sleep(CONNECT_RETRY_S)
         raise TimeoutError(errno.ETIMEDOUT, f"{there.name} does not answer")
 
 
-def _is_cut(sender: Machine, receiver: Machine) -> bool:
-    return sender is not receiver and ("out" in sender.cuts or "in" in receiver.cuts)
+def _is_disconnected(sender: Machine, receiver: Machine) -> bool:
+    return sender is not receiver and (
+        "out" in sender.blocked_directions or "in" in receiver.blocked_directions
+    )
 
 
 @dataclass(eq=False)
@@ -226,11 +228,11 @@ class _Socket(asyncio.Transport):
             self._carry_at(arrives_ns)
 
     def _carry_at(self, due_ns: int) -> None:
-        self._network.under_way += 1
+        self._network.in_flight += 1
         self._network.scheduler.call_at(due_ns, self._on_due)
 
     def _on_due(self) -> None:
-        self._network.under_way -= 1
+        self._network.in_flight -= 1
         self.carry()
 
     def carry(self) -> None:
@@ -238,7 +240,7 @@ class _Socket(asyncio.Transport):
         network = self._network
         peer = self.peer
         sent = self._sent
-        if _is_cut(self._machine, peer._machine):
+        if _is_disconnected(self._machine, peer._machine):
             network.stalled[self] = None
             return
         now_ns = network.scheduler.now_ns
@@ -319,9 +321,9 @@ class _Socket(asyncio.Transport):
             self._is_closing = True
             self._loop.process.sockets.pop(self, None)
             self.write_eof()
-            self._soon(self._tell_protocol_of_end)
+            self._soon(self._notify_connection_lost)
 
-    def _tell_protocol_of_end(self) -> None:
+    def _notify_connection_lost(self) -> None:
         self._protocol.connection_lost(None)
 
     def abort(self) -> None:

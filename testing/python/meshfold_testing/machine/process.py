@@ -55,7 +55,7 @@ class Machine:
     #: how far the wall clock is ahead, in ns
     clock_errors: list[int] = field(default_factory=list[int])
     #: `in` or `out`: where the line carries nothing
-    cuts: list[str] = field(default_factory=list[str])
+    blocked_directions: list[str] = field(default_factory=list[str])
     #: ns that are added in each direction
     delays: list[int] = field(default_factory=list[int])
     #: bytes per second in each direction; the lowest counts
@@ -63,7 +63,7 @@ class Machine:
     #: for `in` and `out`: until when earlier bytes fill the line
     busy_until_ns: dict[str, int] = field(default_factory=dict[str, int])
     #: the disk is full while there is one
-    disk_fillers: list[object] = field(default_factory=list[object])
+    disk_full_faults: list[object] = field(default_factory=list[object])
 
     def wall_ns(self) -> int:
         """Return the time of the wall clock, in ns since 1970 UTC."""

@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from meshfold_testing.machine.process import Process
 
-__all__ = ("Ended", "Runner", "Scheduler", "Sleeper", "Timer", "current", "nanoseconds", "outside")
+__all__ = ("Runner", "Scheduler", "SimulationEnded", "Sleeper", "Timer", "current", "nanoseconds", "outside")
 
 TURN_NS: Final = 1_000
 #: After so many turns without a rest, each takes about as long as a real one.
@@ -51,7 +51,7 @@ def nanoseconds(seconds: float) -> int:
     return math.ceil(min(seconds, 1e10) * 1e9)
 
 
-class Ended(BaseException):
+class SimulationEnded(BaseException):
     """Raised in the threads that still wait when the simulation ends."""
 
 
@@ -126,7 +126,7 @@ class Sleeper(Runner):
             self.process.scheduler.make_ready(self)
 
     def end(self) -> None:
-        """Make the wait raise `Ended`, unless it is over."""
+        """Make the wait raise `SimulationEnded`, unless it is over."""
         self._is_ended = not self._is_over
         self.time_out()
 
@@ -143,7 +143,7 @@ class Sleeper(Runner):
         if timer is not None:
             timer.cancel()
         if self._is_ended or (scheduler.ends_sleepers and not self.was_woken):
-            raise Ended
+            raise SimulationEnded
         return self.was_woken
 
     def wait_for_turn(self) -> None:
@@ -166,9 +166,9 @@ class Scheduler:
         self.turns = 0
         #: an ordered set of the waits that are not over
         self.sleepers: dict[Sleeper, None] = {}
-        #: whether the test is over. Then `time.sleep` raises `Ended`
+        #: whether the test is over. Then `time.sleep` raises `SimulationEnded`
         self.is_ending = False
-        #: whether a wait that is not woken raises `Ended`
+        #: whether a wait that is not woken raises `SimulationEnded`
         self.ends_sleepers = False
         #: the variables with which each thread begins
         self.context = contextvars.copy_context()

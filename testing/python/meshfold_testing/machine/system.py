@@ -38,7 +38,7 @@ from meshfold_testing.machine.event_loop import EventLoop
 from meshfold_testing.machine.hpke import seeded_wrap
 from meshfold_testing.machine.own_packages import OWN_PACKAGES
 from meshfold_testing.machine.process import Process
-from meshfold_testing.machine.scheduler import Ended, Sleeper, current
+from meshfold_testing.machine.scheduler import SimulationEnded, Sleeper, current
 
 __all__ = ("simulated_system",)
 
@@ -77,7 +77,7 @@ def _sleep(process: Process, seconds: float) -> None:
     if seconds < 0:
         raise ValueError("sleep length must be non-negative")
     if process.scheduler.is_ending:
-        raise Ended
+        raise SimulationEnded
     Sleeper(process).sleep(seconds)
 
 

@@ -18,7 +18,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, Generic, TypeVar
 
 from meshfold_testing.machine.process import Process
-from meshfold_testing.machine.scheduler import Ended, Sleeper, current, outside
+from meshfold_testing.machine.scheduler import SimulationEnded, Sleeper, current, outside
 
 __all__ = ("Lock", "SimpleQueue", "Waiters", "join_thread", "start_program", "start_thread", "submit_to_pool")
 
@@ -155,7 +155,7 @@ class SimpleQueue(Generic[T]):
         return not self._items
 
 
-class _Life:
+class _SimulatedThread:
     """A simulated thread between its start and its end."""
 
     def __init__(self, process: Process, thread: threading.Thread) -> None:
@@ -181,7 +181,7 @@ class _Life:
         current.process = self._process
         try:
             scheduler.context.copy().run(self._work)
-        except (Ended, SystemExit):
+        except (SimulationEnded, SystemExit):
             pass
         except BaseException:  # noqa: BLE001 - it fails the test
             self._process.fail(f"the thread {self._thread.name} has died:\n{traceback.format_exc()}")
@@ -198,12 +198,12 @@ def start_thread(thread: threading.Thread) -> None:
     if current.process is None or thread.ident is not None:
         _REAL["start"](thread)
     else:
-        _Life(current.process, thread).begin()
+        _SimulatedThread(current.process, thread).begin()
 
 
 def join_thread(thread: threading.Thread, timeout: float | None = None) -> None:
     """`Thread.join`."""
-    life: _Life | None = vars(thread).get("simulated_life")
+    life: _SimulatedThread | None = vars(thread).get("simulated_life")
     if life is None or current.process is None or thread is threading.current_thread():
         _REAL["join"](thread, timeout)
     elif life.joiners.wait_until(lambda: life.has_ended, timeout):
@@ -249,4 +249,4 @@ def start_program(process: Process, main: Callable[[], object]) -> None:
         finally:
             process.kill()
 
-    _Life(process, threading.Thread(target=run, name=f"{process.machine.name} main")).begin()
+    _SimulatedThread(process, threading.Thread(target=run, name=f"{process.machine.name} main")).begin()

@@ -55,7 +55,7 @@ async def _fail(plant: Plant, dice: Random, consumer: str) -> None:
         service.refuses = set(dice.sample(range(coming, coming + 8), 4 if how == "some" else 0))
         service.flaky = dice.randint(1, RETRIES) if how == "flaky" else 0
         service.rejects = how != "flaky" and dice.random() < 0.3
-        plant.mesh.note(f"its service {'rejects' if service.rejects else 'fails'}: {how}")
+        plant.mesh.record(f"its service {'rejects' if service.rejects else 'fails'}: {how}")
         plant.world.bursts[dice.choice(plant.gateways)] += [0] * dice.randint(0, 6)
         if dice.random() < 0.6:
             await _kill_between_attempts(plant, dice, consumer)

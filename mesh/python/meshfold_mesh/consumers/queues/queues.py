@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from meshfold_consensus import Electorate
+from meshfold_consensus import ElectionClient
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import WiringError
@@ -40,7 +40,7 @@ class Queues:
         scope: Scope,
         requester: Requester,
         responder: Responder,
-        electorate: Electorate,
+        electorate: ElectionClient,
         find: Callable[[bytes], Awaitable[Identity | None]],
     ) -> None:
         self._me = me

@@ -34,7 +34,7 @@ from meshfold_mesh.protocol.queues import (
     SettleQuery,
 )
 from meshfold_mesh.rpc.responder import Responder
-from meshfold_security import GrantBook, Identity
+from meshfold_security import GrantStore, Identity
 
 __all__ = ("QueueServer",)
 
@@ -52,7 +52,7 @@ EMPTY_LOOKS: Final = 3
 class QueueServer:
     """Checks grants, passes queries to their queues, and answers after the commit."""
 
-    def __init__(self, node_name: str, book: GrantBook, responder: Responder) -> None:
+    def __init__(self, node_name: str, book: GrantStore, responder: Responder) -> None:
         self._node_name = node_name
         self._book = book
         #: the queues for which this node is a candidate

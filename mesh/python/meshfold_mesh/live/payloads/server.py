@@ -30,7 +30,7 @@ from meshfold_mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
 from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.rpc.responder import Responder
-from meshfold_security import CaveatKind, GrantBook, Identity
+from meshfold_security import CaveatKind, GrantStore, Identity
 
 __all__ = ("PayloadServer", "authorize")
 
@@ -40,7 +40,7 @@ READS_MAX: Final = 2
 WAITING_MAX: Final = 32
 
 
-def authorize(book: GrantBook, sender: Identity, address: Address, reference: Reference) -> Decision:
+def authorize(book: GrantStore, sender: Identity, address: Address, reference: Reference) -> Decision:
     """Return the decision that lets a member open a payload.
 
     :raises GrantDenied: if there is none

@@ -28,8 +28,8 @@ from meshfold_mesh.protocol.store import (
     Writer,
 )
 from meshfold_mesh.rpc.voter_client import VoterClient
-from meshfold_security import Grant, GrantBook, Identity
-from meshfold_security.starts import StartBook
+from meshfold_security import Grant, GrantStore, Identity
+from meshfold_security.incarnations import IncarnationRegistry
 from meshfold_security.stored import Attestation
 
 __all__ = ("Proofs", "attested_by", "learn_writer")
@@ -40,7 +40,7 @@ WRITERS_MAX: Final = 4096
 ATTESTATIONS_MAX: Final = 256
 
 
-def learn_writer(clock: HybridClock, directory: Directory, book: GrantBook, writer: Writer) -> Identity:
+def learn_writer(clock: HybridClock, directory: Directory, book: GrantStore, writer: Writer) -> Identity:
     """Add the grants of a writer that the voters have recorded, and return its identity,
     which may have expired.
     """
@@ -65,8 +65,8 @@ class Proofs:
         self,
         clock: HybridClock,
         directory: Directory,
-        book: GrantBook,
-        starts: StartBook,
+        book: GrantStore,
+        starts: IncarnationRegistry,
         voters: VoterClient,
     ) -> None:
         self._clock = clock

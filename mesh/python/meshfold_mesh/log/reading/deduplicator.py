@@ -14,7 +14,7 @@ from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader
 from meshfold_mesh.log.offset import TIMES, Position, Seen
 from meshfold_security import Header, Opened
-from meshfold_security.chunks import Chunk, Reassembly
+from meshfold_security.chunks import Chunk, Reassembler
 from meshfold_security.frame import Flags
 
 __all__ = ("Numbering", "chunk_of")
@@ -24,7 +24,7 @@ CHUNK_ENTRIES_MAX: Final = 65_536
 
 
 def chunk_of(route: Route[Any], opened: Opened) -> tuple[tuple[bytes, bytes, bytes, int], Chunk]:
-    """Return the arguments of `Reassembly.add` for a chunk."""
+    """Return the arguments of `Reassembler.add` for a chunk."""
     header = opened.header
     # The metadata of a chunk ends with the name of its batch.
     key = route.addr.digest, opened.sender.tag, opened.meta[-32:], header.first_seq
@@ -53,7 +53,7 @@ class Numbering:
             for source, seen in position.sources.items()
             if seen.unfinished
         }
-        self._chunks = Reassembly()
+        self._chunks = Reassembler()
         self._entries_since_chunk = 0
         #: events that were skipped because the reader had them, and because it gets no key for them
         self.duplicates = 0
@@ -68,7 +68,7 @@ class Numbering:
         self.entry_seq = entry.seq
         self._entries_since_chunk += 1
         if self._entries_since_chunk == CHUNK_ENTRIES_MAX:
-            self._chunks = Reassembly()
+            self._chunks = Reassembler()
         if not len(self._chunks):
             self.position.anchor = entry.anchor
 

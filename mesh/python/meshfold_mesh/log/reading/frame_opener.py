@@ -31,7 +31,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_security import Header, Identity, Opened
-from meshfold_security.chunks import Reassembly
+from meshfold_security.chunks import Reassembler
 from meshfold_security.epochs import unpack_vector
 from meshfold_security.linked_frames import LinkedFrame
 from meshfold_security.outbox_keys import OutboxKeys
@@ -112,7 +112,7 @@ class StoredOpener:
                 )
                 if opened.header.kind is not FrameKind.CHUNK:
                     return opened
-                chunks = Reassembly() if chunks is None else chunks
+                chunks = Reassembler() if chunks is None else chunks
                 if (whole := chunks.add(*chunk_of(route, opened))) is not None:
                     return Opened(opened.header, opened.sender, *whole)
         return None

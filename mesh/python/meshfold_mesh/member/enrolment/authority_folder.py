@@ -43,9 +43,9 @@ from meshfold_mesh.transport.broker import (
 )
 from meshfold_security import Authority, Issuer, seal_secret, unseal_secret
 from meshfold_security.backup import backup_key_record
+from meshfold_security.issuer_validity import ISSUER_VALIDITY_MS
 from meshfold_security.keys import destroy, load_secret, save_secret
 from meshfold_security.policy_record import GRACE_MS
-from meshfold_security.term import TERM_MS
 
 __all__ = ("AuthorityFolder", "RootLock")
 
@@ -170,7 +170,7 @@ class AuthorityFolder:
         accounts = BrokerAccounts.mint(
             operator, account, (signing_pub,), operator_signing=operator_signing, system_key=system
         )
-        issuer = Issuer.generate(authority, not_before_ms=now_ms, not_after_ms=now_ms + TERM_MS)
+        issuer = Issuer.generate(authority, not_before_ms=now_ms, not_after_ms=now_ms + ISSUER_VALIDITY_MS)
         Format.AUTHORITY_FOLDER.mark_folder(path)
         write_private(path / "cluster", cluster)
         write_private(path / "access", b"open" if is_open else b"closed")
@@ -210,7 +210,7 @@ class AuthorityFolder:
 
         Return the files of its folder, for `install`. They include private keys.
         """
-        issuer = self.issuer.sibling(root, not_before_ms=now_ms, not_after_ms=now_ms + TERM_MS)
+        issuer = self.issuer.sibling(root, not_before_ms=now_ms, not_after_ms=now_ms + ISSUER_VALIDITY_MS)
         own = {f"issuer/{name}": content for name, content in issuer.files().items()}
         return own | {name: (self.path / name).read_bytes() for name in _COPIED}
 

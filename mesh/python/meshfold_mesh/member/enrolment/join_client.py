@@ -27,7 +27,7 @@ from meshfold_mesh.transport import Login, NatsTransport, TlsFiles
 from meshfold_mesh.transport.connect import connect_within
 from meshfold_security import CLOCK_MS_MAX, Grant, Identity, IssuerCertificate, NodeKeys
 from meshfold_security.identity import utc
-from meshfold_security.join import JoinToken, check_answer_signature, new_body, open_answer, seal_request
+from meshfold_security.join import JoinToken, check_response_signature, new_body, open_response, seal_request
 
 __all__ = ("JoinDocument", "join", "join_over", "save_membership")
 
@@ -235,7 +235,7 @@ def _check_clock(issued_ms: int, asked_ms: int, now_ms: int) -> None:
 def _accept(
     data: bytes, token: JoinToken, keys: NodeKeys, body: bytes, folder: Path, url: str | None, asked_ms: int
 ) -> MemberFolder:
-    raw, signature = open_answer(data, token, keys, body)
+    raw, signature = open_response(data, token, keys, body)
     try:
         document = msgspec.msgpack.decode(raw, type=JoinDocument)
     except msgspec.MsgspecError as error:
@@ -251,7 +251,7 @@ def _accept(
         raise FrameRejected("root", "the answer is of another authority")
     certificate = IssuerCertificate.parse(member.certificates[0])
     certificate.verify(cluster=token.cluster, root_pub=trust.identity_root)
-    check_answer_signature(raw, signature, token, body, certificate.identity_pub)
+    check_response_signature(raw, signature, token, body, certificate.identity_pub)
     identity.verify(cluster=token.cluster, issuers=trust.issuers(), now_ms=now_ms)
     if (identity.node_pub, identity.name) != (keys.node_pub, token.node_name(keys.node_pub)):
         raise FrameRejected("member", "an identity of another node")

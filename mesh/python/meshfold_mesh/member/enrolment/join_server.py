@@ -35,11 +35,11 @@ from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_security import Capability, Grant, Identity
 from meshfold_security.join import (
-    UNKNOWN_ANSWER,
+    UNKNOWN_TOKEN_RESPONSE,
     JoinRequest,
     open_request,
-    seal_answer,
-    seal_refusal,
+    seal_rejection,
+    seal_response,
 )
 
 __all__ = ("JoinServer", "Registry")
@@ -173,7 +173,7 @@ class JoinServer:
         invite = await self._registry.find(data[:16])
         if invite is None:
             self._reject("member", "join request with an unknown token")
-            return UNKNOWN_ANSWER
+            return UNKNOWN_TOKEN_RESPONSE
         token = invite.token
         try:
             request = open_request(data, token, self._authority.issuer.enrol_private)
@@ -182,10 +182,10 @@ class JoinServer:
                 raise
             self._reject("tag", f"token of {token.name}")
             text = "the token is not the one that was made: ask for a new one"
-            return seal_refusal("altered", text, token, error.fields["body"])  # type: ignore[arg-type]
+            return seal_rejection("altered", text, token, error.fields["body"])  # type: ignore[arg-type]
         if self._clock.now_ms() > token.expires_ms:
             self._reject("time", f"token of {token.name}")
-            return seal_refusal("expired", "the token has expired; ask for a new one", token, request.body)
+            return seal_rejection("expired", "the token has expired; ask for a new one", token, request.body)
         admission = invite.admission(request.body)
         if admission is None and invite.spent:
             self._reject("replay", f"token of {token.name}")
@@ -194,13 +194,13 @@ class JoinServer:
             if token.fleet:
                 code = "spent"
                 text = f"the token has let in its {invite.uses} nodes; ask for a new one"
-            return seal_refusal(code, text, token, request.body)
+            return seal_rejection(code, text, token, request.body)
         if admission is None:
             try:
                 self._registry.check_name(token.node_name(request.node_pub), request.node_pub)
             except ConfigError as error:
                 self._reject("member", f"token of {token.name}")
-                return seal_refusal("name", f"{error.what}; {error.fix}", token, request.body)
+                return seal_rejection("name", f"{error.what}; {error.fix}", token, request.body)
             admission = self._admit(invite, request)
             await self._registry.record(invite, admission)
         document = msgspec.msgpack.decode(admission.document, type=JoinDocument)
@@ -210,7 +210,7 @@ class JoinServer:
         document = msgspec.structs.replace(
             document, grants=[*document.grants, *(grant.raw for grant in further)]
         )
-        return seal_answer(self._with_our_certificate(document), token, request, self._authority.issuer)
+        return seal_response(self._with_our_certificate(document), token, request, self._authority.issuer)
 
     def _with_our_certificate(self, document: JoinDocument) -> bytes:
         """Encode a document that another voter may have made.

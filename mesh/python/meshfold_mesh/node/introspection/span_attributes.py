@@ -15,7 +15,7 @@ from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.telemetry import SpanAttributes
 from meshfold_mesh.telemetry.spans import Value
-from meshfold_security import GrantBook
+from meshfold_security import GrantStore
 
 __all__ = ("span_attributes",)
 
@@ -24,7 +24,7 @@ SUITE: Final = "AES-256-GCM"
 
 
 def span_attributes(
-    context: Context, directory: Directory, book: GrantBook, subjects: Subjects, bridges: Bridges
+    context: Context, directory: Directory, book: GrantStore, subjects: Subjects, bridges: Bridges
 ) -> SpanAttributes:
     """Return the functions that give the attributes.
 

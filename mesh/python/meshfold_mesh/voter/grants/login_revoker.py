@@ -28,7 +28,7 @@ from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.transport import NatsTransport
 from meshfold_mesh.transport.broker import account_update_subject
 from meshfold_mesh.voter.control import Control
-from meshfold_security import Grant, GrantBook, Identity, PolicyRecord
+from meshfold_security import Grant, GrantStore, Identity, PolicyRecord
 from meshfold_security.policy_record import GRACE_MS_MAX
 
 __all__ = ("LoginRevoker",)
@@ -53,7 +53,7 @@ class LoginRevoker:
         self,
         me: ThisNode,
         directory: Directory,
-        book: GrantBook,
+        book: GrantStore,
         transport: NatsTransport,
         control: Control,
         clock_check: ClockCheck,

@@ -41,7 +41,7 @@ from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.grants.rule_grants import RuleGrants, rotated_paths
 from meshfold_mesh.voter.policy.policy_rules import topmost
-from meshfold_security import GrantBook, Identity
+from meshfold_security import GrantStore, Identity
 from meshfold_security.epochs import DEPTH
 
 __all__ = ("RuleHandlers",)
@@ -58,7 +58,7 @@ class RuleHandlers:
     def __init__(
         self,
         clock: HybridClock,
-        book: GrantBook,
+        book: GrantStore,
         handlers: Handlers,
         control: Control,
         grants: GrantHandlers,

@@ -41,7 +41,7 @@ from meshfold_mesh.voter.links.link_registry import IssuedToken, LinkRegistry
 from meshfold_mesh.voter.links.link_token import SiteIntroduction, SiteToken
 from meshfold_mesh.voter.policy.enrol_keys import FIRST_ID
 from meshfold_mesh.voter.policy.policy_rules import topmost
-from meshfold_security import GrantBook, Identity, Issuer
+from meshfold_security import GrantStore, Identity, Issuer
 from meshfold_security.key_tree import path_of
 from meshfold_security.link_keys import check_endorsement, endorse, link_seed, token_secret
 from meshfold_security.tunnel import Card, LinkKey, read_application, write_application
@@ -53,7 +53,7 @@ TOKENS_MAX: Final = 1024
 EARLIER_MAX: Final = 8
 
 
-def require_link_node(book: GrantBook, sender: Identity) -> None:
+def require_link_node(book: GrantStore, sender: Identity) -> None:
     """Return if a node may run the links.
 
     :raises GrantDenied: if it may not
@@ -91,7 +91,7 @@ def _voters_pub(name: str, card: Card, endorsement: bytes) -> bytes:
 class LinkHandlers:
     """Answers the calls about links and their sites. All raise as the control log."""
 
-    def __init__(self, clock: HybridClock, book: GrantBook, audit: AuditLog, control: Control) -> None:
+    def __init__(self, clock: HybridClock, book: GrantStore, audit: AuditLog, control: Control) -> None:
         self._clock = clock
         self._book = book
         self._audit = audit

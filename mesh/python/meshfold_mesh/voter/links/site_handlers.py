@@ -23,7 +23,7 @@ from meshfold_mesh.voter.links.link_registry import LinkRegistry
 from meshfold_mesh.voter.state.credential_renewal import is_revoked
 from meshfold_mesh.voter.store.catalog import StoreCatalog
 from meshfold_mesh.voter.store.schemas import description_of
-from meshfold_security import GrantBook, Identity
+from meshfold_security import GrantStore, Identity
 from meshfold_security.capability import matches
 from meshfold_security.epochs import unpack_vector
 from meshfold_security.revocations import FORMER_MAX, FormerProducer, Revocations
@@ -40,7 +40,7 @@ REVOKED_MAX: Final = 2 * FORMER_MAX
 class SiteHandlers:
     """Answers the queries about vouchers at the voter that leads."""
 
-    def __init__(self, clock: HybridClock, book: GrantBook, audit: AuditLog, control: Control) -> None:
+    def __init__(self, clock: HybridClock, book: GrantStore, audit: AuditLog, control: Control) -> None:
         self._clock = clock
         self._registry = LinkRegistry(control.log)
         self._book = book

@@ -1,7 +1,8 @@
 """Notices members that were restored from an older image, for the audit log and `meshfold status`.
 
 The leader keeps the last incarnations of each member in the control log. An incarnation that follows any of
-them but the newest is a restore. Whether its frames are accepted is decided at each node, by its `StartBook`.
+them but the newest is a restore. Whether its frames are accepted is decided at each node, by its
+`IncarnationRegistry`.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.state.member_registry import LIVES, RESTORED
-from meshfold_security import Identity, StartBook, StartRecord
+from meshfold_security import Identity, IncarnationRegistry, StartRecord
 from meshfold_security.identity import utc
-from meshfold_security.starts import LIVES_EACH_MAX
+from meshfold_security.incarnations import INCARNATIONS_EACH_MAX
 
 __all__ = ("Restores",)
 
@@ -33,7 +34,7 @@ class Restores:
     """The restores of members, as one voter has them."""
 
     def __init__(
-        self, me: ThisNode, trust: MeshTrust, starts: StartBook, audit: AuditLog, control: Control
+        self, me: ThisNode, trust: MeshTrust, starts: IncarnationRegistry, audit: AuditLog, control: Control
     ) -> None:
         self._me = me
         self._trust = trust
@@ -77,7 +78,7 @@ class Restores:
                 self._audit.note(member.name, "restore", "", True, because)
             # The predecessor counts as new, so that an image that is restored often is not forgotten.
             earlier = [life for life in lives if life != start.predecessor]
-            lives = [*earlier, start.predecessor, start.incarnation][-LIVES_EACH_MAX:]
+            lives = [*earlier, start.predecessor, start.incarnation][-INCARNATIONS_EACH_MAX:]
             await log.put(LIVES + member.tag.hex(), msgspec.msgpack.encode(lives))
         self._recorded[member.tag] = start.incarnation
         self._suspects.pop(member.tag, None)

@@ -40,7 +40,7 @@ def follows(old: PolicyRecord, new: PolicyRecord, ended: frozenset[bytes] = froz
     """
     if new.rank <= old.rank or not old.revoked <= new.revoked | ended or new.suite != old.suite:
         return False
-    paths = {raised.path for raised in old.epochs.raises}
+    paths = {rotation.path for rotation in old.epochs.rotations}
     return all(
         old.epochs.timeline(path)[-1][1] <= new.epochs.timeline(path)[-1][1]
         for path in paths
@@ -129,7 +129,7 @@ def shreddable_below(epochs: Epochs, paths: Iterable[Path]) -> list[Path]:
     Their keys are not derived from the tree, so they change separately.
     """
     above = list(paths)
-    outside = {raised.path for raised in epochs.raises if raised.shreddable}
+    outside = {rotation.path for rotation in epochs.rotations if rotation.shreddable}
     return sorted(
         inner for inner in outside if any(inner != path and inner[: len(path)] == path for path in above)
     )

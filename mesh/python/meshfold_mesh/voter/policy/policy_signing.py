@@ -258,17 +258,17 @@ class PolicySigning:
 
     def _check_commitments(self, known: PolicyRecord, record: PolicyRecord) -> None:
         """Return if this voter holds the keys that the new raises of the record commit to."""
-        before = set(known.epochs.raises)
-        for raised in record.epochs.raises:
-            if raised in before or raised.shredded:
+        before = set(known.epochs.rotations)
+        for rotation in record.epochs.rotations:
+            if rotation in before or rotation.shredded:
                 continue
             try:
-                commit = self._tree.outside_commitments if raised.shreddable else self._tree.commitments
-                held = commit(raised.path, raised.vector)
+                commit = self._tree.outside_commitments if rotation.shreddable else self._tree.commitments
+                held = commit(rotation.path, rotation.vector)
             except KeyMissing:
-                raise FrameRejected("key", f"no key of {'.'.join(raised.path) or '>'}") from None
-            if held != raised.kc:
-                raise FrameRejected("commit", f"another key of {'.'.join(raised.path) or '>'}")
+                raise FrameRejected("key", f"no key of {'.'.join(rotation.path) or '>'}") from None
+            if held != rotation.kc:
+                raise FrameRejected("commit", f"another key of {'.'.join(rotation.path) or '>'}")
 
     async def _sign(self, record: PolicyRecord) -> _Signature | None:
         """Sign a record, unless this voter has signed another one of its rank, or a higher rank.

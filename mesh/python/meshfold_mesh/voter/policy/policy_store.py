@@ -45,7 +45,7 @@ from meshfold_mesh.voter.policy.shared_keys import PREFIX as KEYS_PREFIX
 from meshfold_mesh.voter.policy.shared_keys import SharedKeys
 from meshfold_mesh.voter.state.credential_renewal import GRANTS
 from meshfold_mesh.voter.state.member_registry import RETIRED
-from meshfold_security import Epochs, Grant, Identity, KeyTree, PolicyRecord, Raise, Sealer, voters_hash
+from meshfold_security import Epochs, Grant, Identity, KeyRotation, KeyTree, PolicyRecord, Sealer, voters_hash
 from meshfold_security.codec import Reader
 from meshfold_security.epochs import DEPTH, OUTSIDE
 from meshfold_security.identity import utc
@@ -116,7 +116,7 @@ class PolicyStore:
         self._version = self._voters_version = 0
         self.record = PolicyRecord(me.context.cluster, voters_hash(trust.voters), 0, 0, grace_ms=grace_ms)
         self.plan = RotationPlan()
-        self._past: list[Raise] = []
+        self._past: list[KeyRotation] = []
         #: by tag: the addresses that each member has last named in a query for keys
         self.named_routes: dict[bytes, list[str]] = {}
         #: key packets made since the start
@@ -214,9 +214,9 @@ class PolicyStore:
 
     def _draw_first(self) -> None:
         """Generate the first keys of a new mesh."""
-        self.tree.store.draw_roots(0)
+        self.tree.store.generate_root_keys(0)
         if not self.tree.store.members():
-            self.tree.store.draw_members(0, 0)
+            self.tree.store.generate_members_key(0, 0)
 
     def _take(self, saved: Versioned | None) -> None:
         """Use a newer record of the log."""
@@ -227,31 +227,33 @@ class PolicyStore:
 
     def erase_shredded(self, record: PolicyRecord) -> None:
         """Erase the keys of shredded epochs. Every voter does this when it gets the record. Blocks."""
-        for raised in record.epochs.raises:
-            if raised.shredded and self.tree.store.holds_outside("m", raised.path, raised.epoch):
-                self.tree.store.shred(raised.path, raised.epoch)
+        for rotation in record.epochs.rotations:
+            if rotation.shredded and self.tree.store.holds_outside("m", rotation.path, rotation.epoch):
+                self.tree.store.shred(rotation.path, rotation.epoch)
 
     async def _remember(self) -> None:
         """Copy the raises of the record to the log,
         because the record drops those that no live frame needs.
         """
         saved = await self._log.snapshot(PAST_PREFIX)
-        for raised in self.record.epochs.raises:
-            key = f"{PAST_PREFIX}{raised.activate_ms:016d}/{'.'.join(raised.path) or '>'}/{raised.epoch}"
-            raw = raised.encode()
+        for rotation in self.record.epochs.rotations:
+            key = (
+                f"{PAST_PREFIX}{rotation.activate_ms:016d}/{'.'.join(rotation.path) or '>'}/{rotation.epoch}"
+            )
+            raw = rotation.encode()
             if key not in saved or saved[key].value != raw:
                 await self._log.put(key, raw)
         saved = await self._log.snapshot(PAST_PREFIX)
-        past = {key: Raise.read(Reader(saved[key].value)) for key in sorted(saved)}
-        for key in [key for key, raised in past.items() if raised.path][:-PAST_MAX]:
+        past = {key: KeyRotation.read(Reader(saved[key].value)) for key in sorted(saved)}
+        for key in [key for key, rotation in past.items() if rotation.path][:-PAST_MAX]:
             await self._log.delete(key)
             del past[key]
         self._past = list(past.values())
 
     @property
-    def history(self) -> list[Raise]:
+    def history(self) -> list[KeyRotation]:
         """The key rotations since the mesh was created. Some are in it twice."""
-        return [*self._past, *self.record.epochs.raises]
+        return [*self._past, *self.record.epochs.rotations]
 
     async def change(self, make: Callable[[PolicyRecord], PolicyRecord]) -> PolicyRecord:
         """Replace the record. The new one is signed by a majority and logged on return.
@@ -321,35 +323,37 @@ class PolicyStore:
         """Raise nodes of the tree to their next epochs. The keys are generated first."""
         now_ms = self._me.clock.now_ms()
         made = {
-            raised.path: raised
-            for raised in (self._next(epochs, path, policy_epoch, activate_ms) for path in paths)
+            rotation.path: rotation
+            for rotation in (self._next(epochs, path, policy_epoch, activate_ms) for path in paths)
         }
         try:
-            return epochs.with_raises(tuple(made.values()), now_ms)
+            return epochs.with_rotations(tuple(made.values()), now_ms)
         except FrameRejected:
-            outside = [path for path, raised in made.items() if raised.shreddable]
+            outside = [path for path, rotation in made.items() if rotation.shreddable]
             if len(outside) == len(made):
                 raise
             # The record has no room for further nodes.
             # A new epoch of the root covers them, and replaces all others.
             return self._raised(epochs, [(), *outside], policy_epoch, activate_ms)
 
-    def _next(self, epochs: Epochs, path: Path, policy_epoch: int, activate_ms: int) -> Raise:
+    def _next(self, epochs: Epochs, path: Path, policy_epoch: int, activate_ms: int) -> KeyRotation:
         """The next epoch of a node."""
         if len(path) == DEPTH and epochs.outside(path):
             return self._next_outside(epochs, path, policy_epoch, activate_ms)
         node, vector = epochs.next_of(path)
         if not self.tree.store.has_root(vector[0]):
-            self.tree.store.draw_roots(vector[0])
+            self.tree.store.generate_root_keys(vector[0])
         kc = self.tree.commitments(node, vector)
-        return Raise(node, vector[-1], activate_ms, policy_epoch, kc, above=vector[:-1])
+        return KeyRotation(node, vector[-1], activate_ms, policy_epoch, kc, above=vector[:-1])
 
-    def _next_outside(self, epochs: Epochs, path: Path, policy_epoch: int, activate_ms: int) -> Raise:
-        known = [raised.epoch for raised in epochs.raises if raised.shreddable and raised.path == path]
+    def _next_outside(self, epochs: Epochs, path: Path, policy_epoch: int, activate_ms: int) -> KeyRotation:
+        known = [
+            rotation.epoch for rotation in epochs.rotations if rotation.shreddable and rotation.path == path
+        ]
         epoch = max(known, default=0) + 1
-        self.tree.store.draw_outside(path, epoch)
+        self.tree.store.generate_shreddable_keys(path, epoch)
         kc = self.tree.outside_commitments(path, (OUTSIDE,) * DEPTH + (epoch,))
-        return Raise(path, epoch, activate_ms, policy_epoch, kc, shreddable=True)
+        return KeyRotation(path, epoch, activate_ms, policy_epoch, kc, shreddable=True)
 
     def _stamped_ms(self) -> int:
         """Now by our stamps, which may be ahead of the wall clock.
@@ -369,10 +373,10 @@ class PolicyStore:
             await self._draw_members()
         at_ms = self._stamped_ms() + lead_ms
 
-        def raised(record: PolicyRecord) -> PolicyRecord:
+        def rotation(record: PolicyRecord) -> PolicyRecord:
             return replace(record, epochs=self._raised(record.epochs, paths, record.policy_epoch, at_ms))
 
-        record = await self.change(raised)
+        record = await self.change(rotation)
         for path in paths:
             self.plan.rotated(path, self._me.clock.mono_ms())
         await self._announce(list(paths), members=members)
@@ -397,7 +401,7 @@ class PolicyStore:
         async with self._changing:
             store = self.tree.store
             at_ms = self._stamped_ms() + LEAD_MS
-            await asyncio.to_thread(store.draw_members, store.members()[-1][0] + 1, at_ms)
+            await asyncio.to_thread(store.generate_members_key, store.members()[-1][0] + 1, at_ms)
         return at_ms
 
     async def rotate_all(self, revoked: frozenset[bytes] = frozenset()) -> None:
@@ -408,15 +412,15 @@ class PolicyStore:
         await self.lead()
         at_ms = await self._draw_members()
         async with self._changing:
-            enrol_key_id = await asyncio.to_thread(self.tree.store.draw_enrol)
+            enrol_key_id = await asyncio.to_thread(self.tree.store.generate_enrol_key)
 
-        def raised(record: PolicyRecord) -> PolicyRecord:
+        def rotation(record: PolicyRecord) -> PolicyRecord:
             paths = [(), *shreddable_below(record.epochs, [()])]
             epoch = record.policy_epoch + bool(revoked)
             epochs = self._raised(record.epochs, paths, epoch, at_ms)
             return replace(record, policy_epoch=epoch, revoked=record.revoked | revoked, epochs=epochs)
 
-        await self.change(raised)
+        await self.change(rotation)
         await self._log.put(CURRENT_KEY, b"%d" % enrol_key_id)
         await self._announce([()], members=True)
 
@@ -489,24 +493,24 @@ class PolicyStore:
         def declared(record: PolicyRecord) -> PolicyRecord:
             if record.epochs.outside(address.tokens):
                 return record  # another query came first
-            raised = self._next_outside(record.epochs, address.tokens, record.policy_epoch, now_ms)
-            return replace(record, epochs=record.epochs.with_raise(raised, now_ms))
+            rotation = self._next_outside(record.epochs, address.tokens, record.policy_epoch, now_ms)
+            return replace(record, epochs=record.epochs.with_rotation(rotation, now_ms))
 
         record = await self.change(declared)
         await self._announce([address.tokens], members=False)
         return record
 
-    def listed(self) -> list[Raise]:
+    def listed(self) -> list[KeyRotation]:
         """The epochs of the record, and former ones that can still be shredded."""
-        raises = self.record.epochs.raises
-        named = {(raised.path, raised.vector) for raised in raises}
+        rotations = self.record.epochs.rotations
+        named = {(rotation.path, rotation.vector) for rotation in rotations}
         return [
             *(
-                raised
-                for raised in self._past
-                if raised.shreddable and (raised.path, raised.vector) not in named
+                rotation
+                for rotation in self._past
+                if rotation.shreddable and (rotation.path, rotation.vector) not in named
             ),
-            *raises,
+            *rotations,
         ]
 
     def _check_declared(self, address: Address) -> None:
@@ -514,7 +518,7 @@ class PolicyStore:
 
         :raises QueueFull: if its owner, or all owners together, have too many
         """
-        paths = {raised.path for raised in self.record.epochs.raises if raised.shreddable}
+        paths = {rotation.path for rotation in self.record.epochs.rotations if rotation.shreddable}
         own = sum(path[2] == address.owner for path in paths)
         for whose, count, most in (
             (f"{address.owner} has", own, DECLARED_EACH_MAX),
@@ -543,7 +547,9 @@ class PolicyStore:
                 item=address.short,
             )
         known = {
-            raised.epoch: raised for raised in self.listed() if raised.shreddable and raised.path == path
+            rotation.epoch: rotation
+            for rotation in self.listed()
+            if rotation.shreddable and rotation.path == path
         }
         if epoch not in known:
             raise WiringError(f"{address.short} has no epoch {epoch}", item=address.short)

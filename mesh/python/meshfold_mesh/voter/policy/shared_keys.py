@@ -34,9 +34,9 @@ def digest_of(name: str, key: bytes) -> bytes:
 def shredded_names(epochs: Epochs) -> frozenset[str]:
     """Names of the keys that were shredded. No voter has them any more."""
     return frozenset(
-        f"outside/{key_class}/{raised.epoch}/{'.'.join(raised.path)}"
-        for raised in epochs.raises
-        if raised.shredded
+        f"outside/{key_class}/{rotation.epoch}/{'.'.join(rotation.path)}"
+        for rotation in epochs.rotations
+        if rotation.shredded
         for key_class in "mdx"
     )
 
@@ -61,7 +61,7 @@ class SharedKeys:
 
     def held(self) -> dict[str, bytes]:
         """The digests of the keys in the store, by name."""
-        return {name: digest_of(name, key) for name, key in self._store.stock().items()}
+        return {name: digest_of(name, key) for name, key in self._store.export_keys().items()}
 
     def missing(self, wanted: Mapping[str, bytes]) -> dict[str, bytes]:
         """The wanted digests that no key in the store has.
@@ -81,7 +81,7 @@ class SharedKeys:
 
     def give(self, names: Iterable[str]) -> dict[str, bytes]:
         """The keys with these names, as far as they are in the store."""
-        stock = self._store.stock()
+        stock = self._store.export_keys()
         return {name: stock[name] for name in names if name in stock}
 
     def take(self, wanted: Mapping[str, bytes], given: Mapping[str, bytes]) -> None:

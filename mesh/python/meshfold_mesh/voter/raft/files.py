@@ -9,7 +9,7 @@ import os
 import shutil
 from pathlib import Path
 
-from meshfold_consensus import RaftLog, Wire
+from meshfold_consensus import RaftLog, RaftTransport
 from meshfold_consensus.log_store import SHARED
 from meshfold_core.errors import ConfigError
 from meshfold_core.formats import Format
@@ -49,7 +49,7 @@ def _refuse_log_of_one(state_dir: Path) -> None:
             )
 
 
-def open_group(me: ThisNode, trust: MeshTrust, wire: Wire) -> RaftLog:
+def open_group(me: ThisNode, trust: MeshTrust, wire: RaftTransport) -> RaftLog:
     """Open this voter's replica of the log. It takes part after `start`.
 
     :raises ConfigError: if the folder cannot be used, or belongs to another voter or mesh;

@@ -122,7 +122,7 @@ class RaftTransport:
         """
         loop = self._scope.loop
         while True:
-            await log.wait_for_company()
+            await log.wait_for_peers()
             left_s = self._heard_s + PROBE_S - loop.time()
             await asyncio.sleep(left_s if left_s > 0 else PROBE_S)
             leader = log.leader

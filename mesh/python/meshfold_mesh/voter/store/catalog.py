@@ -26,7 +26,7 @@ from meshfold_mesh.voter.state.credential_renewal import GRANTS, logged_grant
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Grant, Identity, PolicyRecord
-from meshfold_security.grant_book import Policy
+from meshfold_security.grant_store import Policy
 
 __all__ = ("PREFIX", "RouteRecord", "StoreCatalog", "StreamHead", "TaskRecord", "is_compacted", "task_key")
 

@@ -18,7 +18,7 @@ from meshfold_mesh.voter.state.credential_renewal import is_revoked, logged_gran
 from meshfold_mesh.voter.state.member_registry import PREFIX as MEMBERS
 from meshfold_mesh.voter.store.catalog import StoreCatalog
 from meshfold_mesh.voter.store.stream import StoreStream
-from meshfold_security import Grant, GrantBook, Identity
+from meshfold_security import Grant, GrantStore, Identity
 from meshfold_security.capability import pattern_covers
 from meshfold_security.identity import SKEW_MS
 
@@ -35,7 +35,7 @@ class ConsumerCheck:
     """
 
     def __init__(
-        self, clock: HybridClock, book: GrantBook, log: RaftLog, catalog: StoreCatalog, stream: StoreStream
+        self, clock: HybridClock, book: GrantStore, log: RaftLog, catalog: StoreCatalog, stream: StoreStream
     ) -> None:
         self._clock = clock
         self._book = book

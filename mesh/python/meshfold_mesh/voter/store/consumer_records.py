@@ -62,7 +62,7 @@ from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_mesh.voter.store.catalog import PREFIX, TaskRecord, task_key
 from meshfold_mesh.voter.store.record_quotas import RecordQuotas
-from meshfold_security import GrantBook, Identity
+from meshfold_security import GrantStore, Identity
 
 __all__ = ("ConsumerRecords",)
 
@@ -94,7 +94,7 @@ class ConsumerRecords:
 
     def __init__(
         self,
-        book: GrantBook,
+        book: GrantStore,
         audit: AuditLog,
         handlers: Handlers,
         log: RaftLog,

@@ -34,7 +34,7 @@ from meshfold_mesh.voter.store.capacity_probe import Gauge
 from meshfold_mesh.voter.store.catalog import StoreCatalog, is_compacted
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.stream_monitor import StreamKeeper
-from meshfold_security import GrantBook, Identity
+from meshfold_security import GrantStore, Identity
 
 __all__ = ("LimitHandlers",)
 
@@ -51,7 +51,7 @@ class LimitHandlers:
 
     def __init__(
         self,
-        book: GrantBook,
+        book: GrantStore,
         handlers: Handlers,
         catalog: StoreCatalog,
         keeper: StreamKeeper,

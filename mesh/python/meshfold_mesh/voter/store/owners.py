@@ -16,10 +16,10 @@ from meshfold_mesh.log.entry import Label
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.voter.store.catalog import StoreCatalog
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
-from meshfold_security import Grant, GrantBook, Identity
+from meshfold_security import Grant, GrantStore, Identity
 from meshfold_security.capability import matches
 from meshfold_security.identity import SKEW_MS
-from meshfold_security.starts import StartBook
+from meshfold_security.incarnations import IncarnationRegistry
 
 __all__ = ("Owners",)
 
@@ -34,8 +34,8 @@ class Owners:
         self,
         clock: HybridClock,
         directory: Directory,
-        book: GrantBook,
-        starts: StartBook,
+        book: GrantStore,
+        starts: IncarnationRegistry,
         catalog: StoreCatalog,
         revocations: RevocationTimes,
     ) -> None:

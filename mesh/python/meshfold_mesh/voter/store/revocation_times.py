@@ -14,7 +14,7 @@ from meshfold_core.errors import NotLeader
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.voter.policy.policy_rules import ENDED_MS
 from meshfold_mesh.voter.store.catalog import StoreCatalog
-from meshfold_security import GrantBook
+from meshfold_security import GrantStore
 
 __all__ = ("RevocationTimes",)
 
@@ -22,7 +22,7 @@ __all__ = ("RevocationTimes",)
 class RevocationTimes:
     """The times at one voter, in ms since 1970. Nothing is saved in a mesh without durable routes."""
 
-    def __init__(self, clock: HybridClock, book: GrantBook, catalog: StoreCatalog) -> None:
+    def __init__(self, clock: HybridClock, book: GrantStore, catalog: StoreCatalog) -> None:
         self._clock = clock
         self._book = book
         self._catalog = catalog

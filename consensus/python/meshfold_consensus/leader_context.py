@@ -1,4 +1,4 @@
-"""`Leading`: run a block of code as the leader of an election.
+"""`LeaderContext`: run a block of code as the leader of an election.
 
 With `async with`, the block is cancelled as soon as the lease ends, and `NotLeader` is raised.
 
@@ -19,7 +19,7 @@ from meshfold_consensus.candidate import Candidate, Lease
 from meshfold_consensus.fence import FencedSink
 from meshfold_core.errors import NotLeader, WiringError
 
-__all__ = ("Leading",)
+__all__ = ("LeaderContext",)
 
 
 class Pending(Protocol):
@@ -34,7 +34,7 @@ class Pending(Protocol):
         ...
 
 
-class Leading:
+class LeaderContext:
     """A context manager that campaigns on entry and resigns on exit.
 
     `Election.lead` creates it; enter it only once.
@@ -52,7 +52,7 @@ class Leading:
         self._lease: Lease | None = None
         self._task: asyncio.Task[Any] | None = None
         self._cancelling = 0
-        self._cut = False
+        self._was_cancelled = False
 
     async def _begin(self, on_loss: Callable[[], None] | None) -> Lease:
         if self._lease is not None:
@@ -92,7 +92,7 @@ class Leading:
 
     def _cancel(self) -> None:
         if self._task is not None:
-            self._cut = True
+            self._was_cancelled = True
             self._task.cancel()
 
     async def __aenter__(self) -> Lease:
@@ -124,7 +124,7 @@ class Leading:
         self._task = None
         assert task is not None
         # As in asyncio.timeout: only a cancellation by this object becomes NotLeader.
-        ours = self._cut and task.uncancel() <= self._cancelling
+        ours = self._was_cancelled and task.uncancel() <= self._cancelling
         lasted = await self._run(self._end())
         if ours and (kind is None or kind is asyncio.CancelledError):
             raise self._over() from error

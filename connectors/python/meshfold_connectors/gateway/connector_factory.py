@@ -18,17 +18,17 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from meshfold_connectors.allowed_path import AllowedPath
 from meshfold_connectors.endpoint import Reach
-from meshfold_connectors.gateway.named_files import NamedFiles
+from meshfold_connectors.gateway.referenced_files import ReferencedFiles
 from meshfold_connectors.tls import Tls
 from meshfold_core.actors.effects import Effects
 from meshfold_core.actors.files.syntax import convert
 from meshfold_core.actors.names import unknown
 from meshfold_core.errors import EffectDenied, MeshfoldError, WiringError
 
-__all__ = ("Arguments",)
+__all__ = ("ConnectorFactory",)
 
 
-class Arguments:
+class ConnectorFactory:
     """Converts the settings of the connectors of one file.
 
     :param folder: that of the file. Relative paths begin there, and what is in it may be read
@@ -37,7 +37,7 @@ class Arguments:
     """
 
     def __init__(
-        self, folder: Path, effects: Effects, require: Callable[[Reach], None], named: NamedFiles
+        self, folder: Path, effects: Effects, require: Callable[[Reach], None], named: ReferencedFiles
     ) -> None:
         self._folder = folder
         self._effects = effects
@@ -95,7 +95,7 @@ class Arguments:
         if Path in members and isinstance(given, str):
             allowed = self._path(given, may_be_secret=False)
             self.files.append(allowed.path)
-            source = self._named.note(allowed)
+            source = self._named.record(allowed)
             return source if AllowedPath in members else source.path
         plain = [member for member in members if member not in (Path, AllowedPath, timedelta)]
         return convert(given, functools.reduce(operator.or_, plain or [str]), where)

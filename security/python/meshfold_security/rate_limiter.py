@@ -1,4 +1,4 @@
-"""`Allowance`: limits how much work each other node can cause on this one."""
+"""`RateLimiter`: limits how much work each other node can cause on this one."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from typing import Final
 
 from meshfold_core.errors import FrameRejected
 
-__all__ = ("Allowance",)
+__all__ = ("RateLimiter",)
 
 #: How many nodes are remembered. The one that has been inactive longest is dropped first.
 NODES_MAX: Final = 16_384
 
 
-class Allowance:
+class RateLimiter:
     """A token bucket for each node.
 
     :param most: size of a bucket: how much a node can spend in a burst
     :param per_s: how much is added to each bucket per second
     """
 
-    def __init__(self, most: int, per_s: int) -> None:
-        self._most = most
+    def __init__(self, burst: int, per_s: int) -> None:
+        self._burst = burst
         self._per_s = per_s
         #: (left, at in ns)
         self._left: OrderedDict[bytes, tuple[float, int]] = OrderedDict()
@@ -32,8 +32,8 @@ class Allowance:
         :param now_ns: the monotonic clock
         :raises FrameRejected: with reason `limit` if the bucket contains less; nothing is taken then
         """
-        left, at_ns = self._left.pop(node, (float(self._most), now_ns))
-        left = min(float(self._most), left + (now_ns - at_ns) / 1e9 * self._per_s)
+        left, at_ns = self._left.pop(node, (float(self._burst), now_ns))
+        left = min(float(self._burst), left + (now_ns - at_ns) / 1e9 * self._per_s)
         enough = left >= amount
         self._left[node] = (left - amount if enough else left, now_ns)
         if len(self._left) > NODES_MAX:

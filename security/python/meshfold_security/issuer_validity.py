@@ -22,10 +22,10 @@ from meshfold_security.codec import Reader
 from meshfold_security.grant import NO_END
 from meshfold_security.keys import NodeKeys, verify
 
-__all__ = ("RENEW_BEFORE_MS", "TERM_MS", "Confirmation", "majority_until_ms")
+__all__ = ("ISSUER_VALIDITY_MS", "RENEW_BEFORE_MS", "Confirmation", "majority_until_ms")
 
 DOMAIN: Final = b"VC1 confirmation"
-TERM_MS: Final = 90 * 86_400_000
+ISSUER_VALIDITY_MS: Final = 90 * 86_400_000
 #: A voter confirms again when less than this is left. It is twice the longest grace period.
 RENEW_BEFORE_MS: Final = 60 * 86_400_000
 _FORM: Final = ">2sB16sQQ32s"

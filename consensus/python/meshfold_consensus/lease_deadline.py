@@ -8,10 +8,10 @@ An answer that arrives after the lease has ended does not renew it.
 
 from __future__ import annotations
 
-__all__ = ("Holding",)
+__all__ = ("LeaseDeadline",)
 
 
-class Holding:
+class LeaseDeadline:
     """A lease as its holder knows it."""
 
     def __init__(self, *, sent_ns: int, held_ns: int, now_ns: int) -> None:
@@ -40,6 +40,6 @@ class Holding:
         if self.valid(now_ns):
             self.end_ns = max(self.end_ns, sent_ns + self._held_ns)
 
-    def give_up(self) -> None:
+    def invalidate(self) -> None:
         """End the lease now, because a keep-alive was refused or the holder resigns."""
         self._over = True

@@ -1,9 +1,9 @@
-"""`KeyValues`: the control state that results from the committed commands.
+"""`KeyValueStore`: the control state that results from the committed commands.
 
 It is deterministic, and the same at every voter.
 
 Commands are applied in log order. Readers in the same event loop can watch the changes.
-The data of applications (`Usage`), the recent changes and the ids of applied commands are bounded.
+The data of applications (`StorageQuota`), the recent changes and the ids of applied commands are bounded.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ import msgspec
 
 from meshfold_consensus.applied_commands import AppliedCommands
 from meshfold_consensus.commands import Command, Op
-from meshfold_consensus.usage import Usage
+from meshfold_consensus.storage_quota import StorageQuota
 from meshfold_consensus.wal import Snapshot
 from meshfold_core.errors import StoreDamaged
 from meshfold_core.ports.control_log import Change, Versioned
 
-__all__ = ("KeyValues",)
+__all__ = ("KeyValueStore",)
 
 #: How many changes, and how many bytes of them, are kept for watches.
 #: A watch that is further behind gets current values first.
@@ -37,13 +37,13 @@ class _State(msgspec.Struct, array_like=True):
     commands: list[tuple[bytes, int]]
 
 
-class KeyValues:
+class KeyValueStore:
     """Versioned values by key, with the recent changes and the ids of recent commands."""
 
     def __init__(self) -> None:
         self.values: dict[str, Versioned] = {}
         self.bytes = 0
-        self.usage = Usage()
+        self.usage = StorageQuota()
         self._observers: list[tuple[str, Callable[[str, bytes, int], None]]] = []
         #: index of the last entry applied
         self.applied = 0
@@ -68,7 +68,7 @@ class KeyValues:
         """Return the index of a command with the same id that was applied before, or None."""
         return self._commands.index_of(command.id) if command.id else None
 
-    def could_hold(self, command: Command) -> bool:
+    def precondition_holds(self, command: Command) -> bool:
         """Return whether the comparison of the command holds now. If it does not, no log entry is needed."""
         known = self.values.get(command.key)
         version = known.version if known is not None else 0
@@ -91,7 +91,7 @@ class KeyValues:
         before = self.done(command)
         if before is not None:
             return before
-        if not self.could_hold(command):
+        if not self.precondition_holds(command):
             return None
         if command.op == Op.DELETE:
             self._set(index, command.key, None)

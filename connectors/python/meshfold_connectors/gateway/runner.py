@@ -18,8 +18,8 @@ import contextlib
 from pathlib import Path
 from typing import Final
 
-from meshfold_connectors.gateway.named_files import digest_of
-from meshfold_connectors.gateway.plan import Plan, Planned, Surroundings
+from meshfold_connectors.gateway.plan import GatewayEnvironment, Plan, PlannedConnector
+from meshfold_connectors.gateway.referenced_files import digest_of
 from meshfold_connectors.gateway.saved_version import SavedVersion, Version
 from meshfold_core.actors.files.syntax import read_file
 from meshfold_core.concurrency.tasks import all_of, wait_for_event
@@ -34,7 +34,7 @@ __all__ = ("Gateway",)
 
 #: Seconds between two looks at the file. A change is applied when two looks agree,
 #: so a file that is half written is not.
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 #: Seconds that a start waits for the voters to accept the schemas of its routes.
 READY_S: Final = 10.0
 #: Seconds in which the actors have to be restored and started.
@@ -49,7 +49,7 @@ class _Installation:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._actors: Consumer | None = None
-        self._connectors: dict[str, tuple[Planned, Bridge | Consumer]] = {}
+        self._connectors: dict[str, tuple[PlannedConnector, Bridge | Consumer]] = {}
 
     async def start(self, plan: Plan) -> None:
         """Start a plan. After an error, none of its actors and connectors runs."""
@@ -101,7 +101,7 @@ class _Installation:
         if actors is not None:
             await actors.close()
 
-    async def stop_connectors(self, staying: dict[str, Planned]) -> None:
+    async def stop_connectors(self, staying: dict[str, PlannedConnector]) -> None:
         """Close the connectors, except those that are the same in `staying`."""
         leaving = [
             name
@@ -128,20 +128,20 @@ class _Installation:
         has_new_files = await asyncio.to_thread(before.actor_files.have_changed)
         has_new_actors = has_new_files or _actors_of(before) != _actors_of(after)
         if has_new_actors:
-            await self._exchange_actors(before, after)
+            await self._replace_actors(before, after)
         try:
             await self.stop_connectors(after.connectors)
             self.start_connectors(after)
         except MeshfoldError:
             await self.stop_connectors(before.connectors)
             if has_new_actors:
-                await self._exchange_actors(after, before)
+                await self._replace_actors(after, before)
             self.start_connectors(before)
             raise
         if not has_new_actors:
             after.actor_files = before.actor_files
 
-    async def _exchange_actors(self, before: Plan, after: Plan) -> None:
+    async def _replace_actors(self, before: Plan, after: Plan) -> None:
         await self.stop_actors()
         try:
             await self.start_actors(after)
@@ -157,15 +157,15 @@ def _actors_of(plan: Plan) -> object:
 class Gateway:
     """A file that runs.
 
-    Call `run` with a new node for as long as `take_wish_for_new_node` returns true afterwards.
+    Call `run` with a new node for as long as `pop_restart_request` returns true afterwards.
     """
 
     #: the version that runs, once `run` has chosen one
     plan: Plan
 
-    def __init__(self, file: Path, surroundings: Surroundings) -> None:
+    def __init__(self, file: Path, environment: GatewayEnvironment) -> None:
         self._file = file
-        self._surroundings = surroundings
+        self._environment = environment
         #: the digest and the plan of the file as it was last read. The plan may have errors
         self._digest = b""
         self._present: Plan | None = None
@@ -176,7 +176,7 @@ class Gateway:
         self.refusal: MeshfoldError | None = None
         #: a new name of the network that was refused. The next start must refuse it, too
         self._refused_name = ""
-        self._wants_new_node = False
+        self._needs_restart = False
         try:
             self.plan = self._load()
         except MeshfoldError as error:
@@ -185,7 +185,7 @@ class Gateway:
     def _load(self) -> Plan:
         self._digest = digest_of(self._file)
         self._present = None
-        plan = self._present = Plan(self._file, read_file(self._file), self._surroundings)
+        plan = self._present = Plan(self._file, read_file(self._file), self._environment)
         if plan.errors:
             raise plan.errors[0]
         return plan
@@ -220,7 +220,7 @@ class Gateway:
         if version is None:
             return None
         try:
-            plan = Plan(self._file, version.data, self._surroundings, copies=version.copies)
+            plan = Plan(self._file, version.data, self._environment, copies=version.copies)
             if plan.errors:
                 raise plan.errors[0]
         except MeshfoldError as error:
@@ -232,10 +232,10 @@ class Gateway:
         self.refusal = error
         _log.error("the change of %s is not applied: %s", self._file, error)
 
-    def take_wish_for_new_node(self) -> bool:
+    def pop_restart_request(self) -> bool:
         """Return whether the last `run` has ended only to get a new node, and forget that."""
-        wants = self._wants_new_node
-        self._wants_new_node = False
+        wants = self._needs_restart
+        self._needs_restart = False
         return wants
 
     async def run(self, node: Node, stop: asyncio.Event) -> None:
@@ -250,13 +250,13 @@ class Gateway:
         installation = _Installation(node)
         try:
             has_started = await self._start(installation)
-            for pack in getattr(self._surroundings.packs, "used_unsigned", ()):
+            for pack in getattr(self._environment.packs, "used_unsigned", ()):
                 node.admin.note_unsigned_pack(pack)
             if has_started:
                 await self._follow(node, installation, stop)
         finally:
             await installation.stop()
-        self._wants_new_node = not stop.is_set()
+        self._needs_restart = not stop.is_set()
         stop.set()
 
     async def _start(self, installation: _Installation) -> bool:
@@ -312,7 +312,7 @@ class Gateway:
             else:
                 text = f"the change of {self._file.name} is not applied, and the version before it runs"
                 problems.report("gateway file", f"{text}: {self.refusal}")
-            if await wait_for_event(stop, LOOK_S):
+            if await wait_for_event(stop, POLL_S):
                 return
             seen = self._seen()
             present = await asyncio.to_thread(_digests_of, list(seen))

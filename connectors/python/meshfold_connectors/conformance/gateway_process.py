@@ -6,7 +6,7 @@ import asyncio
 import pickle
 import sys
 
-from meshfold_connectors.conformance.bench import WAIT_S, declare
+from meshfold_connectors.conformance.harness import WAIT_S, declare
 from meshfold_mesh.node import Node
 
 __all__ = ()

@@ -1,4 +1,4 @@
-"""`Bench`: a real mesh for one test, whose gateway runs in this process or in one that can be killed."""
+"""`Harness`: a real mesh for one test, whose gateway runs in this process or in one that can be killed."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.findings import findings
 from meshfold_mesh.protocol.problem import ProblemKind
 
-__all__ = ("NUMBERS", "RESULTS", "SLOW_S", "WAIT_S", "Bench", "declare", "run_trial", "until")
+__all__ = ("NUMBERS", "RESULTS", "SLOW_S", "WAIT_S", "Harness", "declare", "run_scenario", "until")
 
 PeerT = TypeVar("PeerT", bound=SourcePeer | SinkPeer)
-TrialT = TypeVar("TrialT")
+ScenarioT = TypeVar("ScenarioT")
 
 NUMBERS: Final = route("gateway/line/numbers", float, retention="1h")
 #: What a sink writes. Another node publishes it, so that it flows while the gateway is dead.
@@ -56,7 +56,7 @@ def declare(node: Node, connector: Source | Sink) -> Bridge | Consumer:
     return node.sink("tested", connector, of=RESULTS, batch=50, linger="20ms", timeout=WRITE_S)
 
 
-class Bench:
+class Harness:
     """A mesh with the running voter `hub`."""
 
     def __init__(self, mesh: LocalMesh, hub: Node) -> None:
@@ -65,7 +65,7 @@ class Bench:
 
     @classmethod
     @contextlib.asynccontextmanager
-    async def open(cls, folder: Path, monkeypatch: Any) -> AsyncGenerator[Bench]:
+    async def open(cls, folder: Path, monkeypatch: Any) -> AsyncGenerator[Harness]:
         """Run a mesh in a folder."""
         monkeypatch.setenv("MESHFOLD_CONTEXTS", str(folder / "contexts"))
         with LocalMesh(folder / "mesh") as mesh:
@@ -89,14 +89,14 @@ class Bench:
             yield node, declare(node, connector)
 
     @contextlib.asynccontextmanager
-    async def doomed_gateway(self, make: Callable[[], Source | Sink]) -> AsyncGenerator[None]:
+    async def killable_gateway(self, make: Callable[[], Source | Sink]) -> AsyncGenerator[None]:
         """Run that node in a process, which gets SIGKILL at the end of the block.
 
         The block begins when it is connected.
         """
         assert self.mesh.context is not None
         pipe = asyncio.subprocess.PIPE
-        program = "meshfold_connectors.conformance.doomed"
+        program = "meshfold_connectors.conformance.gateway_process"
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", program, str(self.mesh.context.path), stdin=pipe, stdout=pipe
         )
@@ -128,9 +128,9 @@ class Bench:
         await until(holds)
 
 
-def run_trial(
-    make_trial: Callable[[Bench, PeerT], TrialT],
-    test: Callable[[TrialT], Awaitable[None]],
+def run_scenario(
+    make_scenario: Callable[[Harness, PeerT], ScenarioT],
+    test: Callable[[ScenarioT], Awaitable[None]],
     peer: PeerT,
     folder: Path,
     monkeypatch: Any,
@@ -138,8 +138,8 @@ def run_trial(
     """Run a test on a new bench, in an event loop of its own. The peer is killed afterwards."""
 
     async def main() -> None:
-        async with Bench.open(folder, monkeypatch) as bench:
-            await test(make_trial(bench, peer))
+        async with Harness.open(folder, monkeypatch) as harness:
+            await test(make_scenario(harness, peer))
 
     try:
         asyncio.run(main())

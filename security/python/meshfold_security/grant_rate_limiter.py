@@ -1,4 +1,4 @@
-"""`Budgets`: enforces the rate limits of grants (`meshfold_security.caveat`), at the receiver.
+"""`GrantRateLimiter`: enforces the rate limits of grants (`meshfold_security.caveat`), at the receiver.
 
 Each grant has a token bucket for each kind of limit. A bucket contains at most the amount of one second.
 A frame that exceeds a limit is refused as a whole, and takes nothing from the buckets.
@@ -13,12 +13,12 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.ports.access import Decision
 from meshfold_security.caveat import CaveatKind
 
-__all__ = ("Budgets",)
+__all__ = ("GrantRateLimiter",)
 
 BUCKETS_MAX: Final = 16_384
 
 
-class Budgets:
+class GrantRateLimiter:
     """The token buckets of all grants with limits. The time is a parameter of each call."""
 
     def __init__(self) -> None:

@@ -31,7 +31,7 @@ CHALLENGES_EACH_MAX: Final = 8
 LIFE_MS: Final = 30_000
 
 
-def _said(
+def _signed_bytes(
     cluster: bytes,
     verifier_pub: bytes,
     subject_pub: bytes,
@@ -63,8 +63,8 @@ def prove_possession(
     :param challenge: the challenge from the verifier
     :param incarnation: the incarnation of this process
     """
-    said = _said(cluster, verifier_pub, keys.node_pub, verb, request, challenge, incarnation)
-    return keys.sign(DOMAIN, said)
+    signed_data = _signed_bytes(cluster, verifier_pub, keys.node_pub, verb, request, challenge, incarnation)
+    return keys.sign(DOMAIN, signed_data)
 
 
 class Challenges:
@@ -108,8 +108,10 @@ class Challenges:
         subject, at_ms = self._open.pop(challenge, (b"", 0))
         if subject != subject_pub or now_ms - at_ms > LIFE_MS:
             raise FrameRejected("pop", "the challenge is unknown, was used before, or has expired")
-        said = _said(self._cluster, self._verifier_pub, subject_pub, verb, request, challenge, incarnation)
+        signed_data = _signed_bytes(
+            self._cluster, self._verifier_pub, subject_pub, verb, request, challenge, incarnation
+        )
         try:
-            verify(subject_pub, DOMAIN, said, proof)
+            verify(subject_pub, DOMAIN, signed_data, proof)
         except FrameRejected:
             raise FrameRejected("pop", "the signature of the proof is not valid") from None

@@ -1,4 +1,4 @@
-"""`NamedFiles`: the files that belong to a version of a gateway file,
+"""`ReferencedFiles`: the files that belong to a version of a gateway file,
 such as its tags or an OpenAPI document.
 """
 
@@ -15,7 +15,7 @@ from typing import Any, Final
 from meshfold_connectors.allowed_path import AllowedPath
 from meshfold_core.actors.effects import Effects
 
-__all__ = ("NamedFiles", "digest_of")
+__all__ = ("ReferencedFiles", "digest_of")
 
 #: A larger file is not read to see whether it has changed.
 _HASHED_BYTES_MAX: Final = 1 << 20
@@ -35,7 +35,7 @@ def digest_of(path: Path) -> bytes:
         return b""
 
 
-class NamedFiles:
+class ReferencedFiles:
     """Notes the files that connectors or templates read as a part of their settings.
 
     :param copies: for a saved version, the copy to read in place of each file
@@ -47,7 +47,7 @@ class NamedFiles:
         #: of the regular files that are small enough for `AllowedPath.read`
         self.contents: dict[Path, bytes] = {}
 
-    def note(self, named: AllowedPath) -> AllowedPath:
+    def record(self, named: AllowedPath) -> AllowedPath:
         """Note a file that the operator has allowed. Return the one to read."""
         path = named.path
         source = AllowedPath(self._copies[path]) if path in self._copies else named
@@ -61,17 +61,17 @@ class NamedFiles:
         """Return whether one of the files is no longer as it was noted."""
         return any(digest_of(path) != digest for path, digest in self.digests.items())
 
-    def noting(self, effects: Effects) -> Effects:
+    def recording(self, effects: Effects) -> Effects:
         """Return the same permissions, with a `read_config` that notes its files here."""
         allowed: dict[str, Any] = {
             own.name: getattr(effects, own.name) for own in dataclasses.fields(Effects)
         }
-        return _NotingEffects(**allowed, named=self)
+        return _RecordingEffects(**allowed, named=self)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class _NotingEffects(Effects):
-    named: NamedFiles
+class _RecordingEffects(Effects):
+    named: ReferencedFiles
 
     def __post_init__(self) -> None:
         """Do not resolve the allowed folders again:
@@ -81,6 +81,6 @@ class _NotingEffects(Effects):
     def read_config(self, path: str | os.PathLike[str]) -> bytes:
         self.check_path(path)
         named = AllowedPath(Path(path).absolute(), self.check_path)
-        self.named.note(named)
+        self.named.record(named)
         content = self.named.contents.get(named.path)
         return Effects.read_config(self, path) if content is None else content

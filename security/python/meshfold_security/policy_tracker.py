@@ -1,4 +1,4 @@
-"""`PolicyKeeper`: the newest policy that a node has seen, and how fresh it is.
+"""`PolicyTracker`: the newest policy that a node has seen, and how fresh it is.
 
 The rank of the policy (policy epoch, log index) never goes back, also across restarts, because a record is
 saved before it is applied.
@@ -17,7 +17,7 @@ from meshfold_core.errors import FrameRejected
 from meshfold_security.identity import Identity
 from meshfold_security.policy_record import PolicyRecord, voters_hash
 
-__all__ = ("HEARTBEAT_MS", "PolicyKeeper")
+__all__ = ("HEARTBEAT_MS", "PolicyTracker")
 
 #: How often voters send the policy.
 HEARTBEAT_MS: Final = 5_000
@@ -29,7 +29,7 @@ _RESTORED: Final = (
 )
 
 
-class PolicyKeeper:
+class PolicyTracker:
     """Stores the newest policy record. Times are ms of the monotonic clock.
 
     :param voters: returns the identities of the voters by tag
@@ -62,7 +62,7 @@ class PolicyKeeper:
         self.record = record
         self._learned.append((record.policy_epoch, now_ms))
 
-    def take(self, raw: bytes, now_ms: int, *, fresh: bool = False, confirms: bool = True) -> bool:
+    def accept(self, raw: bytes, now_ms: int, *, fresh: bool = False, confirms: bool = True) -> bool:
         """Verify a record and apply it if it is newer. Returns whether it replaced the current one.
 
         :param fresh: whether the record answers a nonce of this node, so that a jump is allowed

@@ -1,4 +1,4 @@
-"""`Pace`: adapts the election timeout to the delays of this machine.
+"""`AdaptiveTimeout`: adapts the election timeout to the delays of this machine.
 
 A leader whose process or disk stalls for a moment has not failed. So each voter measures how late its
 timer fires and how long its disk takes. Its election timeout is a multiple of these delays, within the
@@ -13,19 +13,19 @@ from typing import Final
 
 from meshfold_consensus.timing import RaftTiming
 
-__all__ = ("Pace",)
+__all__ = ("AdaptiveTimeout",)
 
 #: The election timeout is this many ticks, each with the usual worst delay.
-PATIENCE: Final = 4
+TIMEOUT_FACTOR: Final = 4
 #: Delays of the last minute count, except for the two longest ones:
 #: a single stall does not predict the next minute.
-MEMORY_NS: Final = 60_000_000_000
-HICCUPS: Final = 2
+WINDOW_NS: Final = 60_000_000_000
+OUTLIERS: Final = 2
 #: How many delays are kept; the oldest are dropped first.
 DELAYS_MAX: Final = 1024
 
 
-class Pace:
+class AdaptiveTimeout:
     """The delays of one voter. Times are nanoseconds of the monotonic clock."""
 
     def __init__(self, timing: RaftTiming) -> None:
@@ -34,25 +34,25 @@ class Pace:
         #: the longest of them, longest first
         self._worst: list[int] = []
 
-    def note(self, delay_ns: int, now_ns: int) -> None:
+    def record(self, delay_ns: int, now_ns: int) -> None:
         """Record how much later than on an idle machine something happened."""
-        while self._delays and self._delays[0][0] < now_ns - MEMORY_NS:
-            self._forget_oldest()
+        while self._delays and self._delays[0][0] < now_ns - WINDOW_NS:
+            self._evict_oldest()
         # Shorter delays fit into the smallest timeout and change nothing.
-        if delay_ns * PATIENCE > self._timing.election_ns // 4:
+        if delay_ns * TIMEOUT_FACTOR > self._timing.election_ns // 4:
             if len(self._delays) == DELAYS_MAX:
-                self._forget_oldest()
+                self._evict_oldest()
             self._delays.append((now_ns, delay_ns))
-            self._worst = heapq.nlargest(HICCUPS + 1, (*self._worst, delay_ns))
+            self._worst = heapq.nlargest(OUTLIERS + 1, (*self._worst, delay_ns))
 
-    def _forget_oldest(self) -> None:
+    def _evict_oldest(self) -> None:
         if self._delays.popleft()[1] in self._worst:
-            self._worst = heapq.nlargest(HICCUPS + 1, (delay_ns for _, delay_ns in self._delays))
+            self._worst = heapq.nlargest(OUTLIERS + 1, (delay_ns for _, delay_ns in self._delays))
 
     @property
     def election_ticks(self) -> int:
         """The smallest election timeout at the moment, in ticks."""
-        usual_ns = self._worst[HICCUPS] if len(self._worst) > HICCUPS else 0
+        usual_ns = self._worst[OUTLIERS] if len(self._worst) > OUTLIERS else 0
         timing = self._timing
-        ticks = PATIENCE * (timing.tick_ns + usual_ns) // timing.tick_ns
+        ticks = TIMEOUT_FACTOR * (timing.tick_ns + usual_ns) // timing.tick_ns
         return min(max(ticks, timing.election_ticks), timing.election_ticks_max)

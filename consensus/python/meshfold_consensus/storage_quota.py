@@ -1,4 +1,4 @@
-"""`Usage`: limits how much of the control state each owner can use.
+"""`StorageQuota`: limits how much of the control state each owner can use.
 
 Keys of applications are named `app/OWNER/...`. All other keys are records of the mesh itself:
 members, grants, policy and leases.
@@ -17,7 +17,7 @@ from typing import Final
 from meshfold_consensus.commands import Command, Op
 from meshfold_core.errors import TooLarge
 
-__all__ = ("APP_PREFIX", "Usage", "owner_of")
+__all__ = ("APP_PREFIX", "StorageQuota", "owner_of")
 
 #: Keys of applications begin with this prefix, followed by the name of their owner.
 APP_PREFIX: Final = "app/"
@@ -36,7 +36,7 @@ def owner_of(key: str) -> str | None:
     return key.removeprefix(APP_PREFIX).partition("/")[0]
 
 
-class Usage:
+class StorageQuota:
     """Counts the bytes and keys of each owner, including those of commands that are not applied yet."""
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""`Inbox`: holds the readings of a source whose peer cannot wait, until the node takes them."""
+"""`ReadingBuffer`: holds the readings of a source whose peer cannot wait, until the node takes them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 
 from meshfold_core.ports.connectors import Reading, Readings
 
-__all__ = ("READ_MAX", "Inbox")
+__all__ = ("READ_MAX", "ReadingBuffer")
 
 #: Readings of one `read`.
 READ_MAX: Final = 4096
@@ -19,8 +19,8 @@ WAITING_MAX: Final = 65_536
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
-class Inbox:
-    """Create it in the event loop. Any thread may call `put`, `note_gap` and `fail`."""
+class ReadingBuffer:
+    """Create it in the event loop. Any thread may call `put`, `record_gap` and `fail`."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -44,7 +44,7 @@ class Inbox:
         if is_first:
             self._wake()
 
-    def note_gap(self, reason: str) -> None:
+    def record_gap(self, reason: str) -> None:
         """Let the next readings say that some are missing."""
         self._gap = reason
 

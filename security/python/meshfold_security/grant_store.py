@@ -1,4 +1,4 @@
-"""`GrantBook`: the grants that a node knows, and the access decisions that follow from them.
+"""`GrantStore`: the grants that a node knows, and the access decisions that follow from them.
 
 Without a grant, access is denied.
 
@@ -22,13 +22,13 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_core.ports.access import Decision, Reason
 from meshfold_core.ports.clock import Clock
-from meshfold_security.allowance import Allowance
 from meshfold_security.capability import Capability, matches
 from meshfold_security.caveat import CaveatKind
 from meshfold_security.grant import NO_END, Grant, Link
 from meshfold_security.identity import SKEW_MS, Identity
+from meshfold_security.rate_limiter import RateLimiter
 
-__all__ = ("GrantBook", "Policy")
+__all__ = ("GrantStore", "Policy")
 
 HOLDERS_MAX: Final = 16_384
 GRANTS_EACH_MAX: Final = 64
@@ -39,7 +39,7 @@ REFUSED_MAX: Final = 4096
 CHECKS_MAX: Final = 512
 CHECKS_PER_S: Final = 4
 #: Reasons that make a grant invalid for good. The reason `time` is not among them.
-_LASTING: Final = frozenset(("sig", "attenuation", "depth", "delegate", "cluster", "root", "key"))
+_PERMANENT_REASONS: Final = frozenset(("sig", "attenuation", "depth", "delegate", "cluster", "root", "key"))
 _NEVER_NS: Final = 2**63
 #: The error to raise for each reason of a denial.
 _DENIALS: Final = {
@@ -66,7 +66,7 @@ class Policy:
     revoked: frozenset[bytes]
 
 
-class GrantBook:
+class GrantStore:
     """Stores verified grants by holder, and decides whether an action is allowed.
 
     Implements `AccessDecider`.
@@ -89,14 +89,14 @@ class GrantBook:
         #: which matters because every decision reads the clock
         self._wall_ns: Callable[[], int] = getattr(clock, "wall_ns", None) or (lambda: clock.now()[0])
         self._mono_ns: Callable[[], int] = lambda: clock.now()[1]
-        self._checks = Allowance(CHECKS_MAX, CHECKS_PER_S)
+        self._checks = RateLimiter(CHECKS_MAX, CHECKS_PER_S)
         self._directory = directory
         self._decided = decided
         self._grants: dict[bytes, dict[bytes, Grant]] = {}
         self._decisions: dict[tuple[bytes, int, str], tuple[Decision, int]] = {}
         self._refused: OrderedDict[bytes, tuple[bytes, FrameRejected]] = OrderedDict()
         self.policy = Policy(0, frozenset())
-        self._terms: Mapping[bytes, int] = {}
+        self._issuer_expiries: Mapping[bytes, int] = {}
         #: how many grants had their signatures checked
         self.verifications = 0
 
@@ -116,9 +116,9 @@ class GrantBook:
             raise FrameRejected("limit", f"more than {HOLDERS_MAX} nodes with grants")
         replaced = None
         if held is not None and len(held) >= GRANTS_EACH_MAX:
-            self._forget_ended(held)
+            self._evict_invalid(held)
             if len(held) >= GRANTS_EACH_MAX:
-                replaced = _outlasted_by(grant, held.values())
+                replaced = _superseded_by(grant, held.values())
         self._verify(grant, now_ms)
         held = self._grants.setdefault(grant.tag, {})
         if replaced is not None:
@@ -158,13 +158,13 @@ class GrantBook:
         try:
             grant.verify(cluster=self._cluster, roots=self._roots, now_ms=now_ms)
         except FrameRejected as error:
-            if error.reason in _LASTING:
+            if error.reason in _PERMANENT_REASONS:
                 self._refused[name] = grant.tag, error
                 if len(self._refused) > REFUSED_MAX:
                     self._refused.popitem(last=False)
             raise
 
-    def _forget_ended(self, held: dict[bytes, Grant]) -> None:
+    def _evict_invalid(self, held: dict[bytes, Grant]) -> None:
         """Remove expired grants, or revoked ones if none has expired.
 
         Revoked grants are kept longer to explain refusals.
@@ -186,11 +186,11 @@ class GrantBook:
         self.policy = policy
         self._decisions.clear()
 
-    def set_terms(self, ends_ms: Mapping[bytes, int]) -> None:
+    def set_issuer_expiries(self, ends_ms: Mapping[bytes, int]) -> None:
         """Set when the term of each issuer ends, in ms since 1970,
         by the public key that signs its grants.
         """
-        self._terms = ends_ms
+        self._issuer_expiries = ends_ms
         self._decisions.clear()
 
     def end_ms(self, link: Link) -> int:
@@ -198,7 +198,11 @@ class GrantBook:
 
         A delegation ends with the term of its issuer, or at 0 if that is unknown.
         """
-        return self._terms.get(link.subject_pub, 0) if link.not_after_ms == NO_END else link.not_after_ms
+        return (
+            self._issuer_expiries.get(link.subject_pub, 0)
+            if link.not_after_ms == NO_END
+            else link.not_after_ms
+        )
 
     def holders(self) -> list[bytes]:
         """Return the tags of all nodes that have grants here."""
@@ -339,7 +343,7 @@ class GrantBook:
         return hashlib.sha256(state.encode()).digest()
 
 
-def _outlasted_by(grant: Grant, held: Collection[Grant]) -> Grant:
+def _superseded_by(grant: Grant, held: Collection[Grant]) -> Grant:
     """Return the first to end of the grants that allow the same as `grant`, and end before it.
 
     :raises FrameRejected: with reason `limit` if there is none

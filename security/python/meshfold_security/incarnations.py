@@ -32,7 +32,7 @@ from meshfold_security.codec import Reader
 from meshfold_security.identity import SKEW_MS
 from meshfold_security.keys import NodeKeys, tag_of, verify
 
-__all__ = ("START_OVERLAP_MS", "StartBook", "StartRecord")
+__all__ = ("START_OVERLAP_MS", "IncarnationRegistry", "StartRecord")
 
 DOMAIN: Final = b"MF1 start"
 FIRST: Final = bytes(8)
@@ -40,7 +40,7 @@ FIRST: Final = bytes(8)
 #: because they may still be in flight.
 START_OVERLAP_MS: Final = 60_000
 NODES_MAX: Final = 16_384
-LIVES_EACH_MAX: Final = 64
+INCARNATIONS_EACH_MAX: Final = 64
 #: Copies of one node that are named. Further ones are found after the decision.
 COPIES_MAX: Final = 40
 #: How many refused incarnations are remembered. This is more than a policy can contain;
@@ -94,10 +94,10 @@ class StartRecord:
 
 
 @dataclass(frozen=True, slots=True)
-class _Life:
+class _Incarnation:
     record: StartRecord
     #: when this node received the record, in ms of the monotonic clock
-    noted_ms: int
+    received_ms: int
     #: the timestamp from which on no earlier incarnation may send
     since_hlc: int
     #: whether it is a restore, which has replaced the incarnation before it in the list
@@ -115,16 +115,16 @@ class _Clone:
     copies: dict[bytes, tuple[int, int]]
 
 
-class StartBook:
+class IncarnationRegistry:
     """The known incarnations of all nodes. Decides which incarnation may send frames."""
 
     def __init__(self) -> None:
         #: by tag, in the order in which they were heard.
         #: The times of their starts may be those of wrong clocks
-        self._lives: OrderedDict[bytes, list[_Life]] = OrderedDict()
+        self._incarnations: OrderedDict[bytes, list[_Incarnation]] = OrderedDict()
         self._fenced: dict[bytes, _Clone] = {}
         #: (tag, incarnation) that an operator refused, and those that followed it, oldest first
-        self._refused: OrderedDict[tuple[bytes, bytes], None] = OrderedDict()
+        self._rejected: OrderedDict[tuple[bytes, bytes], None] = OrderedDict()
 
     @property
     def fenced(self) -> dict[bytes, str]:
@@ -152,38 +152,44 @@ class StartBook:
             if other != incarnation and first <= ended and began <= last
         ]
 
-    def note(self, record: StartRecord, mono_ms: int, *, wall_ms: int = 0, may_restore: bool = False) -> bool:
+    def add_start(
+        self, record: StartRecord, mono_ms: int, *, wall_ms: int = 0, may_restore: bool = False
+    ) -> bool:
         """Add the start record of an incarnation that was just heard, and return whether it was new.
 
         :param mono_ms: the monotonic clock, in ms
         :param wall_ms: the wall clock, in ms
         :param may_restore: if not, two records with the same predecessor reveal a clone at once
         """
-        if (record.tag, record.incarnation) in self._refused:
+        if (record.tag, record.incarnation) in self._rejected:
             return False
-        if (record.tag, record.predecessor) in self._refused:
-            self._refuse(record.tag, record.incarnation)
+        if (record.tag, record.predecessor) in self._rejected:
+            self._reject(record.tag, record.incarnation)
             return True
-        lives = self._lives.setdefault(record.tag, [])
-        if any(life.record.incarnation == record.incarnation for life in lives):
+        incarnations = self._incarnations.setdefault(record.tag, [])
+        if any(entry.record.incarnation == record.incarnation for entry in incarnations):
             return False
-        predecessors = [life.record.predecessor for life in lives]
+        predecessors = [entry.record.predecessor for entry in incarnations]
         if record.incarnation in predecessors:
             # Its last heartbeat came late.
-            lives.insert(predecessors.index(record.incarnation), _Life(record, mono_ms, record.hlc))
-        elif not lives or lives[-1].record.incarnation == record.predecessor:
-            lives.append(_Life(record, mono_ms, record.hlc))
+            incarnations.insert(
+                predecessors.index(record.incarnation), _Incarnation(record, mono_ms, record.hlc)
+            )
+        elif not incarnations or incarnations[-1].record.incarnation == record.predecessor:
+            incarnations.append(_Incarnation(record, mono_ms, record.hlc))
         else:
             is_restore = record.predecessor in predecessors
-            replaced = [life.record.incarnation for life, later in pairwise(lives) if later.is_restore]
+            replaced = [
+                entry.record.incarnation for entry, later in pairwise(incarnations) if later.is_restore
+            ]
             if record.predecessor in replaced or (is_restore and not may_restore):
-                both = (lives[-1].record.incarnation, record.incarnation)
+                both = (incarnations[-1].record.incarnation, record.incarnation)
                 self._fence(record.tag, "two incarnations run from one folder", both, wall_ms)
-            lives.append(_Life(record, mono_ms, max(record.hlc, wall_ms << 16), is_restore))
-        del lives[:-LIVES_EACH_MAX]
-        self._lives.move_to_end(record.tag)
-        while len(self._lives) > NODES_MAX:
-            self._lives.popitem(last=False)
+            incarnations.append(_Incarnation(record, mono_ms, max(record.hlc, wall_ms << 16), is_restore))
+        del incarnations[:-INCARNATIONS_EACH_MAX]
+        self._incarnations.move_to_end(record.tag)
+        while len(self._incarnations) > NODES_MAX:
+            self._incarnations.popitem(last=False)
         return True
 
     def _fence(self, tag: bytes, why: str, both: tuple[bytes, bytes], wall_ms: int) -> None:
@@ -199,19 +205,19 @@ class StartBook:
         :raises FrameRejected: with reason `incarnation` if there is a clone of the node, if an operator
             refused the incarnation, or if it has ended
         """
-        if tag in self._fenced or (tag, incarnation) in self._refused:
+        if tag in self._fenced or (tag, incarnation) in self._rejected:
             self.check_copy(tag, incarnation)
-        lives = self._lives.get(tag)
-        if not lives or incarnation == lives[-1].record.incarnation:
+        incarnations = self._incarnations.get(tag)
+        if not incarnations or incarnation == incarnations[-1].record.incarnation:
             return
-        successor = self._successor(lives, incarnation)
+        successor = self._successor(incarnations, incarnation)
         if successor is not None:
             late = hlc is not None and hlc >= successor.since_hlc
-            if late or mono_ms > successor.noted_ms + START_OVERLAP_MS:
+            if late or mono_ms > successor.received_ms + START_OVERLAP_MS:
                 raise FrameRejected(
                     "incarnation", "the incarnation of the sender has ended", ended=incarnation
                 )
-        elif hlc is not None and hlc < lives[-1].record.hlc <= wall_ms << 16:
+        elif hlc is not None and hlc < incarnations[-1].record.hlc <= wall_ms << 16:
             # A start in the future was recorded by a wrong clock, so it is not compared with timestamps.
             raise FrameRejected("incarnation", "an older incarnation of the node")
 
@@ -224,25 +230,26 @@ class StartBook:
         if self.is_refused(tag, incarnation):
             raise FrameRejected("incarnation", "an operator refused this copy of the node")
         if tag in self._fenced:
-            # With `ended`, the signature of the frame is checked, and `spoke` learns of a further copy.
+            # With `ended`, the signature of the frame is checked,
+            # and `record_stale_frame` learns of a further copy.
             why = self._fenced[tag].why
             raise FrameRejected("incarnation", f"there are two copies of the node: {why}", ended=incarnation)
 
     def is_refused(self, tag: bytes, incarnation: bytes) -> bool:
         """Return whether an operator refused an incarnation, or one that it follows."""
-        return (tag, incarnation) in self._refused
+        return (tag, incarnation) in self._rejected
 
     @staticmethod
-    def _successor(lives: list[_Life], incarnation: bytes) -> _Life | None:
+    def _successor(incarnations: list[_Incarnation], incarnation: bytes) -> _Incarnation | None:
         """Return the successor of an incarnation, or None if the incarnation is not known."""
-        for place, life in enumerate(lives):
-            if life.record.predecessor == incarnation:
-                return life
-            if life.record.incarnation == incarnation:
-                return lives[place + 1] if place + 1 < len(lives) else None
+        for place, entry in enumerate(incarnations):
+            if entry.record.predecessor == incarnation:
+                return entry
+            if entry.record.incarnation == incarnation:
+                return incarnations[place + 1] if place + 1 < len(incarnations) else None
         return None
 
-    def spoke(self, tag: bytes, incarnation: bytes, hlc: int, wall_ms: int) -> bool:
+    def record_stale_frame(self, tag: bytes, incarnation: bytes, hlc: int, wall_ms: int) -> bool:
         """Record a frame with a valid signature from an incarnation that has ended.
 
         Returns whether it reveals a clone.
@@ -252,27 +259,27 @@ class StartBook:
         """
         if hlc >> 16 > wall_ms + SKEW_MS:
             return False
-        lives = self._lives.get(tag, [])
+        incarnations = self._incarnations.get(tag, [])
         if tag in self._fenced:
-            self._note_copy(self._fenced[tag], lives, incarnation, hlc)
+            self._record_copy(self._fenced[tag], incarnations, incarnation, hlc)
             return False
-        successor = self._successor(lives, incarnation)
+        successor = self._successor(incarnations, incarnation)
         if successor is None or hlc < successor.since_hlc:
             return False
-        newest = lives[-1].record.incarnation
+        newest = incarnations[-1].record.incarnation
         if newest == incarnation:
             return False
         self._fence(tag, "one continues although the other has replaced it", (incarnation, newest), wall_ms)
         return True
 
     @staticmethod
-    def _note_copy(clone: _Clone, lives: list[_Life], incarnation: bytes, hlc: int) -> None:
+    def _record_copy(clone: _Clone, incarnations: list[_Incarnation], incarnation: bytes, hlc: int) -> None:
         """A repeated frame of an ancestor is no copy: refusing that would refuse all of them."""
         if incarnation in clone.copies:
             first, last = clone.copies[incarnation]
             clone.copies[incarnation] = (first, max(last, hlc))
             return
-        is_ancestor = any(life.record.predecessor == incarnation for life in lives)
+        is_ancestor = any(entry.record.predecessor == incarnation for entry in incarnations)
         if hlc >> 16 >= clone.found_ms and not is_ancestor and len(clone.copies) < COPIES_MAX:
             clone.copies[incarnation] = (hlc, hlc)
 
@@ -280,33 +287,33 @@ class StartBook:
         """Apply the decision of the voters about clones: the (tag, incarnation) of each refused copy."""
         decided: dict[bytes, None] = {}
         for tag, incarnation in refused:
-            if (tag, incarnation) in self._refused:
+            if (tag, incarnation) in self._rejected:
                 continue
-            self._refuse(tag, incarnation)
+            self._reject(tag, incarnation)
             kept = []
             # Go through the incarnations in the order of their starts,
             # so that successors come after their predecessors.
-            for life in self._lives.get(tag, []):
-                if (tag, life.record.predecessor) in self._refused:
-                    self._refuse(tag, life.record.incarnation)
-                if (tag, life.record.incarnation) not in self._refused:
-                    kept.append(life)
-            if tag in self._lives:
-                self._lives[tag] = kept
+            for entry in self._incarnations.get(tag, []):
+                if (tag, entry.record.predecessor) in self._rejected:
+                    self._reject(tag, entry.record.incarnation)
+                if (tag, entry.record.incarnation) not in self._rejected:
+                    kept.append(entry)
+            if tag in self._incarnations:
+                self._incarnations[tag] = kept
             decided[tag] = None
         for tag in decided:
             # Copies that were not refused, and still run, are found again.
-            if (clone := self._fenced.pop(tag, None)) is not None and tag in self._lives:
+            if (clone := self._fenced.pop(tag, None)) is not None and tag in self._incarnations:
                 # The copy that goes on is the newest from now on.
                 copies = clone.copies
-                self._lives[tag].sort(key=lambda life: life.record.incarnation in copies)
+                self._incarnations[tag].sort(key=lambda entry: entry.record.incarnation in copies)
 
-    def _refuse(self, tag: bytes, incarnation: bytes) -> None:
-        self._refused[tag, incarnation] = None
-        while len(self._refused) > REFUSED_MAX:
-            self._refused.popitem(last=False)
+    def _reject(self, tag: bytes, incarnation: bytes) -> None:
+        self._rejected[tag, incarnation] = None
+        while len(self._rejected) > REFUSED_MAX:
+            self._rejected.popitem(last=False)
 
     def newest(self, tag: bytes) -> StartRecord | None:
         """Return the latest known start record of a node, or None."""
-        lives = self._lives.get(tag)
-        return lives[-1].record if lives else None
+        incarnations = self._incarnations.get(tag)
+        return incarnations[-1].record if incarnations else None
