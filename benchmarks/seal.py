@@ -100,7 +100,9 @@ def world() -> World:
         rings.append(ring)
         parties.append(keys)
     sealer = Sealer(parties[0], CLUSTER, os.urandom(8), rings[0])
-    opener = Opener(rings[1], parties[1], CLUSTER, identities.get, book, clock)
+    opener = Opener(
+        keyring=rings[1], keys=parties[1], cluster=CLUSTER, directory=identities.get, access=book, clock=clock
+    )
     reader = identities[parties[1].tag]
     return World(authority, tree, voter, voter_identity, book, parties[0], sealer, opener, reader)
 

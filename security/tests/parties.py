@@ -67,7 +67,14 @@ class Party:
         mesh.identities[self.identity.tag] = self.identity
         self.keyring = Keyring(self.keys, self.identity)
         self.sealer = Sealer(self.keys, CLUSTER, name.encode().ljust(8, b"-")[:8], self.keyring)
-        self.opener = Opener(self.keyring, self.keys, CLUSTER, mesh.identities.get, mesh.book, mesh.clock)
+        self.opener = Opener(
+            keyring=self.keyring,
+            keys=self.keys,
+            cluster=CLUSTER,
+            directory=mesh.identities.get,
+            access=mesh.book,
+            clock=mesh.clock,
+        )
         self.grants: list[Grant] = []
         if capabilities:
             self.grants.append(mesh.grant(self, *capabilities))

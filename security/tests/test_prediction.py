@@ -32,7 +32,12 @@ class Readers(Mesh):
     def __init__(self) -> None:
         super().__init__()
         self.plain = Opener(
-            self.hub.keyring, self.hub.keys, CLUSTER, self.identities.get, self.book, self.clock
+            keyring=self.hub.keyring,
+            keys=self.hub.keys,
+            cluster=CLUSTER,
+            directory=self.identities.get,
+            access=self.book,
+            clock=self.clock,
         )
 
     def accept(self, frame: bytes) -> bool:

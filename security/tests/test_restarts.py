@@ -33,7 +33,14 @@ INCARNATION = b"edge----"
 def restarted(party: Party, saved: bytes | None) -> None:
     """Return a new process of the same node."""
     mesh = party.mesh
-    party.opener = Opener(party.keyring, party.keys, CLUSTER, mesh.identities.get, mesh.book, mesh.clock)
+    party.opener = Opener(
+        keyring=party.keyring,
+        keys=party.keys,
+        cluster=CLUSTER,
+        directory=mesh.identities.get,
+        access=mesh.book,
+        clock=mesh.clock,
+    )
     party.opener.restore_windows(saved)
 
 

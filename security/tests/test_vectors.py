@@ -70,7 +70,14 @@ def opener_of(case: dict[str, Any], keyring: Keyring, keys: NodeKeys) -> Opener:
     sender = Identity.parse(bytes.fromhex(case["sender"]))
     clock = StillClock()
     clock.ms = case["now_ms"]
-    return Opener(keyring, keys, CLUSTER, {sender.tag: sender}.get, Everyone(), clock)
+    return Opener(
+        keyring=keyring,
+        keys=keys,
+        cluster=CLUSTER,
+        directory={sender.tag: sender}.get,
+        access=Everyone(),
+        clock=clock,
+    )
 
 
 def our_frame(case: dict[str, Any]) -> dict[str, Any]:

@@ -72,12 +72,12 @@ class Attacker:
         self._own_root()
         self.sealer = Sealer(self.keys, self.cluster, os.urandom(8), self.ring)
         self.opener = Opener(
-            self.ring,
-            self.keys,
-            self.cluster,
-            parts_of(hub).trust.directory.lookup,
-            parts_of(hub).trust.book,
-            parts_of(hub).me.clock.physical,
+            keyring=self.ring,
+            keys=self.keys,
+            cluster=self.cluster,
+            directory=parts_of(hub).trust.directory.lookup,
+            access=parts_of(hub).trust.book,
+            clock=parts_of(hub).me.clock.physical,
         )
         self.did: Counter[str] = Counter()
         #: attempts that reach a node, which has to count each

@@ -21,7 +21,11 @@ from meshfold_mesh.log.routes import DurableRoutes
 
 @pytest.mark.parametrize(
     ("path", "kind"),
-    [("store.routes", DurableRoutes), ("failover.consumers", ConsumerRegistry), ("failover.queues", Queues)],
+    [
+        ("store.routes", DurableRoutes),
+        ("consumer_runtime.consumers", ConsumerRegistry),
+        ("consumer_runtime.queues", Queues),
+    ],
 )
 async def test_a_part_is_made_once(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, path: str, kind: Any
@@ -30,9 +34,9 @@ async def test_a_part_is_made_once(
     parts = parts_of(await simulated_mesh.start("edge"))
     initialize = kind.__init__
 
-    def slowly(*arguments: Any) -> None:
+    def slowly(*arguments: Any, **keywords: Any) -> None:
         time.sleep(0.1)
-        initialize(*arguments)
+        initialize(*arguments, **keywords)
 
     monkeypatch.setattr(kind, "__init__", slowly)
     first, second = await asyncio.gather(*(asyncio.to_thread(attrgetter(path), parts) for _ in range(2)))

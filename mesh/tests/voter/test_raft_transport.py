@@ -164,14 +164,14 @@ async def test_the_server_lets_only_voters_speak_there_and_only_the_voter_listen
 async def test_what_waits_to_be_sent_is_bounded_and_the_oldest_goes(attack: Attack) -> None:
     parts = parts_of(attack.voter)
     wire = RaftTransport(
-        GROUP,
-        parts.me,
-        parts.trust,
-        parts.sealing,
-        parts.connection,
-        parts.diagnostics.refusals,
-        Scope("wire"),
-        parts.requester,
+        group=GROUP,
+        me=parts.me,
+        trust=parts.trust,
+        sealing=parts.sealing,
+        connection=parts.connection,
+        refusals=parts.diagnostics.refusals,
+        scope=Scope("wire"),
+        requester=parts.requester,
     )
     for number in range(300):
         wire.send(raft_id(attack.told.tag), bytes([number % 256]))

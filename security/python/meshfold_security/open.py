@@ -92,6 +92,7 @@ class Opener(ForkGuarded):
 
     def __init__(
         self,
+        *,
         keyring: Keyring,
         keys: NodeKeys,
         cluster: bytes,

@@ -39,6 +39,7 @@ class ConnectorRuns:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         scope: Scope,
@@ -83,7 +84,16 @@ class ConnectorRuns:
         shares = [self._durable_share(output) for output in (route, *sides)]
         election = self._election(election_of(options.name)) if options.failover else None
         committer = self._routes.committer
-        run = SourceRun(self._me, self._scope, committer, shares, self._serve, source, options, election)
+        run = SourceRun(
+            me=self._me,
+            parent=self._scope,
+            committer=committer,
+            shares=shares,
+            serve=self._serve,
+            source=source,
+            options=options,
+            election=election,
+        )
         self._runs[run.name] = run
         run.start()
         return run

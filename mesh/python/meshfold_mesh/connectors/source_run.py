@@ -39,6 +39,7 @@ class SourceRun(ConnectorRun):
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         parent: Scope,
         committer: Committer,

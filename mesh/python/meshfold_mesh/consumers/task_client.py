@@ -37,6 +37,7 @@ class TaskClient:
 
     def __init__(
         self,
+        *,
         name: TaskName,
         me: ThisNode,
         directory: Directory,

@@ -43,6 +43,7 @@ class BridgeFactory:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         sealing: Sealing,
@@ -120,13 +121,13 @@ class BridgeFactory:
         if not stored and route.addr.layer != "internal":
             self._schemas.admit(route)
         bridge = OutgoingBridge(
-            self._me,
-            self._trust,
-            self._sealing,
-            self._connection,
-            self._diagnostics,
-            self._scope,
-            route,
+            me=self._me,
+            trust=self._trust,
+            sealing=self._sealing,
+            connection=self._connection,
+            diagnostics=self._diagnostics,
+            scope=self._scope,
+            route=route,
             rule=self.rule,
             audience=self._audience,
             announcer=self._announcer,
@@ -147,14 +148,14 @@ class BridgeFactory:
                 check_request_route(route)
             return None
         server = WriteServer(
-            self._me,
-            self._trust,
-            self._sealing,
-            self._connection,
-            self._diagnostics.refusals,
-            self._scope,
-            route,
-            fence,
+            me=self._me,
+            trust=self._trust,
+            sealing=self._sealing,
+            connection=self._connection,
+            refusals=self._diagnostics.refusals,
+            scope=self._scope,
+            route=route,
+            fence=fence,
         )
         self._bridges.write_servers[route.address] = server
         return server
@@ -212,13 +213,13 @@ class BridgeFactory:
         # So the key is here before the first frame, also if no voter runs by then.
         self._scope.call_soon_threadsafe(partial(self._trust.wildcard_routes.want, form, route.addr))
         bridge = kind(
-            self._me,
-            self._trust,
-            self._sealing,
-            self._connection,
-            self._diagnostics,
-            scope,
-            route,
+            me=self._me,
+            trust=self._trust,
+            sealing=self._sealing,
+            connection=self._connection,
+            diagnostics=self._diagnostics,
+            scope=scope,
+            route=route,
             form=form,
             policy_sync=self._policy_sync,
             retained=self._retained,

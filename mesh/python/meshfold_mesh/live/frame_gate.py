@@ -40,6 +40,7 @@ class FrameGate:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         opener: Opener,
         subjects: Subjects,

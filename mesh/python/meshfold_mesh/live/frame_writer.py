@@ -37,6 +37,7 @@ class FrameWriter:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         sealing: Sealing,

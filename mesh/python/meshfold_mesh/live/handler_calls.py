@@ -77,6 +77,7 @@ class HandlerCalls(Generic[T]):
 
     def __init__(
         self,
+        *,
         graph: Graph,
         recorder: Recorder,
         scope: Scope,

@@ -58,6 +58,7 @@ class IncomingBridge(Bridge):
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         sealing: Sealing,
@@ -65,7 +66,6 @@ class IncomingBridge(Bridge):
         diagnostics: Diagnostics,
         scope: Scope,
         route: Route[Any],
-        *,
         form: Literal["d", "m"],
         policy_sync: PolicySync,
         retained: RetainedClient,
@@ -96,14 +96,14 @@ class IncomingBridge(Bridge):
         self._pause = Pause()
         self._mismatches = Mismatches(self._scope)
         self._gate = FrameGate(
-            me,
-            sealing.opener,
-            connection.subjects,
-            diagnostics.refusals,
-            policy_sync,
-            route,
-            form,
-            self._on_opened,
+            me=me,
+            opener=sealing.opener,
+            subjects=connection.subjects,
+            refusals=diagnostics.refusals,
+            policy_sync=policy_sync,
+            route=route,
+            form=form,
+            on_opened=self._on_opened,
         )
         self.inlet = graph.links.inlet(route, name="bridge")
         self._accounts = LiveAccounts(graph, self._clock, route, self.inlet)

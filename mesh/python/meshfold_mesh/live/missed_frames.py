@@ -45,6 +45,7 @@ class MissedFrames:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         connection: BrokerConnection,

@@ -57,6 +57,7 @@ class OutgoingBridge(Publisher):
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         sealing: Sealing,
@@ -64,7 +65,6 @@ class OutgoingBridge(Publisher):
         diagnostics: Diagnostics,
         scope: Scope,
         route: Route[Any],
-        *,
         rule: SealingRule,
         audience: Audience,
         announcer: Announcer,
@@ -105,7 +105,16 @@ class OutgoingBridge(Publisher):
         )
         #: whether any reader sends credit
         self._credited = False
-        self._writer = FrameWriter(me, trust, sealing, connection, diagnostics, route, audience, sent)
+        self._writer = FrameWriter(
+            me=me,
+            trust=trust,
+            sealing=sealing,
+            connection=connection,
+            diagnostics=diagnostics,
+            route=route,
+            audience=audience,
+            sent=sent,
+        )
         # A publisher that can wait for the tap must not also be its reader.
         # On the write plane, the answer to a request comes first.
         sends_in_publish = flow.overflow not in ("block", "reject") and route.addr.plane != "write"

@@ -62,6 +62,7 @@ class Resumption:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         directory: Directory,
         connection: BrokerConnection,

@@ -123,6 +123,7 @@ class DurableLog:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         sealing: Sealing,
@@ -151,14 +152,14 @@ class DurableLog:
         #: of `append`
         self.last_entries = LastEntries(self.jetstream, self.proofs, me.identity.tag)
         self.opener = StoredOpener(
-            me,
-            trust,
-            sealing,
-            policy_sync,
-            self.proofs,
-            diagnostics.problems,
-            StoredSchemas(voters),
-            earlier_keys,
+            me=me,
+            trust=trust,
+            sealing=sealing,
+            policy_sync=policy_sync,
+            proofs=self.proofs,
+            problems=diagnostics.problems,
+            schemas=StoredSchemas(voters),
+            earlier_keys=earlier_keys,
         )
         self._sites = SiteFrames(trust.directory, sealing, Vouchers(voters))
         #: the last query `durable_declare` of each route, and its answer
@@ -450,26 +451,26 @@ class DurableLog:
         """
         start = position or Position()
         broker = MeshBatches(
-            self.opener,
-            self._sites,
-            self.proofs,
-            self._diagnostics.refusals,
-            self.entries(routes, start),
-            routes,
-            start,
+            opener=self.opener,
+            sites=self._sites,
+            proofs=self.proofs,
+            refusals=self._diagnostics.refusals,
+            entries=self.entries(routes, start),
+            routes=routes,
+            position=start,
             lasting=position is not None,
             reads_outboxes=own,
         )
         if position is None or not own:
             return Follower(broker)
         merged = MergedBatches(
-            self._local.scope,
-            self.outboxes,
-            self.opener,
-            broker,
-            routes,
-            lambda: self.policy_sync.hears_voters,
-            self._me.clock.now_ms,
+            scope=self._local.scope,
+            outboxes=self.outboxes,
+            opener=self.opener,
+            broker=broker,
+            routes=routes,
+            hears_voters=lambda: self.policy_sync.hears_voters,
+            now_ms=self._me.clock.now_ms,
         )
         return Follower(broker, merged)
 

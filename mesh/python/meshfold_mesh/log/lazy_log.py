@@ -38,6 +38,7 @@ class LazyStore:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         sealing: Sealing,
@@ -83,31 +84,31 @@ class LazyStore:
         from meshfold_mesh.log.routes import DurableRoutes
 
         log = DurableLog(
-            self._me,
-            self._trust,
-            self._sealing,
-            self._connection,
-            self._diagnostics,
-            self._requester,
-            self._voter_client,
-            self._policy_sync,
-            self._live.rule,
-            self._scope.child("followers"),
+            me=self._me,
+            trust=self._trust,
+            sealing=self._sealing,
+            connection=self._connection,
+            diagnostics=self._diagnostics,
+            requester=self._requester,
+            voters=self._voter_client,
+            policy_sync=self._policy_sync,
+            rule=self._live.rule,
+            scope=self._scope.child("followers"),
         )
         payloads = StoredPayloads(
             self._me.graph, self._connection.subjects, self._diagnostics.refusals, self._voter_client, log
         )
         return DurableRoutes(
-            self._me,
-            self._trust,
-            self._sealing.keyring,
-            self._diagnostics,
-            self._scope,
-            self._responder,
-            self._bridges,
-            self._live,
-            log,
-            payloads,
+            me=self._me,
+            trust=self._trust,
+            keyring=self._sealing.keyring,
+            diagnostics=self._diagnostics,
+            scope=self._scope,
+            handlers=self._responder,
+            bridges=self._bridges,
+            live=self._live,
+            log=log,
+            payloads=payloads,
         )
 
     def resume(self) -> None:

@@ -60,6 +60,7 @@ class DurableRoutes:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         keyring: Keyring,
@@ -119,17 +120,17 @@ class DurableRoutes:
         # This also checks the grant.
         beside = self._live.share(route, express, fence, LIVE_FLOW, on_demand=is_first, stored=True)
         bridge = DurableShare(
-            self._me,
-            self._keyring,
-            self._diagnostics.refusals,
-            self._scope,
-            self.log,
-            self.committer,
-            self.earlier,
-            route,
-            options,
-            policy,
-            beside,
+            me=self._me,
+            keyring=self._keyring,
+            refusals=self._diagnostics.refusals,
+            scope=self._scope,
+            log=self.log,
+            committer=self.committer,
+            earlier=self.earlier,
+            route=route,
+            options=options,
+            flow=policy,
+            live=beside,
         )
         self._shares[route.address] = bridge
         return bridge
@@ -149,7 +150,13 @@ class DurableRoutes:
         if not self._scope.closing and (not isinstance(known, StreamReader) or known.is_closing):
             options = ReadOptions("at_least_once", since)
             bridge = self._bridges.stored[key] = StreamReader(
-                graph, self._me.clock, self._diagnostics.refusals, self._scope, self.log, route, options
+                graph=graph,
+                clock=self._me.clock,
+                refusals=self._diagnostics.refusals,
+                scope=self._scope,
+                log=self.log,
+                route=route,
+                options=options,
             )
             bridge.start()
             return bridge
@@ -163,7 +170,13 @@ class DurableRoutes:
         key = f"{route.address} for pipeline {next(self._replays)}"
         scope.defer(partial(self._bridges.stored.pop, key, None))
         bridge = self._bridges.stored[key] = StreamReader(
-            graph, self._me.clock, self._diagnostics.refusals, self._scope, self.log, route, options
+            graph=graph,
+            clock=self._me.clock,
+            refusals=self._diagnostics.refusals,
+            scope=self._scope,
+            log=self.log,
+            route=route,
+            options=options,
         )
         scope.defer(bridge.close)
         bridge.start()
@@ -174,7 +187,13 @@ class DurableRoutes:
         options = ReadOptions("latest", None)
         options.check_fit(route)
         bridge = LatestRead(
-            graph, self._me.clock, self._diagnostics.refusals, scope, self.log, route, options
+            graph=graph,
+            clock=self._me.clock,
+            refusals=self._diagnostics.refusals,
+            scope=scope,
+            log=self.log,
+            route=route,
+            options=options,
         )
         bridge.start()
         return bridge
@@ -195,10 +214,24 @@ class DurableRoutes:
         self._bridges.require_apart(route, from_store=True)
         self._trust.require(Action.META_READ, route)
         bridge = self._bridges.stored[key] = self._reads[key] = (
-            LatestRead(me.graph, me.clock, self._diagnostics.refusals, self._scope, self.log, route, options)
+            LatestRead(
+                graph=me.graph,
+                clock=me.clock,
+                refusals=self._diagnostics.refusals,
+                scope=self._scope,
+                log=self.log,
+                route=route,
+                options=options,
+            )
             if options.delivery == "latest"
             else GraphReader(
-                me.graph, me.clock, self._diagnostics.refusals, self._scope, self.log, route, options
+                graph=me.graph,
+                clock=me.clock,
+                refusals=self._diagnostics.refusals,
+                scope=self._scope,
+                log=self.log,
+                route=route,
+                options=options,
             )
         )
         if route.placeholders:
@@ -261,7 +294,14 @@ class DurableRoutes:
         """
         self.require_folder(route)
         return RouteWriter(
-            self._me, scope, self.log, self.committer, route, options, key, send_early=send_early
+            me=self._me,
+            scope=scope,
+            log=self.log,
+            committer=self.committer,
+            route=route,
+            options=options,
+            key=key,
+            send_early=send_early,
         )
 
     def outbox_rows(self) -> list[OutboxRow]:

@@ -36,14 +36,14 @@ class Sealing:
         #: seals durable events for this node alone, while it may not seal them for the mesh
         self.draft_sealer = Sealer(me.keys, cluster, me.graph.incarnation, self.draft_keyring)
         self.opener = Opener(
-            self.keyring,
-            me.keys,
-            cluster,
-            trust.directory.lookup,
-            trust.book,
-            me.clock.physical,
-            trust.policy,
-            trust.starts,
+            keyring=self.keyring,
+            keys=me.keys,
+            cluster=cluster,
+            directory=trust.directory.lookup,
+            access=trust.book,
+            clock=me.clock.physical,
+            keeper=trust.policy,
+            starts=trust.starts,
         )
         #: proves that a query is fresh where its stamp cannot
         self.nonce = FreshnessNonce()

@@ -241,13 +241,13 @@ class NodeAdmin:
         """
         session = self._session
         return VoterAdmin(
-            session.me.context,
-            session.me.clock,
-            session.trust.known_voters,
-            session.trust.directory,
-            session.requester,
-            session.voter_client,
-            root,
+            context=session.me.context,
+            clock=session.me.clock,
+            known_voters=session.trust.known_voters,
+            directory=session.trust.directory,
+            requester=session.requester,
+            voter_client=session.voter_client,
+            root=root,
             wait_s=wait_s,
             progress=progress,
         )

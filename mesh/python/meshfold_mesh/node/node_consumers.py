@@ -105,14 +105,14 @@ class NodeConsumers:
         """Return the runner of this node's pipelines."""
         with self._lock:
             self._pipes = self._pipes or PipelineRunner(
-                session.me,
-                session.trust,
-                session.scope,
-                self._routes.ensure_shared,
-                partial(self._routes.ensure_read, session=session),
-                partial(session.check_durability, "reads"),
-                session.store,
-                session.consumer_runtime,
+                me=session.me,
+                trust=session.trust,
+                scope=session.scope,
+                share=self._routes.ensure_shared,
+                read=partial(self._routes.ensure_read, session=session),
+                check=partial(session.check_durability, "reads"),
+                store=session.store,
+                consumer_runtime=session.consumer_runtime,
             )
             return self._pipes
 
@@ -148,12 +148,12 @@ class NodeConsumers:
         with self._lock:
             reporter = session.reporter
             reporter.connectors = reporter.connectors or ConnectorRuns(
-                session.me,
-                session.trust,
-                session.handler_scope,
-                session.store.routes,
-                self._routes.share,
-                session.bridges.write_servers,
-                self._lifecycle.election,
+                me=session.me,
+                trust=session.trust,
+                scope=session.handler_scope,
+                routes=session.store.routes,
+                share=self._routes.share,
+                write_servers=session.bridges.write_servers,
+                election=self._lifecycle.election,
             )
             return reporter.connectors

@@ -197,7 +197,13 @@ class Session:
         writes = self._create_live_parts(bridge_scope)
         self.store = self._create_store()
         payloads = PayloadClient(
-            name, graph, trust, requester, self.presence.discovery, self.store, writes.link_runner
+            node_name=name,
+            graph=graph,
+            trust=trust,
+            requester=requester,
+            members=self.presence.discovery,
+            store=self.store,
+            link_runner=writes.link_runner,
         )
         stages.work.defer(payloads.close)
         self.clients = _Clients(writes, payloads)
@@ -232,40 +238,64 @@ class Session:
         bridges = self.bridges
         stages = self._stages
         credentials = Credentials(
-            me,
-            trust,
-            self.sealing.keyring,
-            connection,
-            self.diagnostics.problems,
-            stages.services.child("credentials"),
-            responder,
-            voters,
-            self.policy_sync,
-            self._take_part,
+            me=me,
+            trust=trust,
+            keyring=self.sealing.keyring,
+            connection=connection,
+            problems=self.diagnostics.problems,
+            scope=stages.services.child("credentials"),
+            responder=responder,
+            voter_client=voters,
+            policy_sync=self.policy_sync,
+            take_part=self._take_part,
         )
         contacts = Contacts(me, trust, connection.subjects, bridges)
         key_relay = KeyRelay(
-            me, trust, refusals, self.requester, responder, voters, self.policy_sync, contacts
+            me=me,
+            trust=trust,
+            refusals=refusals,
+            requester=self.requester,
+            responder=responder,
+            voter_client=voters,
+            policy_sync=self.policy_sync,
+            contacts=contacts,
         )
         scope = stages.presence.child("heartbeats")
         heartbeats = Heartbeats(
-            me, trust, self.sealing.sealer, connection, scope, responder, bridges, contacts, self.voter.status
+            me=me,
+            trust=trust,
+            sealer=self.sealing.sealer,
+            connection=connection,
+            scope=scope,
+            responder=responder,
+            bridges=bridges,
+            contacts=contacts,
+            groups=self.voter.status,
         )
         receiver = HeartbeatReceiver(
-            me,
-            trust,
-            self.sealing.opener,
-            connection,
-            self.diagnostics,
-            stages.presence.child("receiver"),
-            bridges,
-            clock_check,
-            heartbeats,
-            self.policy_sync.keys_wanted,
+            me=me,
+            trust=trust,
+            opener=self.sealing.opener,
+            connection=connection,
+            diagnostics=self.diagnostics,
+            scope=stages.presence.child("receiver"),
+            bridges=bridges,
+            clock_check=clock_check,
+            heartbeats=heartbeats,
+            keys_wanted=self.policy_sync.keys_wanted,
         )
         scope = stages.live.child("discovery")
         discovery = Discovery(
-            me, trust, refusals, scope, self.requester, voters, bridges, contacts, heartbeats, receiver
+            me=me,
+            trust=trust,
+            refusals=refusals,
+            scope=scope,
+            requester=self.requester,
+            voter_client=voters,
+            bridges=bridges,
+            contacts=contacts,
+            heartbeats=heartbeats,
+            receiver=receiver,
         )
         hints = Hints(me, trust, stages.handlers.child("hints"), voters, bridges)
         durability = DurabilityCheck(stages.handlers.child("durability"), voters)
@@ -283,65 +313,81 @@ class Session:
         discovery = self.presence.discovery
         scope = self._stages.live
         scope.defer(bridges.freeze_uses)
-        MissedFrames(me, trust, connection, scope.child("missed frames"), requester, responder, bridges)
-        Resumption(me, trust.directory, connection, scope, requester, responder, bridges)
+        MissedFrames(
+            me=me,
+            trust=trust,
+            connection=connection,
+            scope=scope.child("missed frames"),
+            requester=requester,
+            responder=responder,
+            bridges=bridges,
+        )
+        Resumption(
+            me=me,
+            directory=trust.directory,
+            connection=connection,
+            scope=scope,
+            requester=requester,
+            responder=responder,
+            bridges=bridges,
+        )
         writes = WriteClient(
-            me,
-            trust,
-            connection,
-            scope.child("writes"),
-            requester,
-            bridges.write_servers,
-            discovery.seek_owner,
-            LinkRunner(self.voter_client, discovery.find),
+            me=me,
+            trust=trust,
+            connection=connection,
+            scope=scope.child("writes"),
+            requester=requester,
+            write_servers=bridges.write_servers,
+            seek_owner=discovery.seek_owner,
+            link_runner=LinkRunner(self.voter_client, discovery.find),
         )
         retained = RetainedClient(scope.child("retained values"), requester, trust.directory)
         RetainedServer(me, trust, responder, bridges)
         rule = SealingRule(self.sealing.keyring, self.policy_sync, self.voter_client)
         self.bridge_factory = BridgeFactory(
-            me,
-            trust,
-            self.sealing,
-            connection,
-            self.diagnostics,
-            bridge_scope,
-            bridges,
-            self.policy_sync,
-            rule,
-            retained,
-            self.presence.contacts.audience,
-            discovery,
+            me=me,
+            trust=trust,
+            sealing=self.sealing,
+            connection=connection,
+            diagnostics=self.diagnostics,
+            scope=bridge_scope,
+            bridges=bridges,
+            policy_sync=self.policy_sync,
+            rule=rule,
+            retained=retained,
+            audience=self.presence.contacts.audience,
+            announcer=discovery,
         )
         return writes
 
     def _create_store(self) -> LazyStore:
         return LazyStore(
-            self.me,
-            self.trust,
-            self.sealing,
-            self.connection,
-            self.diagnostics,
-            self.requester,
-            self.responder,
-            self.voter_client,
-            self.policy_sync,
-            self.bridges,
-            self.bridge_factory,
-            self._stages.durable,
+            me=self.me,
+            trust=self.trust,
+            sealing=self.sealing,
+            connection=self.connection,
+            diagnostics=self.diagnostics,
+            requester=self.requester,
+            responder=self.responder,
+            voter_client=self.voter_client,
+            policy_sync=self.policy_sync,
+            bridges=self.bridges,
+            live=self.bridge_factory,
+            scope=self._stages.durable,
         )
 
     def _create_consumer_runtime(self) -> ConsumerRuntime:
         return ConsumerRuntime(
-            self.me,
-            self.trust,
-            self.sealing.keyring,
-            self.diagnostics,
-            self._stages.work,
-            self.requester,
-            self.responder,
-            self.voter_client,
-            self.presence.discovery,
-            self.store,
+            me=self.me,
+            trust=self.trust,
+            keyring=self.sealing.keyring,
+            diagnostics=self.diagnostics,
+            scope=self._stages.work,
+            requester=self.requester,
+            responder=self.responder,
+            voters=self.voter_client,
+            discovery=self.presence.discovery,
+            store=self.store,
         )
 
     def _answer_queries(self) -> None:
@@ -352,21 +398,27 @@ class Session:
         bridges = self.bridges
         receiver = self.presence.receiver
         tables = RouteTables(
-            me, trust, diagnostics.recorder, bridges, receiver, self.consumer_runtime, self.store.outbox_rows
+            me=me,
+            trust=trust,
+            recorder=diagnostics.recorder,
+            bridges=bridges,
+            receiver=receiver,
+            consumer_runtime=self.consumer_runtime,
+            outboxes=self.store.outbox_rows,
         )
         self.reporter = Reporter(
-            me,
-            trust,
-            self.sealing.opener,
-            self.connection,
-            diagnostics,
-            tables,
-            bridges,
-            self.presence.heartbeats,
-            receiver,
-            self.presence.clock_check,
-            self.voter,
-            self.consumer_runtime,
+            me=me,
+            trust=trust,
+            opener=self.sealing.opener,
+            connection=self.connection,
+            diagnostics=diagnostics,
+            tables=tables,
+            bridges=bridges,
+            heartbeats=self.presence.heartbeats,
+            receiver=receiver,
+            clock_check=self.presence.clock_check,
+            voter=self.voter,
+            consumer_runtime=self.consumer_runtime,
         )
         responder.serve(REPORT, self.reporter.report)
         responder.serve(ROWS, tables.page)
@@ -376,26 +428,26 @@ class Session:
         )
         NodeQueries(me, trust, diagnostics, responder, self.consumer_runtime, lineage)
         self.inspector = Inspector(
-            me,
-            trust,
-            self.connection,
-            self.requester,
-            responder,
-            self.presence.discovery,
-            self.presence.clock_check,
-            lineage,
-            self.store,
+            me=me,
+            trust=trust,
+            connection=self.connection,
+            requester=self.requester,
+            responder=responder,
+            discovery=self.presence.discovery,
+            clock_check=self.presence.clock_check,
+            lineage=lineage,
+            store=self.store,
         )
         answer_graph_queries(me, trust, responder, self.consumer_runtime.graph)
         answer_event_search(me, trust, responder, self.consumer_runtime)
         PayloadServer(
-            me,
-            trust,
-            diagnostics.audit,
-            responder,
-            self.policy_sync,
-            bridges,
-            self.bridge_factory.rule,
+            me=me,
+            trust=trust,
+            audit=diagnostics.audit,
+            responder=responder,
+            policy_sync=self.policy_sync,
+            bridges=bridges,
+            rule=self.bridge_factory.rule,
         )
 
     @property
@@ -412,12 +464,12 @@ class Session:
         recorder = self.diagnostics.recorder
         make_client = partial(
             CallClient,
-            self.me,
-            self.trust,
-            self.connection,
-            recorder,
-            self.requester,
-            self.responder,
+            me=self.me,
+            trust=self.trust,
+            connection=self.connection,
+            recorder=recorder,
+            requester=self.requester,
+            responder=self.responder,
             seek_owner=self.presence.discovery.seek_owner,
             link_runner=self.clients.writes.link_runner,
         )

@@ -95,6 +95,7 @@ class Credentials:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         keyring: Keyring,

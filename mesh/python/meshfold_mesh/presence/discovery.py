@@ -50,6 +50,7 @@ class Discovery:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         refusals: Refusals,
@@ -73,7 +74,13 @@ class Discovery:
         self._receiver = receiver
         self._saved = SavedContacts(me, trust)
         self._introductions = Introductions(
-            me, trust, refusals, bridges, contacts, self._saved, self._ask_for_contacts
+            me=me,
+            trust=trust,
+            refusals=refusals,
+            bridges=bridges,
+            contacts=contacts,
+            saved=self._saved,
+            ask=self._ask_for_contacts,
         )
         self.member_list = MemberSubscriber(
             trust.known_voters, trust.directory, scope, partial(self._ask_any, ALIVE)

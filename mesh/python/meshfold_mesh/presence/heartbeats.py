@@ -55,6 +55,7 @@ class Heartbeats:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         sealer: Sealer,

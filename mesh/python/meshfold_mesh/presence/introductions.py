@@ -36,6 +36,7 @@ class Introductions:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         refusals: Refusals,

@@ -45,6 +45,7 @@ class KeyRelay:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         refusals: Refusals,

@@ -91,6 +91,7 @@ class CallClient:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         connection: BrokerConnection,

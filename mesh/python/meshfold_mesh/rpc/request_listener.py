@@ -56,6 +56,7 @@ class RequestListener(Generic[Request]):
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         sealing: Sealing,
@@ -65,7 +66,6 @@ class RequestListener(Generic[Request]):
         kind: FrameKind,
         record: type[Request],
         work: Callable[[Identity, Request], Outcome | Awaitable[AnswerMessage]],
-        *,
         jobs_max: int,
         jobs_each_max: int,
         is_exempt: Callable[[Request], bool] = lambda request: False,

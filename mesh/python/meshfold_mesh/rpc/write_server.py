@@ -80,6 +80,7 @@ class WriteServer:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         sealing: Sealing,
@@ -134,15 +135,15 @@ class WriteServer:
         """
         subject = self._connection.subjects.route_any_site("w", self._route.addr)
         listener = RequestListener(
-            self._me,
-            self._trust,
-            self._sealing,
-            self._connection,
-            self._refusals,
-            scope.child("write requests"),
-            FrameKind.WRITE,
-            Write,
-            self.take,
+            me=self._me,
+            trust=self._trust,
+            sealing=self._sealing,
+            connection=self._connection,
+            refusals=self._refusals,
+            scope=scope.child("write requests"),
+            kind=FrameKind.WRITE,
+            record=Write,
+            work=self.take,
             jobs_max=WRITES_MAX,
             jobs_each_max=WRITES_EACH_MAX,
         )

@@ -72,6 +72,7 @@ class Collector:
 
     def __init__(
         self,
+        *,
         trust: MeshTrust,
         sealing: Sealing,
         refusals: Refusals,

@@ -45,14 +45,15 @@ UNREAD_INTERVALS: Final = 30
 class LaneExporter:
     """One lane that leaves.
 
-    :param collector: creates a `Collector` from its last four arguments
+    :param collector: creates a `Collector` from `route`, `place`, `recipient` and `peer`
     """
 
     def __init__(
         self,
+        *,
         directory: Directory,
         log: DurableLog,
-        collector: Callable[[Route[Any], bytes, bytes, str], Collector],
+        collector: Callable[..., Collector],
         journal: LinkJournal,
         lane: Lane,
         route: Route[Any],
@@ -89,12 +90,14 @@ class LaneExporter:
         lane = self._lane
         rules = self._rules
         settings = self._settings
-        peer = settings.site.encode(), settings.theirs.fingerprint
+        recipient = settings.site.encode()
+        peer = settings.theirs.fingerprint
         if self._waits_in_store():
             return
         while True:
             # A new collector learns what has expired while the lane was full.
-            async with contextlib.aclosing(self._collector(self._route, lane.place, *peer)) as collector:
+            collector = self._collector(route=self._route, place=lane.place, recipient=recipient, peer=peer)
+            async with contextlib.aclosing(collector):
                 await self._wait_for_room(collector, working)
                 while self._backlog_bytes() < rules.retention_bytes:
                     if collector.caught_up and self._waits_in_store():

@@ -51,7 +51,15 @@ class _SiteValues(LatestRead):
         route: Route[Any],
         wake: Callable[[], None],
     ) -> None:
-        super().__init__(me.graph, me.clock, refusals, scope, log, route, ReadOptions("latest", None))
+        super().__init__(
+            graph=me.graph,
+            clock=me.clock,
+            refusals=refusals,
+            scope=scope,
+            log=log,
+            route=route,
+            options=ReadOptions("latest", None),
+        )
         self._wake = wake
         self._decoding_graph = Graph()
         self._decoder = self._decoding_graph.links.inlet(route)
@@ -109,6 +117,7 @@ class Merge(Bridge):
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         diagnostics: Diagnostics,

@@ -103,7 +103,16 @@ class Parts:
 
     def merge(self, scope: Scope, route: Route[Any], sites: Sequence[str | None], into: Route[Any]) -> Merge:
         """Begin a merge; see `Node.merge`."""
-        return Merge(self.me, self.trust, self.diagnostics, scope, self.durable.log, route, sites, into)
+        return Merge(
+            me=self.me,
+            trust=self.trust,
+            diagnostics=self.diagnostics,
+            scope=scope,
+            log=self.durable.log,
+            route=route,
+            sites=sites,
+            into=into,
+        )
 
     def exporter(
         self, journal: LinkJournal, lane: Lane, route: Route[Any], settings: LinkSettings
@@ -112,10 +121,18 @@ class Parts:
         log = self.durable.log
         collector = partial(
             Collector,
-            self.trust,
-            self.sealing,
-            self.diagnostics.refusals,
-            self.voter_client,
-            log,
+            trust=self.trust,
+            sealing=self.sealing,
+            refusals=self.diagnostics.refusals,
+            voters=self.voter_client,
+            log=log,
         )
-        return LaneExporter(self.trust.directory, log, collector, journal, lane, route, settings)
+        return LaneExporter(
+            directory=self.trust.directory,
+            log=log,
+            collector=collector,
+            journal=journal,
+            lane=lane,
+            route=route,
+            settings=settings,
+        )

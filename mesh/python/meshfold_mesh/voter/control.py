@@ -56,6 +56,7 @@ class Control:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         subjects: Subjects,
@@ -79,7 +80,15 @@ class Control:
         self.authority = authority
         self.enrol_keys = EnrolKeys(authority.issuer, policy_store.tree.store, log)
         self.rules = RulesLog(log, me.clock, is_open=authority.is_open)
-        self.renewal = CredentialRenewal(me.context, me.clock, trust, subjects, log, authority, self.rules)
+        self.renewal = CredentialRenewal(
+            context=me.context,
+            clock=me.clock,
+            trust=trust,
+            subjects=subjects,
+            log=log,
+            authority=authority,
+            rules=self.rules,
+        )
         self.dormancy = Dormancy(me.clock, trust, log, self.rules, self.members)
         self.held_permissions = HeldPermissions(
             me.clock, log, lambda: policy_store.record.revoked, self._is_renewed
@@ -92,6 +101,7 @@ class Control:
     @classmethod
     async def open(
         cls,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         sealing: Sealing,
@@ -115,7 +125,16 @@ class Control:
         state_dir = me.context.state_dir
         authority = AuthorityFolder.open(me.context.authority_dir or state_dir / "authority")
         grace_ms = authority.first_grace_ms()
-        raft = RaftTransport(GROUP, me, trust, sealing, connection, refusals, scope.child("raft"), requester)
+        raft = RaftTransport(
+            group=GROUP,
+            me=me,
+            trust=trust,
+            sealing=sealing,
+            connection=connection,
+            refusals=refusals,
+            scope=scope.child("raft"),
+            requester=requester,
+        )
         group = await asyncio.to_thread(open_group, me, trust, raft)
         scope.defer(group.close)
         folder = group_folder(state_dir, me.identity)
@@ -124,12 +143,38 @@ class Control:
         tree = KeyTree(me.context.cluster, store)
         shared = SharedKeys(store, group)
         signing = PolicySigning(
-            me, trust, scope, requester, responder, group, tree, shared, folder / "signed"
+            me=me,
+            trust=trust,
+            scope=scope,
+            requester=requester,
+            responder=responder,
+            log=group,
+            tree=tree,
+            shared=shared,
+            signed=folder / "signed",
         )
         policy_store = PolicyStore(
-            me, trust, sealing.sealer, connection, policy_sync, group, tree, shared, signing, grace_ms
+            me=me,
+            trust=trust,
+            sealer=sealing.sealer,
+            connection=connection,
+            policy_sync=policy_sync,
+            log=group,
+            tree=tree,
+            shared=shared,
+            signing=signing,
+            grace_ms=grace_ms,
         )
-        control = cls(me, trust, connection.subjects, authority, responder, group, signing, policy_store)
+        control = cls(
+            me=me,
+            trust=trust,
+            subjects=connection.subjects,
+            authority=authority,
+            responder=responder,
+            log=group,
+            signing=signing,
+            policy_store=policy_store,
+        )
         control.allow_replicas()
         await raft.listen(group)
         group.start()

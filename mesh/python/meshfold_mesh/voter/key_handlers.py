@@ -70,6 +70,7 @@ class KeyHandlers:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         opener: Opener,

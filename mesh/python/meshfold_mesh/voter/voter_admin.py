@@ -114,6 +114,7 @@ class VoterAdmin:
 
     def __init__(
         self,
+        *,
         context: Context,
         clock: HybridClock,
         known_voters: KnownVoters,
@@ -121,7 +122,6 @@ class VoterAdmin:
         requester: Requester,
         voter_client: VoterClient,
         root: Authority,
-        *,
         wait_s: float = 60.0,
         progress: Callable[[str], object] = lambda text: None,
     ) -> None:

@@ -71,6 +71,7 @@ class VoterChanges:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         requester: Requester,

@@ -111,15 +111,15 @@ class VoterRole:
         scope, log_scope = self._voter_scopes = [parent.child("voter") for parent in self._parents]
         try:
             control = await Control.open(
-                parts.me,
-                parts.trust,
-                parts.sealing,
-                parts.connection,
-                parts.diagnostics.refusals,
-                log_scope,
-                parts.requester,
-                parts.responder,
-                parts.policy_sync,
+                me=parts.me,
+                trust=parts.trust,
+                sealing=parts.sealing,
+                connection=parts.connection,
+                refusals=parts.diagnostics.refusals,
+                scope=log_scope,
+                requester=parts.requester,
+                responder=parts.responder,
+                policy_sync=parts.policy_sync,
             )
             log_scope.defer(self._forget_services)
             self.services = VoterServices(parts, scope, control)

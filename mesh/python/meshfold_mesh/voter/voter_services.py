@@ -102,14 +102,37 @@ class VoterServices:
         self._runs_tasks = False
         #: when the term of the issuers ends, and when the first fleet is left without a token; ms since 1970
         self.expires_ms: dict[str, int] = {}
-        self.store = StoreHandlers(me, trust, connection, diagnostics, responder, control.log, control.rules)
+        self.store = StoreHandlers(
+            me=me,
+            trust=trust,
+            connection=connection,
+            diagnostics=diagnostics,
+            handlers=responder,
+            log=control.log,
+            rules=control.rules,
+        )
         leader = LeaderHandlers(responder, control)
         self.expected = ExpectedMembers(me, trust, control)
         self.restores = Restores(me, trust, sealing.opener.starts, diagnostics.audit, control)
         self.contacts = ContactHandlers(
-            me, trust, sealing.opener, responder, parts.bridges, control.members, self.expected, clock_check
+            me=me,
+            trust=trust,
+            opener=sealing.opener,
+            responder=responder,
+            bridges=parts.bridges,
+            members=control.members,
+            expected=self.expected,
+            clock_check=clock_check,
         )
-        grants = GrantHandlers(me, trust, sealing.opener, requester, responder, leader, control)
+        grants = GrantHandlers(
+            me=me,
+            trust=trust,
+            opener=sealing.opener,
+            requester=requester,
+            responder=responder,
+            handlers=leader,
+            control=control,
+        )
         self._grants = grants
         MemberHandlers(me, trust, leader, control, grants.revoking)
         ReplicaHandlers(me, trust, connection.subjects, leader, control, grants)
@@ -117,15 +140,35 @@ class VoterServices:
         RuleHandlers(me.clock, trust.book, leader, control, grants, self._rule_grants)
         self._serve_links(leader)
         self.keys = KeyHandlers(
-            me, trust, sealing.opener, requester, leader, control, policy_sync, clock_check
+            me=me,
+            trust=trust,
+            opener=sealing.opener,
+            requester=requester,
+            handlers=leader,
+            control=control,
+            policy_sync=policy_sync,
+            clock_check=clock_check,
         )
         EarlierKeyHandlers(me, trust.book, diagnostics.audit, scope, leader, control)
         self.admissions = Admissions(
-            me, trust, connection, diagnostics.refusals, parts.voter_client, leader, control, grants
+            me=me,
+            trust=trust,
+            connection=connection,
+            refusals=diagnostics.refusals,
+            voter_client=parts.voter_client,
+            handlers=leader,
+            control=control,
+            grants=grants,
         )
         self._issuers = FormerIssuers(me.clock, trust.known_voters, control, grants.revoking)
         self._changes = VoterChanges(
-            me, trust, requester, responder, control, policy_sync.voter_list, self._issuers
+            me=me,
+            trust=trust,
+            requester=requester,
+            responder=responder,
+            control=control,
+            voter_list=policy_sync.voter_list,
+            issuers=self._issuers,
         )
         self.login_revoker = LoginRevoker(
             me, trust.directory, trust.book, connection.transport, control, clock_check

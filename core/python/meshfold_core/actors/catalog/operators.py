@@ -154,7 +154,7 @@ _WINDOW_STATE: Final[State] = {
 
 
 @_operator("in T", "out value, late T", state=_WINDOW_STATE, width="1m", aggregate="mean")
-def window(
+def window(  # noqa: PLR0917 - these are the settings of the template, which are passed by name
     aggregate: str | dict[str, str],
     width: str | None = None,
     slide: str | None = None,

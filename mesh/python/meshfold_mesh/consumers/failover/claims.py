@@ -73,7 +73,12 @@ class TaskClaims:
         if (candidacy := self.candidacies.get(task)) is None:
             other = self.first.renamed(task)
             candidacy = Candidacy(
-                self.host, self.context, other, self.candidate(other), self.roster, self.outputs
+                host=self.host,
+                context=self.context,
+                definition=other,
+                candidate=self.candidate(other),
+                roster=self.roster,
+                outputs=self.outputs,
             )
             await candidacy.prepare()
             self.candidacies[task] = candidacy

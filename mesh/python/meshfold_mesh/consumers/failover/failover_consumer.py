@@ -64,14 +64,14 @@ class FailoverConsumer(TaskConsumer):
 
     def _candidacy(self, task: TaskDefinition, candidate: Candidate, *, is_alone: bool) -> Candidacy:
         return Candidacy(
-            self._host,
-            self._context,
-            task,
-            candidate,
-            self._roster,
-            self._outboxes,
-            self._wake.set,
-            self._reassignment.admit,
+            host=self._host,
+            context=self._context,
+            definition=task,
+            candidate=candidate,
+            roster=self._roster,
+            outputs=self._outboxes,
+            started=self._wake.set,
+            admit=self._reassignment.admit,
             is_alone=is_alone,
         )
 

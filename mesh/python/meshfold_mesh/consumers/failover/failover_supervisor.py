@@ -56,6 +56,7 @@ class Candidacy(TaskSupervisor):
 
     def __init__(
         self,
+        *,
         host: ConsumerHost,
         context: RunContext,
         definition: TaskDefinition,
@@ -64,7 +65,6 @@ class Candidacy(TaskSupervisor):
         outputs: Outputs,
         started: Callable[[], object] = int,
         admit: Callable[[TaskDefinition, Checkpoints], Awaitable[int]] | None = None,
-        *,
         is_alone: bool = False,
     ) -> None:
         super().__init__(context, definition, started, is_alone=is_alone)

@@ -207,7 +207,14 @@ class HandlerRunner(TaskRunner):
         retry = task.options.retry or FOR_EVER
         counters = self._state.counters
         return HandlerCalls[Ticket](
-            context.me.graph, context.diagnostics.recorder, self._working, spec, retry, self, what, counters
+            graph=context.me.graph,
+            recorder=context.diagnostics.recorder,
+            scope=self._working,
+            spec=spec,
+            retry=retry,
+            source=self,
+            what=what,
+            counters=counters,
         )
 
     # Running

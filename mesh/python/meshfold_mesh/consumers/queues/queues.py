@@ -35,6 +35,7 @@ class Queues:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         scope: Scope,
@@ -57,13 +58,13 @@ class Queues:
     def host_of(self, name: str) -> HostClient:
         """Return a connection to the host of a queue."""
         return HostClient(
-            TaskName(name, TASK),
-            self._me,
-            self._trust.directory,
-            self._requester,
-            self._responder,
-            self._electorate,
-            self._find,
+            name=TaskName(name, TASK),
+            me=self._me,
+            directory=self._trust.directory,
+            requester=self._requester,
+            responder=self._responder,
+            electorate=self._electorate,
+            find=self._find,
         )
 
     def declare(

@@ -64,6 +64,7 @@ class PayloadClient:
 
     def __init__(
         self,
+        *,
         node_name: str,
         graph: Graph,
         trust: MeshTrust,

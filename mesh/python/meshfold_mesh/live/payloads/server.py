@@ -61,6 +61,7 @@ class PayloadServer:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         audit: AuditLog,

@@ -52,6 +52,7 @@ class MeshBatches:
 
     def __init__(
         self,
+        *,
         opener: StoredOpener,
         sites: SiteFrames,
         proofs: Proofs,
@@ -59,7 +60,6 @@ class MeshBatches:
         entries: EntryReader,
         routes: Sequence[Route[Any]],
         position: Position,
-        *,
         lasting: bool,
         reads_outboxes: bool,
     ) -> None:

@@ -57,6 +57,7 @@ class StoredOpener:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         sealing: Sealing,

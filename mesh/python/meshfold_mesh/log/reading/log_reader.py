@@ -39,6 +39,7 @@ class MergedBatches:
 
     def __init__(
         self,
+        *,
         scope: Scope,
         outboxes: LocalOutboxes,
         opener: StoredOpener,

@@ -41,6 +41,7 @@ class DurableRead(Bridge):
 
     def __init__(
         self,
+        *,
         graph: Graph,
         clock: HybridClock,
         refusals: Refusals,

@@ -151,7 +151,15 @@ class EarlierOutboxes:
         schema = Schema.from_description(noted.description)
         route = Route(Address.parse(noted.address), schema, noted.secrecy, noted.shreddable)
         options = ShareOptions(noted.delivery, noted.retention, noted.outbox_bytes, None)
-        return RouteWriter(self._me, scope, self._log, self._committer, route, options, noted.name)
+        return RouteWriter(
+            me=self._me,
+            scope=scope,
+            log=self._log,
+            committer=self._committer,
+            route=route,
+            options=options,
+            key=noted.name,
+        )
 
     async def hand_over(self, route: Route[Any], options: ShareOptions, output: str = "") -> None:
         """Leave an outbox to a writer that opens it next.

@@ -56,6 +56,7 @@ class DurableShare(Publisher):
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         keyring: Keyring,
         refusals: Refusals,
@@ -76,7 +77,15 @@ class DurableShare(Publisher):
         self.options = options
         self.attribution = RouteAttribution(me.graph, route, scope.loop)
         self._storing = self._scope.child("storing")
-        self.writer = RouteWriter(me, self._storing, log, committer, route, options, route.address)
+        self.writer = RouteWriter(
+            me=me,
+            scope=self._storing,
+            log=log,
+            committer=committer,
+            route=route,
+            options=options,
+            key=route.address,
+        )
         self.staged = self.writer.staged
         self.outbox = self.writer.outbox
         self._sender = self.writer.sender
@@ -126,14 +135,14 @@ class DurableShare(Publisher):
         self.writer.start(self._each_round)
         if self.options.delivery == "latest":
             snapshots = self._snapshots = Snapshots(
-                self._me,
-                keyring,
-                refusals,
-                self._log,
-                self.route,
-                self.outbox,
-                self._envelope,
-                self.writer.add,
+                me=self._me,
+                keyring=keyring,
+                refusals=refusals,
+                log=self._log,
+                route=self.route,
+                outbox=self.outbox,
+                envelope=self._envelope,
+                add=self.writer.add,
             )
             self._storing.spawn("writing snapshots", self._compact(snapshots))
         await self.outbox.until(lambda: self._is_ready() or self.writer.refusal)

@@ -72,6 +72,7 @@ class Snapshots:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         keyring: Keyring,
         refusals: Refusals,

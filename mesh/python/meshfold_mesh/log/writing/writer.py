@@ -46,6 +46,7 @@ class RouteWriter:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         scope: Scope,
         log: DurableLog,
@@ -53,7 +54,6 @@ class RouteWriter:
         route: Route[Any],
         options: ShareOptions,
         key: str,
-        *,
         send_early: bool = True,
     ) -> None:
         self._me = me

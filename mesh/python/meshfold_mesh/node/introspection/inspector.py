@@ -124,6 +124,7 @@ class Inspector:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         connection: BrokerConnection,

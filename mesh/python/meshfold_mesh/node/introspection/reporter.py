@@ -79,6 +79,7 @@ class Reporter:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         opener: Opener,

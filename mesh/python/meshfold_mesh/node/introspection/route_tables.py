@@ -62,6 +62,7 @@ class RouteTables:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         recorder: Recorder,
@@ -101,14 +102,14 @@ class RouteTables:
     async def _by_route(self, sight: GrantFilter, asked: AskRows) -> AsyncIterator[tuple[str, Rows]]:
         self._receiver.note_silent()
         tables = _Tables(
-            self._me,
-            self._trust.directory,
-            self._recorder,
-            self._bridges,
-            self._consumer_runtime,
-            self._outboxes,
-            sight,
-            asked,
+            me=self._me,
+            directory=self._trust.directory,
+            recorder=self._recorder,
+            bridges=self._bridges,
+            consumer_runtime=self._consumer_runtime,
+            outboxes=self._outboxes,
+            sight=sight,
+            asked=asked,
         )
         for place, route in enumerate(tables.route_names(), 1):
             if sight.may_read(route):
@@ -125,6 +126,7 @@ class _Tables:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         directory: Directory,
         recorder: Recorder,

@@ -52,6 +52,7 @@ class CallServer(Bridge):
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         recorder: Recorder,

@@ -27,7 +27,7 @@ __all__ = ("Calls",)
 class Calls:
     """The servers of a node, by address, and its client.
 
-    :param make_client: gets a function that tells whether this node serves an address
+    :param make_client: takes `serves`, a function that returns whether this node serves an address
     """
 
     def __init__(
@@ -37,7 +37,7 @@ class Calls:
         recorder: Recorder,
         bridge_factory: BridgeFactory,
         scope: Scope,
-        make_client: Callable[[Callable[[str], bool]], CallClient],
+        make_client: Callable[..., CallClient],
     ) -> None:
         self._me = me
         self._trust = trust
@@ -46,7 +46,7 @@ class Calls:
         self._scope = scope
         self._servers: dict[str, CallServer] = {}
         self._lock = threading.Lock()
-        self.client = make_client(self._serves)
+        self.client = make_client(serves=self._serves)
 
     def _serves(self, address: str) -> bool:
         server = self._servers.get(address)
@@ -61,7 +61,15 @@ class Calls:
                     f"this node serves {call.text} already", fix="close that function first", item=call.text
                 )
             announcing = self._bridge_factory.share(call.request, False, None, None)
-            server = CallServer(self._me, self._trust, self._recorder, self._scope, call, spec, announcing)
+            server = CallServer(
+                me=self._me,
+                trust=self._trust,
+                recorder=self._recorder,
+                scope=self._scope,
+                call=call,
+                spec=spec,
+                announcing=announcing,
+            )
             self._servers[address] = server
             return server
 

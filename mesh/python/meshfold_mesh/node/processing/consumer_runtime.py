@@ -36,6 +36,7 @@ class ConsumerRuntime:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         keyring: Keyring,
@@ -103,13 +104,13 @@ class ConsumerRuntime:
         from meshfold_mesh.consumers.queues.queues import Queues
 
         return Queues(
-            self._me,
-            self._trust,
-            self._queues_scope,
-            self._requester,
-            self._responder,
-            self.electorate,
-            self._find,
+            me=self._me,
+            trust=self._trust,
+            scope=self._queues_scope,
+            requester=self._requester,
+            responder=self._responder,
+            electorate=self.electorate,
+            find=self._find,
         )
 
     def task_client(self, name: TaskName) -> TaskClient:
@@ -118,7 +119,13 @@ class ConsumerRuntime:
 
         directory = self._trust.directory
         return TaskClient(
-            name, self._me, directory, self._requester, self._responder, self.electorate, self._find
+            name=name,
+            me=self._me,
+            directory=directory,
+            requester=self._requester,
+            responder=self._responder,
+            electorate=self.electorate,
+            find=self._find,
         )
 
     async def _ask_reader(self, name: str, asked: OffsetQuery) -> ReadOffset | None:

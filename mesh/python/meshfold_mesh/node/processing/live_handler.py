@@ -58,7 +58,14 @@ class LiveHandler(Bridge):
         bridge = self._read()
         what = f"the handler {spec.name} of {self.route.text}"
         calls = self._calls = HandlerCalls[int](
-            self._graph, self._recorder, scope, spec, spec.retry or Retry(0), self._events, what, self._tally
+            graph=self._graph,
+            recorder=self._recorder,
+            scope=scope,
+            spec=spec,
+            retry=spec.retry or Retry(0),
+            source=self._events,
+            what=what,
+            counters=self._tally,
         )
         scope.defer(calls.stop)
         scope.spawn("waiting for a producer", self._wait_for_producer(bridge))

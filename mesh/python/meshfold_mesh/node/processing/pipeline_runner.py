@@ -70,6 +70,7 @@ class PipelineRunner:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         scope: Scope,

@@ -90,6 +90,7 @@ class GrantHandlers:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         opener: Opener,

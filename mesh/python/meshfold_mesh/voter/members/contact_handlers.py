@@ -56,6 +56,7 @@ class ContactHandlers:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         opener: Opener,

@@ -61,6 +61,7 @@ class PolicySigning:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         scope: Scope,

@@ -86,6 +86,7 @@ class PolicyStore:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         sealer: Sealer,

@@ -57,6 +57,7 @@ class RaftTransport:
 
     def __init__(
         self,
+        *,
         group: str,
         me: ThisNode,
         trust: MeshTrust,

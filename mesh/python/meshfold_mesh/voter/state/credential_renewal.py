@@ -104,6 +104,7 @@ class CredentialRenewal:
 
     def __init__(
         self,
+        *,
         context: Context,
         clock: HybridClock,
         trust: MeshTrust,

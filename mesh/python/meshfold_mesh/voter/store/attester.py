@@ -34,6 +34,7 @@ class Attester:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         directory: Directory,
         subjects: Subjects,

@@ -94,6 +94,7 @@ class ConsumerRecords:
 
     def __init__(
         self,
+        *,
         book: GrantStore,
         audit: AuditLog,
         handlers: Handlers,

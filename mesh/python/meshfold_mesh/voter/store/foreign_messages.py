@@ -74,6 +74,7 @@ class ForeignMessages:
 
     def __init__(
         self,
+        *,
         node_name: str,
         audit: AuditLog,
         refusals: Refusals,

@@ -109,6 +109,7 @@ class StoreHandlers:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         connection: BrokerConnection,
@@ -127,7 +128,13 @@ class StoreHandlers:
         self._stream = StoreStream(me, connection)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
         self._keeper = StreamKeeper(
-            me, trust, connection, diagnostics, self._catalog, self._stream, self._revocations
+            me=me,
+            trust=trust,
+            connection=connection,
+            diagnostics=diagnostics,
+            catalog=self._catalog,
+            stream=self._stream,
+            revocations=self._revocations,
         )
         self._scrubber = Scrubber(me, connection, diagnostics.problems, self._keeper, self._stream)
         self.consumer_check = ConsumerCheck(me.clock, trust.book, log, self._catalog, self._stream)
@@ -148,14 +155,14 @@ class StoreHandlers:
         handlers.serve(DURABLE_PURGE, self.purge)
         handlers.serve(DURABLE_STORE, self.store)
         self._tasks = ConsumerRecords(
-            trust.book,
-            diagnostics.audit,
-            handlers,
-            log,
-            rules,
-            self._quotas,
-            self._require,
-            self._stored.state,
+            book=trust.book,
+            audit=diagnostics.audit,
+            handlers=handlers,
+            log=log,
+            rules=rules,
+            quotas=self._quotas,
+            require=self._require,
+            state=self._stored.state,
         )
 
     def journals(self) -> list[str]:

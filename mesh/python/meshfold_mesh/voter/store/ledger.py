@@ -59,6 +59,7 @@ class Ledger:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         subjects: Subjects,
@@ -83,12 +84,25 @@ class Ledger:
         self._times = StoreTimes(head.after_ms)
         self._owners = Owners(me.clock, trust.directory, trust.book, trust.starts, catalog, revocations)
         self._attester = Attester(
-            me, trust.directory, subjects, catalog, stream, head, self.routes, self.declared
+            me=me,
+            directory=trust.directory,
+            subjects=subjects,
+            catalog=catalog,
+            stream=stream,
+            head=head,
+            routes=self.routes,
+            declared=self.declared,
         )
         self._mirrored: OrderedDict[int, bytes] = OrderedDict()
         self._addresses: dict[str, Address] = {}
         self._foreign = ForeignMessages(
-            me.name, diagnostics.audit, diagnostics.refusals, catalog, stream, head.stream, term
+            node_name=me.name,
+            audit=diagnostics.audit,
+            refusals=diagnostics.refusals,
+            catalog=catalog,
+            stream=stream,
+            name=head.stream,
+            term=term,
         )
         self._held = HeldEntries(self._foreign, asyncio.get_running_loop().time)
         #: the routes that this round of checks has not reached

@@ -48,6 +48,7 @@ class StreamKeeper:
 
     def __init__(
         self,
+        *,
         me: ThisNode,
         trust: MeshTrust,
         connection: BrokerConnection,
@@ -119,15 +120,15 @@ class StreamKeeper:
 
     def _open(self, head: StreamHead, term: int) -> Ledger:
         return Ledger(
-            self._me,
-            self._trust,
-            self._connection.subjects,
-            self._diagnostics,
-            self._catalog,
-            self._stream,
-            self._revocations,
-            head,
-            term,
+            me=self._me,
+            trust=self._trust,
+            subjects=self._connection.subjects,
+            diagnostics=self._diagnostics,
+            catalog=self._catalog,
+            stream=self._stream,
+            revocations=self._revocations,
+            head=head,
+            term=term,
         )
 
     async def _begin(self, name: str | None, last: StreamHead | None) -> StreamHead:
