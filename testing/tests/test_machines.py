@@ -20,7 +20,7 @@ from typing import TypeVar
 import pytest
 
 import meshfold as mf
-from meshfold_testing.machine.process import Process
+from meshfold_testing.machine.scheduler import Process
 from meshfold_testing.machine.threads import start_program
 from meshfold_testing.simulation import Simulation
 

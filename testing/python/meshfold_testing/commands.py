@@ -13,7 +13,7 @@ from typing import Any
 
 from meshfold_core.model.registry import ExitCode
 from meshfold_ops.cli.app import command_tree, run_command
-from meshfold_testing.machine.process import Machine, Process
+from meshfold_testing.machine.scheduler import Machine, Process
 from meshfold_testing.machine.threads import start_program
 
 __all__ = ("CommandFailed", "CommandResult", "run_on")

@@ -28,8 +28,7 @@ from meshfold_testing.broker import BrokerStore
 from meshfold_testing.commands import CommandFailed, CommandResult, run_on
 from meshfold_testing.durations import Duration, seconds_of
 from meshfold_testing.faults import Fault
-from meshfold_testing.machine.process import Machine
-from meshfold_testing.machine.scheduler import START_NS, nanoseconds
+from meshfold_testing.machine.scheduler import START_NS, Machine, nanoseconds
 from meshfold_testing.programs import BrokerProgram, NodeProgram, Program
 from meshfold_testing.simulation import Simulation
 from meshfold_testing.skipping import skip

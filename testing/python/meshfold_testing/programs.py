@@ -16,7 +16,7 @@ from meshfold_mesh.node import Node
 from meshfold_mesh.node.apps.runner import App, load_app, run_node
 from meshfold_mesh.transport.broker import BrokerAccounts
 from meshfold_testing.broker import Broker, BrokerStore
-from meshfold_testing.machine.process import Machine, Process
+from meshfold_testing.machine.scheduler import Machine, Process
 from meshfold_testing.machine.threads import start_program
 from meshfold_testing.timeline import Timeline
 

@@ -21,8 +21,7 @@ from meshfold_core.ports.graph_host import new_graph_host
 from meshfold_testing.machine.event_loop import EventLoop
 from meshfold_testing.machine.graph_host import host_of_new_graph
 from meshfold_testing.machine.network import Network
-from meshfold_testing.machine.process import Machine, Process, World
-from meshfold_testing.machine.scheduler import Scheduler, current, nanoseconds
+from meshfold_testing.machine.scheduler import Machine, Process, Scheduler, World, current, nanoseconds
 from meshfold_testing.machine.system import simulated_system
 from meshfold_testing.machine.threads import start_program
 from meshfold_testing.timeline import Timeline

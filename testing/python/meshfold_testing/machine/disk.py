@@ -19,8 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from meshfold_testing.machine.process import Process
-from meshfold_testing.machine.scheduler import Sleeper
+from meshfold_testing.machine.scheduler import Process, Sleeper
 
 __all__ = ("connect_database", "disk_usage", "lock_file", "sync_file", "write_file")
 

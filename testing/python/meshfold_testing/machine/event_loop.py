@@ -18,8 +18,7 @@ from typing import Any, Final, Self
 import nats
 
 from meshfold_testing.machine.own_packages import OWN_FOLDERS
-from meshfold_testing.machine.process import Process
-from meshfold_testing.machine.scheduler import Runner, Sleeper, Timer, current, nanoseconds
+from meshfold_testing.machine.scheduler import Process, Runner, Sleeper, Timer, current, nanoseconds
 
 __all__ = ("EventLoop",)
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from meshfold_testing.machine.process import Process
-from meshfold_testing.machine.scheduler import Runner, Timer, current
+from meshfold_testing.machine.scheduler import Process, Runner, Timer, current
 from meshfold_testing.machine.threads import Waiters
 
 __all__ = ("host_of_new_graph",)

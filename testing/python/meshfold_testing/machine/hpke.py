@@ -14,7 +14,7 @@ from typing import Final
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
-from meshfold_testing.machine.process import Process
+from meshfold_testing.machine.scheduler import Process
 
 __all__ = ("seeded_wrap",)
 

@@ -17,8 +17,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from meshfold_testing.machine.event_loop import EventLoop
-from meshfold_testing.machine.process import Machine
-from meshfold_testing.machine.scheduler import Scheduler
+from meshfold_testing.machine.scheduler import Machine, Scheduler
 
 __all__ = ("Network",)
 

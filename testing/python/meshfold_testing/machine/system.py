@@ -37,8 +37,7 @@ from meshfold_testing.machine import disk, threads
 from meshfold_testing.machine.event_loop import EventLoop
 from meshfold_testing.machine.hpke import seeded_wrap
 from meshfold_testing.machine.own_packages import OWN_PACKAGES
-from meshfold_testing.machine.process import Process
-from meshfold_testing.machine.scheduler import SimulationEnded, Sleeper, current
+from meshfold_testing.machine.scheduler import Process, SimulationEnded, Sleeper, current
 
 __all__ = ("simulated_system",)
 

@@ -17,8 +17,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Final, Generic, TypeVar
 
-from meshfold_testing.machine.process import Process
-from meshfold_testing.machine.scheduler import SimulationEnded, Sleeper, current, outside
+from meshfold_testing.machine.scheduler import Process, SimulationEnded, Sleeper, current, outside
 
 __all__ = ("Lock", "SimpleQueue", "Waiters", "join_thread", "start_program", "start_thread", "submit_to_pool")
 
