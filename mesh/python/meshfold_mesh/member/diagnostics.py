@@ -1,4 +1,4 @@
-"""`Diagnostics`: what a running node writes down about itself."""
+"""`Diagnostics`: the problems, exceptions, spans and audit log that a running node collects."""
 
 from __future__ import annotations
 

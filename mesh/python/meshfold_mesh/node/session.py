@@ -138,7 +138,7 @@ class _Clients(NamedTuple):
 
 
 class Session:
-    """The running parts of one node. Only `Node` knows it; a part gets the objects that it uses.
+    """The running parts of one node. Only `Node` and its delegates know it. Other parts get what they use.
 
     :param fail: ends the block of the node with the error of a part that has failed
     """

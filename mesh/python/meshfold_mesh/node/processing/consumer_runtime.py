@@ -1,4 +1,4 @@
-"""The consumers of a node. Their code is imported when the node declares the first one."""
+"""`ConsumerRuntime`: hosts the consumers of a node, and imports their code when the first is declared."""
 
 from __future__ import annotations
 
