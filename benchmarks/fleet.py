@@ -30,10 +30,10 @@ from meshfold_mesh.protocol.links import (
     LINK_INVITE,
     LINK_JOIN,
     LINK_PLAN,
-    AskLinkPlan,
     InviteSites,
     JoinSite,
     LinkPlan,
+    LinkPlanQuery,
 )
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
@@ -84,14 +84,14 @@ async def _send(folder: Path, name: str) -> LinkPlan:
                 )
                 running.cancel()
                 await asyncio.wait([running])
-                return await link.admin.query(LINK_PLAN, AskLinkPlan())
+                return await link.admin.query(LINK_PLAN, LinkPlanQuery())
 
 
 def _stay_connected(scope: Scope, plan: LinkPlan, journal: LinkJournal) -> RunningEnd:
     """Go on with the end of an edge, without its mesh."""
     (link,) = plan.links
     (site,) = plan.sites
-    relay = RelayConnection(scope, site.card, joiner=link.card, note=lambda _: None)
+    relay = RelayConnection(scope, site.card, joiner=link.card, on_problem=lambda _: None)
     scope.spawn("connecting", relay.run(site.relay, None, lambda: None))
     return RunningEnd(
         scope,

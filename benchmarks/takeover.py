@@ -117,7 +117,10 @@ def takeover(partitions: int, quick: bool, *, cluster: bool = False) -> float:
         for name in ("a", "b"):
             mesh.grant(
                 name,
-                *(Capability(Action.OWN, pattern) for pattern in ("state.internal.work.>", MEANS.address)),
+                *(
+                    Capability(Action.OWN, pattern)
+                    for pattern in ("state.internal.consumers.>", MEANS.address)
+                ),
             )
             node = stack.enter_context(mesh.node(name))
             declare = (

@@ -32,7 +32,7 @@ from meshfold_mesh.base.files import write_private
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
-from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.transport import NatsTransport
 from meshfold_mesh.transport.broker.server import find_server, guarded
@@ -119,7 +119,7 @@ async def run_site(args: argparse.Namespace) -> None:
         await meet(args, "arrived")
         await until(lambda: all(sites.verify(folder).equal for folder in folders))
         links = [sites.status(folder) for folder in folders]
-        flow = await reader.admin.query(ROWS, AskRows(ACCOUNTING), node="reader", timeout=WAIT_S)
+        flow = await reader.admin.query(ROWS, RowsQuery(ACCOUNTING), node="reader", timeout=WAIT_S)
         await meet(args, "verified")
     sent, frames, repairs = (
         sum(getattr(link, f"{key}_bytes") for link in links) for key in ("sent", "frame", "repair")

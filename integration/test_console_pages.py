@@ -131,7 +131,7 @@ async def test_values_are_live_and_never_markup_and_a_grant_can_be_revoked(page:
 
 async def test_the_health_page_lists_a_queue_with_its_jobs(page: Page, plant: Plant) -> None:
     jobs = route("packer", "in", "boxes", schema=Schema.int(), retention="7d")
-    plant.mesh.grant("packer", Capability(Action.OWN, "state.internal.work.packing.>"))
+    plant.mesh.grant("packer", Capability(Action.OWN, "state.internal.consumers.packing.>"))
     async with plant.mesh.node("packer") as packer:
         packer.share(jobs)
         packer.graph.publish_many(jobs, [1, 2, 3])

@@ -10,7 +10,7 @@ import pytest
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("mode", ["work", "queue"])
+@pytest.mark.parametrize("mode", ["pipeline", "queue"])
 def test_killed_workers_produce_what_one_process_produces(mode: str) -> None:
     command = [
         sys.executable,

@@ -25,7 +25,7 @@ HIDDEN = {
     "NodeAdmin.change_policy",
     "NodeAdmin.list_voters",
     "NodeAdmin.member",
-    "NodeAdmin.note_unsigned_pack",
+    "NodeAdmin.record_unsigned_pack",
     "NodeAdmin.now_ms",
     "NodeAdmin.policy",
     "NodeAdmin.queue",

@@ -22,8 +22,8 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
-from meshfold_mesh.protocol.report import REPORT, AskReport
-from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
+from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from tools.chaos_mesh import WAIT_S, ask_voters, until
 from tools.chaos_workloads import EVENTS_PER_S, Workload
 
@@ -38,14 +38,14 @@ COUNT_SHIFT: Final = 36
 REPLAY: Final = Capability(Action.REPLAY_READ, ">")
 
 
-def _note_acknowledged(run: int, count: int) -> None:
+def _on_acknowledged(run: int, count: int) -> None:
     Path("acknowledged.new").write_text(str(count))
     Path("acknowledged.new").replace(f"{run}.acknowledged")
 
 
 def _next_run() -> int:
     run = len(list(Path().glob("*.acknowledged")))
-    _note_acknowledged(run, 0)
+    _on_acknowledged(run, 0)
     return run
 
 
@@ -78,7 +78,7 @@ async def source(node: Node, stop: asyncio.Event) -> None:
             count += due
         with contextlib.suppress(MeshfoldError):
             await bridge.reached("local", 1.0)
-            _note_acknowledged(run, count)
+            _on_acknowledged(run, count)
 
 
 def _count(last: int, number: int) -> int:
@@ -171,7 +171,7 @@ class Durable(Workload):
             if count
         ]
         if wrong:
-            answers = (await self.driver.admin.query_all(REPORT, AskReport())).answers
+            answers = (await self.driver.admin.query_all(REPORT, ReportQuery())).answers
             wrong += [problem.line for status in answers.values() for problem in status.problems]
         return {"acknowledged": len(acknowledged), **metrics}, wrong
 
@@ -183,7 +183,7 @@ class Durable(Workload):
             if time.monotonic() > end:
                 break
             await asyncio.sleep(1.0)
-        rows = (await node.admin.query(ROWS, AskRows(ACCOUNTING), node=node.name, timeout=WAIT_S)).flow
+        rows = (await node.admin.query(ROWS, RowsQuery(ACCOUNTING), node=node.name, timeout=WAIT_S)).flow
         return count_faults(acknowledged, *received) | {
             "unexplained": sum(abs(row.unexplained) for row in rows),
             "dropped": sum(sum(row.dropped.values()) for row in rows),

@@ -20,7 +20,7 @@ from meshfold.core import Event, Schema, route
 from meshfold.mesh import Node
 from meshfold_core.concurrency.tasks import end_jobs
 from meshfold_core.model.registry import Taint
-from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from tools.chaos_mesh import WAIT_S, ChaosMesh, until
 
@@ -73,7 +73,7 @@ def _append(name: str, line: str) -> None:
         file.write(line + "\n")
 
 
-async def note_terms(node: Node, stop: asyncio.Event) -> None:
+async def record_terms(node: Node, stop: asyncio.Event) -> None:
     """The app of voters: write down each term in which this one leads."""
     noted = 0
     while not stop.is_set():
@@ -117,7 +117,7 @@ class EventCounts:
         self._first_seqs: dict[tuple[bytes, bytes], int] = {}
         self._evidence: list[str] = []
 
-    def note(self, event: Event[int]) -> None:
+    def record(self, event: Event[int]) -> None:
         """Count an event, and check its order."""
         counts = self._counts
         value = event.value
@@ -156,7 +156,7 @@ class EventCounts:
 async def count_numbers(node: Node, stop: asyncio.Event) -> None:
     """Read the numbers, and write down the figures twice a second."""
     counts = EventCounts()
-    with node.graph.observe(NUMBERS, counts.note):
+    with node.graph.observe(NUMBERS, counts.record):
         await node.read(NUMBERS).ready(WAIT_S)
         inlet = node._running().bridges.incoming[NUMBERS.address].inlet
         while not stop.is_set():
@@ -211,7 +211,7 @@ class Events(Workload):
         return dict(json.loads((self.mesh.folder / f"{name}.json").read_text()))
 
     async def _account(self, name: str) -> dict[str, Any]:
-        rows = (await self.driver.admin.query(ROWS, AskRows(("flow",)), node=name, timeout=WAIT_S)).flow
+        rows = (await self.driver.admin.query(ROWS, RowsQuery(("flow",)), node=name, timeout=WAIT_S)).flow
         sums = {
             key: sum(abs(getattr(row, key)) for row in rows)
             for key in ("offered", "delivered", "replayed", "pending", "unexplained")

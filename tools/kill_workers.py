@@ -72,7 +72,7 @@ def consume(consumer: QueueConsumer[int]) -> None:
 def work(mode: str, name: str, context: Path) -> None:
     """One worker process. It runs until it is killed, or its parent ends."""
     with Node.open(name, context=context, wait=STALL_S) as node:
-        if mode == "work":
+        if mode == "pipeline":
             node.pipeline("totals", failover=True, lease=LEASE_S)(add_up)
             keys: dict[Any, Any] = {ORDERS: None, PRICES: field("article")}
             node.pipeline("articles", by=keys, partitions=5, lease=LEASE_S)(by_article)
@@ -96,7 +96,7 @@ class Workers:
         self._running: dict[str, BaseProcess] = {}
         self.pauses = 0
         for name in WORKERS:
-            patterns = ("state.internal.work.>", "read.logical.line.>")
+            patterns = ("state.internal.consumers.>", "read.logical.line.>")
             mesh.grant(name, *(Capability(Action.OWN, pattern) for pattern in patterns))
             self._start(name)
 
@@ -140,7 +140,7 @@ class Comparison:
         self.got: list[tuple[Any, ...]] = []
         self.terms: set[str] = set()
         inputs, outputs = (
-            ((ORDERS, PRICES, CLOCK), (TOTALS, MEANS, BILLS)) if mode == "work" else ((JOBS,), (DONE,))
+            ((ORDERS, PRICES, CLOCK), (TOTALS, MEANS, BILLS)) if mode == "pipeline" else ((JOBS,), (DONE,))
         )
         self._bridges = {r.address: hub.share(r) for r in inputs}
         add_up(self._alone)
@@ -239,7 +239,7 @@ def run(
 def main() -> int:
     """Run the command."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("mode", choices=("work", "queue"))
+    parser.add_argument("mode", choices=("pipeline", "queue"))
     parser.add_argument("--events", type=int, default=100_000)
     parser.add_argument("--kills", type=int, default=30)
     parser.add_argument("--seed", type=int, default=random.randrange(2**32))

@@ -169,7 +169,7 @@ class Bench(contextlib.ExitStack):
             self._pids["broker"] = self._mesh.server.pid
             self.member("hub", Member)
         if works:
-            owned = ("state.internal.work.>", "read.logical.work.>")
+            owned = ("state.internal.consumers.>", "read.logical.work.>")
             self._mesh.grant(name, *(Capability(Action.OWN, pattern) for pattern in owned))
         assert self._mesh.context is not None
         role = self.role(name, kind)

@@ -103,11 +103,11 @@ class Plant:
     async def start(self) -> None:
         async def panel(node: Node, stop: asyncio.Event) -> None:
             @node.on(route("gateway/line/sums", float, retention="7d"))
-            async def note_sum(event: Event[float]) -> None:
+            async def record_sum(event: Event[float]) -> None:
                 self.sums.append(event.value)
 
             @node.on(route("gateway/line/alarms", bool, retention="7d"))
-            async def note_alarm(event: Event[bool]) -> None:
+            async def record_alarm(event: Event[bool]) -> None:
                 self.alarms.append(event.value)
 
             await stop.wait()

@@ -20,12 +20,12 @@ def raised(error: BaseException) -> BaseException:
 def test_exceptions_of_one_kind_are_counted_and_the_oldest_kind_makes_room() -> None:
     log = ExceptionLog()
     for number in range(1000):
-        log.note("save", raised(KeyError(number)), now_s=number / 100)
+        log.record("save", raised(KeyError(number)), now_s=number / 100)
     (noted,) = log.newest_first()
     assert (noted.count, noted.raised_s, noted.text) == (1000, 9.99, "KeyError: 900")
     assert "in raised" in noted.traceback and noted.traceback.endswith("KeyError: 900")
     for number in range(KINDS_MAX):
-        log.note(f"handler {number}", raised(OSError()), now_s=20)
+        log.record(f"handler {number}", raised(OSError()), now_s=20)
     assert [noted.source for noted in log.newest_first()][::-1] == [f"handler {n}" for n in range(KINDS_MAX)]
     assert log.count == 1000 + KINDS_MAX
 
@@ -36,7 +36,7 @@ def test_a_long_message_leaves_room_for_the_frames_and_no_value_stays_alive() ->
 
     log = ExceptionLog()
     error = raised(Refused("\ud800" + "x" * 10**6))
-    log.note("save", error, now_s=0)
+    log.record("save", error, now_s=0)
     (noted,) = log.newest_first()
     assert "in raised" in noted.traceback and len(noted.traceback.encode()) < TRACEBACK_CHARS_MAX
     alive = weakref.ref(error)
@@ -51,7 +51,7 @@ def test_secrets_are_removed_from_causes_and_groups_and_before_the_text_is_cut()
     error = ExceptionGroup("login", [ValueError(f"bad key {key}")])
     error.__cause__ = raised(OSError("x" * 580 + key))
     log = ExceptionLog()
-    log.note("the sink rows", raised(error), 0, setup.redact)
+    log.record("the sink rows", raised(error), 0, setup.redact)
     (noted,) = log.newest_first()
     assert "bad key REDACTED" in noted.traceback
     assert "first-" not in noted.traceback and "second-" not in noted.traceback

@@ -120,7 +120,7 @@ def recorded_bodies() -> Generator[dict[str, list[bytes]]]:
     with contextlib.ExitStack() as stack:
         enter = stack.enter_context
         enter(watch(Call, "decode_request", lambda _, call, body: (f"request {call.name}", body)))
-        enter(watch(Call, "decode_answer", lambda _, call, body, sender: (f"answer {call.name}", body)))
+        enter(watch(Call, "decode_response", lambda _, call, body, sender: (f"answer {call.name}", body)))
         for name in _READERS:
             module = importlib.import_module(f"meshfold_mesh.{name}")
             enter(watch(module, "decode", lambda _, body, kind: (f"record {kind.__name__}", body)))
@@ -153,7 +153,7 @@ def understood(kind: str, body: bytes) -> tuple[object, object]:
         case ["request", name]:
             decoded = calls()[name].decode_request(body)
         case ["answer", name]:
-            decoded = calls()[name].decode_answer(body, "an earlier release")
+            decoded = calls()[name].decode_response(body, "an earlier release")
         case ["record", name]:
             decoded = records.decode(body, getattr(records, name))
         case ["link", name, *_]:

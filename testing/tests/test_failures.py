@@ -34,7 +34,7 @@ BREAKS: dict[str, Callable[[mf.Node], object]] = {
     "observer": lambda node: node.graph.observe(COUNTS, broken),
     "queued observer": lambda node: node.graph.observe(COUNTS, broken, capacity=8),
     "operator": lambda node: node.graph.pipe(COUNTS).map(broken).into(HALVES, name="half"),
-    "work": lambda node: node.pipeline("half", failover=True, outputs=[HALVES])(
+    "pipeline": lambda node: node.pipeline("half", failover=True, outputs=[HALVES])(
         lambda graph: graph.pipe(COUNTS).map(broken).into(HALVES, name="half")
     ),
     "callback": lambda node: asyncio.get_running_loop().call_soon(broken),

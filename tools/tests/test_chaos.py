@@ -26,7 +26,7 @@ def test_an_event_behind_a_refetched_one_is_out_of_order_and_both_are_described(
         event: Any = SimpleNamespace(
             producer=b"p", incarnation=bytes([life]), seq=seq, value=10 * life + seq, taints=taints
         )
-        counts.note(event)
+        counts.record(event)
     report = counts.report(lambda _, life: life[0])
     assert (report["out_of_order"], report["late_incarnation"], report["retained"]) == (1, 1, 1)
     assert "after number 3 of 01 (value 13, ORDER_KEYED)" in report["evidence"][0]

@@ -292,7 +292,7 @@ class LogStore:
             raise
 
     def mark_shared(self) -> None:
-        """Note that other voters rely on this log.
+        """Record that other voters rely on this log.
 
         Call it before the log names them. It is durable on return.
         """
@@ -303,7 +303,7 @@ class LogStore:
             self._shared = True
 
     def mark_alone(self) -> None:
-        """Note that no other voter relies on this log any more."""
+        """Record that no other voter relies on this log any more."""
         if self._shared:
             self._disk.remove(SHARED)
             self._disk.sync_folder()

@@ -40,7 +40,7 @@ class Format(Enum):
     AUTHORITY_FOLDER = ("authority folder", 1)
     #: the log, its snapshots and votes, and the keys of routes
     CONTROL_LOG = ("control log", 1)
-    #: outboxes with their row log, positions of readers, and local copies of journals
+    #: outboxes with their row log, positions of readers, and local copies of changelogs
     LOCAL_STORE = ("local store", 1)
     LINK_FOLDER = ("folder of a link", 1)
     LINK_JOURNAL = ("journal of a link", 1)

@@ -72,7 +72,7 @@ class GraphView:
         """
         action = self._act(r)
         event = self._graph.publish(r, value, **envelope)
-        self._access.note(self.principal, action, r.addr, True, "published", event.seq)
+        self._access.record(self.principal, action, r.addr, True, "published", event.seq)
         return event
 
     def try_publish(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
@@ -82,7 +82,7 @@ class GraphView:
         """
         action = self._act(r)
         event = self._graph.try_publish(r, value, **envelope)
-        self._access.note(self.principal, action, r.addr, True, "published", event.seq)
+        self._access.record(self.principal, action, r.addr, True, "published", event.seq)
         return event
 
     async def apublish(self, r: Route[T], value: T, **envelope: Unpack[Envelope]) -> Event[T]:
@@ -92,7 +92,7 @@ class GraphView:
         """
         action = self._act(r)
         event = await self._graph.apublish(r, value, **envelope)
-        self._access.note(self.principal, action, r.addr, True, "published", event.seq)
+        self._access.record(self.principal, action, r.addr, True, "published", event.seq)
         return event
 
     def publish_many(self, r: Route[T], values: Iterable[T] | Any, **options: Any) -> SeqRange:
@@ -102,7 +102,7 @@ class GraphView:
         """
         action = self._act(r)
         made = self._graph.publish_many(r, values, **options)
-        self._access.note(
+        self._access.record(
             self.principal, action, r.addr, True, f"published {made.first}-{made.last}", made.last
         )
         return made
@@ -116,7 +116,9 @@ class GraphView:
         """
         self._sight.require(Action.META_READ, r)
         event = self._graph.latest(r)
-        self._access.note(self.principal, Action.META_READ, r.addr, True, "latest", event.seq if event else 0)
+        self._access.record(
+            self.principal, Action.META_READ, r.addr, True, "latest", event.seq if event else 0
+        )
         return None if event is None else self._shown(event)
 
     def observe(self, r: Route[T], fn: Callable[[Event[T]], Any], **options: Any) -> Subscription:
@@ -125,7 +127,7 @@ class GraphView:
         :raises GrantDenied: without META_READ
         """
         self._sight.require(Action.META_READ, r)
-        self._access.note(self.principal, Action.META_READ, r.addr, True, "observes")
+        self._access.record(self.principal, Action.META_READ, r.addr, True, "observes")
         held: list[Subscription] = []
 
         def call_if_allowed(given: Any) -> Any:
@@ -133,7 +135,7 @@ class GraphView:
                 several = isinstance(given, list)
                 shown: Any = [self._shown(event) for event in given] if several else self._shown(given)
                 return fn(shown)
-            self._access.note(self.principal, Action.META_READ, r.addr, False, "the grant ended")
+            self._access.record(self.principal, Action.META_READ, r.addr, False, "the grant ended")
             if held:
                 held[0].close()
             return None
@@ -154,7 +156,7 @@ class GraphView:
         :raises GrantDenied: without META_READ
         """
         self._sight.require(Action.META_READ, r)
-        self._access.note(self.principal, Action.META_READ, r.addr, True, "streams")
+        self._access.record(self.principal, Action.META_READ, r.addr, True, "streams")
         return GuardedStream(self, r, self._graph.stream(r, **options))
 
     def shown(self, r: Route[T], event: Event[T]) -> Event[T] | None:
@@ -162,7 +164,7 @@ class GraphView:
         if self._may(Action.META_READ, r):
             shown: Event[T] = self._shown(event)
             return shown
-        self._access.note(self.principal, Action.META_READ, r.addr, False, "the grant ended", event.seq)
+        self._access.record(self.principal, Action.META_READ, r.addr, False, "the grant ended", event.seq)
         return None
 
     def replay(self, r: Route[T], *, since: int = 1, until: int | None = None) -> Replayed[T]:
@@ -173,7 +175,7 @@ class GraphView:
         self._sight.require(Action.META_READ, r)
         self._sight.require(Action.REPLAY_READ, r)
         replayed = self._graph.replay(r, since=since, until=until)
-        self._access.note(self.principal, Action.REPLAY_READ, r.addr, True, f"replays from {since}")
+        self._access.record(self.principal, Action.REPLAY_READ, r.addr, True, f"replays from {since}")
         return Replayed([self._shown(event) for event in replayed.events], replayed.missing)
 
     def open(self, event: Event[Any]) -> bytes:
@@ -186,7 +188,7 @@ class GraphView:
         """
         self._sight.require(Action.PAYLOAD_OPEN, event.route)
         retained = find_event(self._graph, event.producer, event.incarnation, event.route.tag, event.seq)
-        self._access.note(self.principal, Action.PAYLOAD_OPEN, event.route.addr, True, "opens", event.seq)
+        self._access.record(self.principal, Action.PAYLOAD_OPEN, event.route.addr, True, "opens", event.seq)
         if retained is None or retained.payload is None:
             raise PayloadGone(
                 f"the payload of {event.id} is no longer retained",

@@ -118,7 +118,7 @@ async def problems(node: Node) -> str:
     return "\n".join(problem.text for problem in (await node.diagnostics.report()).problems)
 
 
-async def test_position_ids_and_windows_continue_after_a_restart(mesh: LocalMesh) -> None:
+async def test_offset_ids_and_windows_continue_after_a_restart(mesh: LocalMesh) -> None:
     log = Log(*(Reading(1.0, time=second * 10**9, id=second) for second in (1, 2, 2, 3)))
     async with mesh.node("hub") as hub:
         counts = collect(hub, COUNTS)
@@ -355,7 +355,7 @@ async def test_an_order_holds_if_a_sink_restarts_before_its_next_write(
     assert table.rows == [1, 2, 3]
 
 
-async def test_the_position_of_the_peer_makes_a_sink_exactly_once(mesh: LocalMesh) -> None:
+async def test_the_offset_of_the_peer_makes_a_sink_exactly_once(mesh: LocalMesh) -> None:
     results = route("hub/line/results", float, retention="1d")
     table = Table()
     async with mesh.node("hub") as hub, mesh.node("gateway") as node:
@@ -522,10 +522,10 @@ async def test_what_would_lose_or_repeat_events_is_refused(mesh: LocalMesh) -> N
 
 
 def test_the_saved_ids_are_bounded_and_are_the_newest() -> None:
-    notes: dict[str, bytes] = {}
+    values: dict[str, bytes] = {}
     for number in range(0, 100, 2):
-        ids = RecentIds("", 10, filter(None, notes.values()))
+        ids = RecentIds("", 10, filter(None, values.values()))
         assert ids.add("a", number) and ids.add("a", number + 1) and not ids.add("a", number)
-        notes |= ids.take_notes()
-    assert sum(map(bool, notes.values())) == 5
+        values |= ids.take_values()
+    assert sum(map(bool, values.values())) == 5
     assert [ids.add("a", 90), ids.add("a", 89), ids.add("b", 99)] == [False, True, True]

@@ -17,7 +17,7 @@ from meshfold_mesh.protocol.consumers import (
     CONSUMER_COMMAND,
     CONSUMER_LETTERS,
     CONSUMER_SHOW,
-    ChangeLetters,
+    ChangeDeadLetters,
     ConsumerName,
     ShowTasks,
     SubmitCommand,
@@ -177,7 +177,7 @@ async def test_a_reader_of_the_route_sees_the_numbers_but_no_dead_letter_and_cha
     assert (await reader.admin.query(CONSUMER_SHOW, ShowTasks([task]), node="worker")).tasks
     for refused in (
         reader.admin.query(CONSUMER_SHOW, ShowTasks([task], letters=1), node="worker"),
-        reader.admin.query(CONSUMER_LETTERS, ChangeLetters(*task, "1", "discard"), node="worker"),
+        reader.admin.query(CONSUMER_LETTERS, ChangeDeadLetters(*task, "1", "discard"), node="worker"),
         reader.admin.query(
             CONSUMER_COMMAND,
             SubmitCommand(ConsumerName("job", "" if job.failover else "worker"), "1", "reset"),

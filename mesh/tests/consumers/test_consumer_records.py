@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from mesh.tests.support.node_parts import parts_of
-from mesh.tests.support.simulated_consumers import NUMBERS, Plant, doubling, singleton
+from mesh.tests.support.simulated_consumers import NUMBERS, Plant, doubling, failover_pipeline
 from meshfold.core.errors import MeshfoldError, TooLarge
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.protocol.consumers import CONSUMER_TASKS, CONSUMER_UNREGISTER, ConsumerName, SetTasks
@@ -35,7 +35,7 @@ async def test_the_commands_of_announced_tasks_count_towards_the_quota(
 ) -> None:
     mesh = simulated_mesh
     plant = await Plant.start(mesh)
-    await plant.workers(singleton(doubling()))
+    await plant.workers(failover_pipeline(doubling()))
     await mesh.advance(3)
     await mesh.stop("w1")
     await mesh.command("consumer reset sums --yes")

@@ -30,7 +30,7 @@ from mesh.tests.support.simulated_consumers import NUMBERS
 from meshfold.core.errors import WiringError
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import dead_letters
-from meshfold_mesh.consumers.checkpoints.records import JournalRecord, JournalState
+from meshfold_mesh.consumers.checkpoints.records import ChangelogRecord, ChangelogState
 from meshfold_mesh.member.config.find_mesh import find_mesh
 from meshfold_mesh.telemetry.metrics import render
 
@@ -210,9 +210,9 @@ async def test_rule_5_checkpoints_have_only_the_changes_and_are_rare_while_nothi
     job: Job, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes: list[int] = []
-    apply = JournalState.apply
+    apply = ChangelogState.apply
 
-    def measuring(state: JournalState, record: JournalRecord) -> bool:
+    def measuring(state: ChangelogState, record: ChangelogRecord) -> bool:
         sizes.append(len(msgspec.msgpack.encode(record)))
         return apply(state, record)
 
@@ -220,7 +220,7 @@ async def test_rule_5_checkpoints_have_only_the_changes_and_are_rare_while_nothi
     await job.start()
     await job.store(1)
     await job.has_done(1)
-    monkeypatch.setattr(JournalState, "apply", measuring)
+    monkeypatch.setattr(ChangelogState, "apply", measuring)
     for _ in range(20):
         job.source.graph.publish_many(NUMBERS, list(range(SILENT, SILENT + job.keys)))
         await job.mesh.advance(1)

@@ -10,7 +10,7 @@ import pytest
 
 from mesh.tests.support.simulated_consumers import NUMBERS
 from meshfold.core import Event, Graph
-from meshfold_mesh.consumers.checkpoints.records import JournalState
+from meshfold_mesh.consumers.checkpoints.records import ChangelogState
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 
 SCHEMA = NUMBERS.schema.description
@@ -21,11 +21,11 @@ def events(count: int) -> list[Event[Any]]:
         return [graph.publish(NUMBERS, number) for number in range(count)]
 
 
-def restored(state: JournalState) -> DeadLetters:
+def restored(state: ChangelogState) -> DeadLetters:
     return DeadLetters([NUMBERS], state.joined(), None, lambda: 1234)
 
 
-def checkpoint(state: JournalState, store: DeadLetters) -> int:
+def checkpoint(state: ChangelogState, store: DeadLetters) -> int:
     """Return the bytes that are written."""
     record = state.change(0, state.number + 1, store.save(whole=False), [])
     assert state.apply(record)
@@ -33,7 +33,7 @@ def checkpoint(state: JournalState, store: DeadLetters) -> int:
 
 
 def test_a_checkpoint_of_a_full_store_has_only_its_changes() -> None:
-    state = JournalState()
+    state = ChangelogState()
     store = restored(state)
     *earlier, last = events(10_000)
     for event in earlier:
@@ -52,7 +52,7 @@ def test_a_checkpoint_of_a_full_store_has_only_its_changes() -> None:
 def test_a_restored_store_equals_the_saved_one_and_its_size_follows_its_letters(seed: int) -> None:
     chance = random.Random(seed)
     some = events(12)
-    state = JournalState()
+    state = ChangelogState()
     store = restored(state)
     for _ in range(200):
         for _ in range(chance.randrange(5)):

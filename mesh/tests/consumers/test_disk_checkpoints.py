@@ -58,10 +58,10 @@ async def test_consumers_share_their_transactions(
     transactions: list[int] = []
     write = LocalStore.write
 
-    def counting_write(store: LocalStore, rows: Sequence[Row], notes: Mapping[str, bytes]) -> Any:
+    def counting_write(store: LocalStore, rows: Sequence[Row], values: Mapping[str, bytes]) -> Any:
         if count := sum(row.route.startswith("checkpoint of") for row in rows):
             transactions.append(count)
-        return write(store, rows, notes)
+        return write(store, rows, values)
 
     worker = await simulated_mesh.start("worker")
     numbers = mf.route("worker/own/numbers", int, retention="1d")

@@ -1,4 +1,4 @@
-"""Singletons, partitions and joins over a real server.
+"""Failover pipelines, partitions and joins over a real server.
 
 `tools/kill_workers.py` does the same with processes that are killed.
 """
@@ -25,7 +25,7 @@ from meshfold.core import Action, Graph, JoinInput, Schema, field, route, value
 from meshfold.core.errors import GrantDenied, QueueFull, StoreUnavailable, TooLarge, WiringError
 from meshfold.mesh import Node
 from meshfold.security import Capability
-from meshfold_mesh.consumers.checkpoints.records import TERM_COMMITS, commits_between, next_number
+from meshfold_mesh.consumers.checkpoints.records import LEASE_COMMITS, commits_between, next_number
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.consumers.failover import failover_supervisor
 from meshfold_mesh.consumers.failover.changelog import CHANGES_MAX
@@ -35,9 +35,9 @@ from meshfold_mesh.protocol.elections import CONSUMER_ROSTER, GROUP_LEADER, Cand
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
-from meshfold_mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
-from meshfold_mesh.protocol.report import REPORT, AskReport
-from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.node_queries import GRAPH, LATEST, GraphQueryRequest, LatestQuery
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
+from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.telemetry import TelemetrySettings
 from meshfold_ops.cli.why import cause_lines, silent_in
 
@@ -108,10 +108,10 @@ def test_commit_numbers_fit_63_bits_with_the_tokens_of_a_restored_mesh() -> None
     assert next_number(0, 1 << 50) < 1 << 63
 
 
-def test_the_commits_of_a_long_term_are_missed_and_stay_below_those_of_the_next_term() -> None:
+def test_the_commits_of_a_long_run_are_missed_and_stay_below_those_of_the_next_run() -> None:
     token = 1 << 47
     before = number = next_number(0, token - 1)
-    for commits in range(1, 3 * TERM_COMMITS):
+    for commits in range(1, 3 * LEASE_COMMITS):
         previous = number
         number = next_number(number, token)
         assert (commits_between(previous, number), commits_between(number, previous)) == (1, 0)
@@ -124,10 +124,10 @@ def test_the_commits_of_a_long_term_are_missed_and_stay_below_those_of_the_next_
 async def test_work_needs_its_grant_and_its_earlier_shape(mesh: LocalMesh) -> None:
     mesh.grant("outsider", Capability(Action.LEAD | Action.META_READ | Action.PAYLOAD_OPEN, ">"))
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, mesh.node("outsider") as outsider:
-        with pytest.raises(GrantDenied, match="state.internal.work.totals.>"):
+        with pytest.raises(GrantDenied, match="state.internal.consumers.totals.>"):
             outsider.pipeline("totals", failover=True)(add_up)
         with pytest.raises(GrantDenied):
-            await outsider.election("work/totals/main").campaign()
+            await outsider.election("consumers/totals/main").campaign()
         consumer = await a.pipeline("totals", partitions=1)(add_up).ready(WAIT_S)
         hub.share(NUMBERS)
         hub.graph.publish(NUMBERS, 1)
@@ -301,8 +301,8 @@ async def test_a_state_that_nobody_has_any_more_is_counted(
         totals = collect(hub, TOTALS)
         hub.graph.publish(NUMBERS, 1)
         await until(lambda: totals and second.tasks()[0].counters.get("read"))
-        journal = checkpoints_of(first).journal
-        assert await parts_of(a).store.routes.log.trim(vars(journal)["_route"], journal.snapshot_seq + 1)
+        changelog = checkpoints_of(first).changelog
+        assert await parts_of(a).store.routes.log.trim(vars(changelog)["_route"], changelog.snapshot_seq + 1)
         await first.close()
         hub.graph.publish(NUMBERS, 2)
         await until(lambda: len(totals) == 3 and second.tasks()[0].counters.get("lost_commits"))
@@ -422,11 +422,11 @@ async def test_the_accounting_and_the_causes_of_a_task_say_that_its_producer_is_
         edge.graph.publish_many(numbers, [1] + [0] * 20)
         await until(lambda: totals and a.read(numbers.with_options(retention=None)).counters["delivered"])
         await eventually(lambda: consumer.tasks()[0].counters.get("read") == 21)
-        with monkeypatch.context() as cut:
-            cut.setattr(parts_of(edge).connection.transport, "send", lambda *_, **__: None)
+        with monkeypatch.context() as outage:
+            outage.setattr(parts_of(edge).connection.transport, "send", lambda *_, **__: None)
             await until(lambda: all(parts_of(member).trust.directory.silent(tag) for member in (hub, a)))
             (row,) = (
-                row for row in (await a.admin.query(ROWS, AskRows(ACCOUNTING), node="a")).flow if row.task
+                row for row in (await a.admin.query(ROWS, RowsQuery(ACCOUNTING), node="a")).flow if row.task
             )
             assert row.ended and row.unknown_tail > 0
             assert silent_in(await a.diagnostics.why(totals[0].id)) == {"edge: it fell silent"}
@@ -459,7 +459,7 @@ async def test_a_node_says_that_it_leads_the_election_of_its_task(mesh: LocalMes
         )
         await consumer.ready(WAIT_S)
         await until(lambda: parts_of(a).consumer_runtime.runners())
-        assert (await a.admin.query(REPORT, AskReport(), node="a")).leads == ["work/copy/main"]
+        assert (await a.admin.query(REPORT, ReportQuery(), node="a")).leads == ["consumers/copy/main"]
 
 
 async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -> None:
@@ -476,14 +476,14 @@ async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -
         } == {("hub", "a", "totals/main", 2), ("a", "hub", None, 2)}
         catalog = {
             row.route: row.direction
-            for row in (await hub.admin.query(ROWS, AskRows(("routes",)), node="a")).routes
+            for row in (await hub.admin.query(ROWS, RowsQuery(("routes",)), node="a")).routes
         }
         assert (catalog[NUMBERS.text], catalog[TOTALS.text]) == ("read", "share")
-        latest = (await hub.admin.query(LATEST, AskLatest(TOTALS.text), node="a")).event
+        latest = (await hub.admin.query(LATEST, LatestQuery(TOTALS.text), node="a")).event
         assert latest is not None and latest.id == totals[1].id
         assert (
             await hub.admin.query(
-                GRAPH, AskGraph("describe", {"route": TOTALS.text}, task="totals/main"), node="a"
+                GRAPH, GraphQueryRequest("describe", {"route": TOTALS.text}, task="totals/main"), node="a"
             )
         ).rows
         assert (await a.diagnostics.why(totals[1].id)).causes[0].node == "hub"
@@ -491,12 +491,12 @@ async def test_tasks_are_in_the_accounting_and_answer_queries(mesh: LocalMesh) -
             assert "in consumer totals/main on a" in next(
                 cause_lines(await operator.diagnostics.why(totals[1].id))
             )
-        assert [row.consumer for row in (await a.admin.query(REPORT, AskReport(), node="a")).tasks] == [
+        assert [row.consumer for row in (await a.admin.query(REPORT, ReportQuery(), node="a")).tasks] == [
             "totals"
         ]
         with pytest.raises(WiringError, match="does not run"):
             await hub.admin.query(
-                GRAPH, AskGraph("describe", {"route": TOTALS.text}, task="other/main"), node="a"
+                GRAPH, GraphQueryRequest("describe", {"route": TOTALS.text}, task="other/main"), node="a"
             )
         for node, r in ((hub, NUMBERS), (a, TOTALS)):
             (outbox,) = (await node.diagnostics.report("outboxes")).rows.outboxes
@@ -510,7 +510,7 @@ async def test_work_continues_with_a_full_disk_and_moves_when_its_grant_is_revok
     async def full(*args: object) -> None:
         raise StoreUnavailable("the disk is full", path="", because="full")
 
-    mesh.grant("a", Capability(Action.OWN, "state.internal.work.>"))
+    mesh.grant("a", Capability(Action.OWN, "state.internal.consumers.>"))
     async with mesh.node("hub") as hub, mesh.node("operator") as operator, worker(mesh, "b") as b:
         owning = await grant(mesh, operator, "a", Action.OWN, TOTALS)
         async with mesh.node("a") as a:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, doubling, singleton
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, doubling, failover_pipeline
 from meshfold.core import Graph, Schema, field, route, sum_
 from meshfold.testing import SimulatedMesh
 
@@ -35,11 +35,11 @@ def sleeping(seconds: Callable[[int], float]) -> Callable[[int], int]:
     [(3000, lambda number: 0.001), (4, lambda number: 7.0), (1500, lambda number: 0.05 * (number > 1440))],
     ids=["many", "each longer than the lease", "suddenly slow"],
 )
-async def test_a_singleton_works_off_a_backlog_with_a_slow_function(
+async def test_a_failover_pipeline_works_off_a_backlog_with_a_slow_function(
     plant: Plant, count: int, seconds: Callable[[int], float]
 ) -> None:
     await plant.store(range(count))
-    app = singleton(doubling(sleeping(seconds)))
+    app = failover_pipeline(doubling(sleeping(seconds)))
     await plant.workers(app, app)
     await plant.has([2 * number for number in range(count)], within=90)
     await plant.is_well()
@@ -60,7 +60,7 @@ async def test_the_outputs_of_a_backlog_take_as_many_commits_as_they_need(plant:
         doubling()(graph)
 
     await plant.store(range(700))
-    await plant.workers(singleton(build, state_bytes=2**20))
+    await plant.workers(failover_pipeline(build, state_bytes=2**20))
     await plant.has(list(range(0, 1400, 2)))
     await plant.is_well()
 
@@ -71,7 +71,7 @@ async def test_an_event_whose_outputs_fit_no_commit_becomes_a_dead_letter(plant:
         doubling()(graph)
 
     await plant.store([1, 2, 7, 3])
-    await plant.workers(singleton(build, state_bytes=2**20))
+    await plant.workers(failover_pipeline(build, state_bytes=2**20))
     await plant.has([2, 4, 6])
     assert "above 1048576" in (await plant.dead_letters())[0]["reason"]
 
@@ -81,7 +81,7 @@ async def test_an_event_that_fits_no_state_becomes_a_dead_letter(plant: Plant) -
         graph.pipe(LABELS).window(10, aggregate=len).into(RESULTS)
 
     await plant.store([b"a", bytes(2**21), b"b"], LABELS)
-    await plant.workers(singleton(build, state_bytes=2**20))
+    await plant.workers(failover_pipeline(build, state_bytes=2**20))
     await plant.has([1, 2])
     assert "above 1048576" in (await plant.dead_letters())[0]["reason"]
 
@@ -97,7 +97,7 @@ async def test_an_event_that_ends_its_process_three_times_alone_becomes_a_dead_l
             threading.Event().wait()
         return number
 
-    await plant.workers(singleton(doubling(crash_at_30)))
+    await plant.workers(failover_pipeline(doubling(crash_at_30)))
     await mesh.stop("w1")
     await plant.store(range(50))
     while len(plant.results) < 49:
@@ -112,7 +112,7 @@ async def test_an_event_that_ends_its_process_three_times_alone_becomes_a_dead_l
 @pytest.mark.soak
 async def test_cuts_during_a_slow_event_do_not_make_it_a_dead_letter(plant: Plant) -> None:
     await plant.store([1])
-    await plant.workers(singleton(doubling(sleeping(lambda number: 20))))
+    await plant.workers(failover_pipeline(doubling(sleeping(lambda number: 20))))
     await plant.mesh.advance(22)
     for _ in range(4):
         await plant.mesh.advance(3)
@@ -123,7 +123,7 @@ async def test_cuts_during_a_slow_event_do_not_make_it_a_dead_letter(plant: Plan
 
 async def test_a_function_that_hangs_is_a_problem(plant: Plant) -> None:
     await plant.store([1, 2])
-    await plant.workers(singleton(doubling(sleeping(lambda number: 50 if number == 2 else 0.2))))
+    await plant.workers(failover_pipeline(doubling(sleeping(lambda number: 50 if number == 2 else 0.2))))
     await plant.mesh.advance(35)
     assert "has not returned from the event" in " ".join((await plant.mesh.status()).problems)
     await plant.has([2, 4])
@@ -203,7 +203,7 @@ async def test_an_event_that_is_redriven_after_its_window_stays_a_dead_letter(pl
         checked = graph.pipe(NUMBERS).map(lambda number: 1 // 0 if number in broken else number)
         checked.window(width="2s", aggregate=len).into(RESULTS)
 
-    await plant.workers(singleton(build))
+    await plant.workers(failover_pipeline(build))
     await plant.store([1, 2])
     await mesh.advance(5)
     await plant.store([3])
@@ -225,7 +225,7 @@ async def test_events_that_are_late_for_their_window_are_a_warning_also_after_a_
         )
         windows.into(RESULTS)
 
-    await plant.workers(singleton(build))
+    await plant.workers(failover_pipeline(build))
     await plant.store([1, 5])
     await plant.has([1])
     assert not (await mesh.status()).warnings
@@ -240,7 +240,7 @@ async def test_events_that_are_late_for_their_window_are_a_warning_also_after_a_
 
 async def test_a_skip_counts_what_it_leaves_out(plant: Plant) -> None:
     await plant.store(range(100))
-    await plant.workers(singleton(doubling(sleeping(lambda number: 0.5))))
+    await plant.workers(failover_pipeline(doubling(sleeping(lambda number: 0.5))))
     await plant.mesh.advance(3)
     assert 80 < (await plant.mesh.command("consumer ls --json")).json["consumers"][0]["lag"] < 100
     skipped = (await plant.mesh.command("consumer seek sums --to now --yes --json")).json["skipped"]

@@ -24,16 +24,16 @@ from meshfold.core.errors import WiringError
 from meshfold_core.flow.mailbox import MailboxConfig
 from meshfold_mesh.base.partition_key import Key
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
-from meshfold_mesh.consumers.checkpoints.records import JournalRecord, JournalState
+from meshfold_mesh.consumers.checkpoints.records import ChangelogRecord, ChangelogState
 from meshfold_mesh.consumers.failover.roster import place
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.pipelines.operators_task import Build, OperatorWiring, pipeline_spec
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
-from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHeader
 from meshfold_mesh.consumers.queues.queue_task import QueueTask, queue_spec
 from meshfold_mesh.consumers.queues.settings import QueueSettings
-from meshfold_mesh.protocol.queues import LeaseQuery, Outcome, Settled, SettleQuery
+from meshfold_mesh.protocol.queues import LeaseQuery, Outcome, SettleQuery, SettleResponse
 from meshfold_native import batch_events, unpack_events
 
 SHARED = MailboxConfig(1024, "mpmc_unique")
@@ -53,11 +53,11 @@ class InMemory(Checkpoints):
     commit: Any = None
     send: Any = None
 
-    def __init__(self, state: JournalState) -> None:
+    def __init__(self, state: ChangelogState) -> None:
         self._state = state
 
     @property
-    def state(self) -> JournalState:
+    def state(self) -> ChangelogState:
         return self._state
 
 
@@ -67,24 +67,24 @@ class Host:
     def __init__(self, spec: TaskSpec) -> None:
         self.spec = spec
         self.clock = ManualClock(10**18)
-        self.journal = JournalState()
+        self.changelog = ChangelogState()
         self.out: dict[Route[Any], list[Event[Any]]] = {r: [] for r in spec.outputs}
         self.take_over()
         self.commit()
 
     @property
     def parts(self) -> dict[str, bytes]:
-        return self.journal.joined()
+        return self.changelog.joined()
 
     def take_over(self) -> None:
-        head = TaskHead.of(self.spec, self.parts, self.clock.now()[0])
-        self.graph = TaskGraph(self.spec, head, InMemory(self.journal), self.clock)
+        head = TaskHeader.of(self.spec, self.parts, self.clock.now()[0])
+        self.graph = TaskGraph(self.spec, head, InMemory(self.changelog), self.clock)
 
     def commit(self, after_s: float = 0.0) -> None:
         self.clock.advance(after_s)
         self.graph.advance()
         parts, outputs = self.graph.capture(b"", whole=False)
-        assert self.journal.apply(self.journal.change(1, self.journal.number + 1, parts, outputs))
+        assert self.changelog.apply(self.changelog.change(1, self.changelog.number + 1, parts, outputs))
         self.graph.task.committed(outputs)
         origin = self.graph.origin
         for r, events in self.out.items():
@@ -97,19 +97,19 @@ class Host:
         return self.graph.task
 
 
-def singleton(build: Build) -> TaskSpec:
+def failover_pipeline(build: Build) -> TaskSpec:
     return pipeline_spec(
         ConsumerOptions.of("test", state_bytes=1 << 20), OperatorWiring.of("test", build, None)
     )
 
 
 def test_a_record_after_a_later_claim_does_not_count() -> None:
-    state = JournalState()
-    assert state.apply(JournalRecord("snapshot", 1, 1, {"a": b"1", "b": b"1"}))
-    assert state.apply(JournalRecord("claim", 2))
-    assert not state.apply(JournalRecord("snapshot", 1, 2, {"a": b"deposed"}))
+    state = ChangelogState()
+    assert state.apply(ChangelogRecord("snapshot", 1, 1, {"a": b"1", "b": b"1"}))
+    assert state.apply(ChangelogRecord("claim", 2))
+    assert not state.apply(ChangelogRecord("snapshot", 1, 2, {"a": b"deposed"}))
     assert state.apply(state.change(2, 2, {"a": b"1", "c": b"2"}, []))
-    assert not state.apply(JournalRecord("change", 2, 4, {"a": b"after a gap"}, after=3))
+    assert not state.apply(ChangelogRecord("change", 2, 4, {"a": b"after a gap"}, after=3))
     assert (state.parts, state.number, state.unreachable) == ({"a": b"1", "c": b"2"}, 2, 4)
 
 
@@ -131,7 +131,7 @@ def test_takeovers_at_any_moment_change_no_output(seed: int) -> None:
         graph.pipe(NUMBERS).start_with(7).scan(lambda total, one: total + one, 0).into(TOTALS)
 
     chance = random.Random(seed)
-    host = Host(singleton(build))
+    host = Host(failover_pipeline(build))
     alone = Graph(name="hub")
     expected: dict[Route[Any], list[Event[Any]]] = {MEANS: [], TOTALS: []}
     for r, found in expected.items():
@@ -152,7 +152,7 @@ def test_takeovers_at_any_moment_change_no_output(seed: int) -> None:
 
 
 def test_a_takeover_neither_raises_nor_repeats_an_alarm() -> None:
-    host = Host(singleton(lambda graph: graph.watchdog(NUMBERS, ALARMS, after=10.0)))
+    host = Host(failover_pipeline(lambda graph: graph.watchdog(NUMBERS, ALARMS, after=10.0)))
     host.commit(6.0)
     host.clock.advance(3600)
     host.clock.set_wall(5)
@@ -172,11 +172,11 @@ def test_a_new_version_keeps_saved_values_although_its_routes_have_another_order
     def old(graph: Graph) -> object:
         return graph.pipe(rows).window(2, aggregate=lambda both: sum(map(sum, both))).into(TOTALS)
 
-    host = Host(singleton(old))
+    host = Host(failover_pipeline(old))
     source = Graph()
     host.graph.task.take(rows, [source.publish(rows, [1, 2])])
     host.commit()
-    host.spec = singleton(lambda graph: (graph.connect(NUMBERS, TOTALS), old(graph)))
+    host.spec = failover_pipeline(lambda graph: (graph.connect(NUMBERS, TOTALS), old(graph)))
     host.take_over()
     host.graph.task.take(rows, [source.publish(rows, [4])])
     host.commit()
@@ -195,10 +195,12 @@ def test_a_key_has_the_same_partition_however_it_is_computed() -> None:
 
 def test_wiring_that_would_lose_events_is_refused() -> None:
     with pytest.raises(WiringError, match="has a queue"):
-        singleton(lambda graph: graph.observe(NUMBERS, print, capacity=8))
+        failover_pipeline(lambda graph: graph.observe(NUMBERS, print, capacity=8))
     with pytest.raises(WiringError, match="reads no route"):
-        singleton(lambda graph: None)
-    host = Host(singleton(lambda graph: graph.observe(NUMBERS, lambda event: graph.publish(TOTALS, 1))))
+        failover_pipeline(lambda graph: None)
+    host = Host(
+        failover_pipeline(lambda graph: graph.observe(NUMBERS, lambda event: graph.publish(TOTALS, 1)))
+    )
     host.graph.task.take(NUMBERS, [Graph().publish(NUMBERS, 1)])
     with pytest.raises(WiringError, match="not one of its outputs"):
         host.commit()
@@ -259,7 +261,7 @@ def test_a_queue_with_takeovers_and_lost_answers_acts_like_a_mailbox(ordering: A
         ]
         for _ in range(2):
             settle = SettleQuery(*who, incarnation, ticket, [outcome], TOTALS.schema.description)
-            assert host.queue.settle(settle) == Settled([])
+            assert host.queue.settle(settle) == SettleResponse([])
             host.commit()
             host.take_over()
     assert [one.value for one in host.out[TOTALS]] == acked
@@ -294,11 +296,11 @@ def test_invented_consumers_neither_fill_the_state_nor_evict_the_answers_of_othe
     ack = SettleQuery(
         "test", "consumers", query.member, leased.incarnation, 1, [Outcome(leased.leases[0].ticket, "ack")]
     )
-    assert host.queue.settle(ack) == Settled([])
+    assert host.queue.settle(ack) == SettleResponse([])
     outcomes = [Outcome(2**62, "ack")] * tickets
     for at in range(names):
         host.queue.settle(SettleQuery("test", "consumers", f"liar/{at}", b"", 1, outcomes))
     host.commit()
     host.take_over()
     assert sum(map(len, host.parts.values())) < 2**20 and len(host.parts) < 2100
-    assert host.queue.settle(ack) == Settled([])
+    assert host.queue.settle(ack) == SettleResponse([])

@@ -18,7 +18,7 @@ COUNT = 600
 @pytest.mark.parametrize(
     "kind",
     [
-        "singleton with long reasons",
+        "failover with long reasons",
         pytest.param("partitions", marks=pytest.mark.soak),
         pytest.param("queue", marks=pytest.mark.soak),
     ],
@@ -45,7 +45,7 @@ async def test_a_full_store_stops_the_work_until_its_dead_letters_are_redriven(
         else:
             node.pipeline("sums", failover=True, state_bytes=1 << 20)(doubling(check))
 
-    if kind != "singleton with long reasons":
+    if kind != "failover with long reasons":
         monkeypatch.setattr(dead_letters, "DEAD_MAX", 50)
     mesh = simulated_mesh
     mesh.allow_failures("a bug")

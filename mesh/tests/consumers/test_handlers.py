@@ -19,9 +19,9 @@ from meshfold.core.errors import TransportTimeout, WiringError
 from meshfold.mesh import Handler, Node, Publisher
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
-from meshfold_mesh.consumers.checkpoints.records import JournalState
+from meshfold_mesh.consumers.checkpoints.records import ChangelogState
 from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
-from meshfold_mesh.log.offset import Position, Seen
+from meshfold_mesh.log.offset import ReaderOffset, SequenceRanges
 
 NEWER = Route(COUNTS.addr, Schema.of(str, version=2)).with_options(retention="7d")
 
@@ -200,7 +200,7 @@ async def test_on_a_live_route_a_failure_is_counted_and_not_repeated(mesh: Simul
     assert office.graph.failures()[0] == 1
 
 
-async def test_handlers_of_one_route_have_their_own_positions_and_get_the_events_of_their_node(
+async def test_handlers_of_one_route_have_their_own_offsets_and_get_the_events_of_their_node(
     mesh: SimulatedMesh,
 ) -> None:
     edge = await mesh.start("edge")
@@ -465,19 +465,19 @@ async def test_idle_handlers_take_no_checkpoints(
 
 
 def test_the_checkpoint_of_an_offset_has_only_the_producers_that_have_moved() -> None:
-    position = Position(sources={b"%24d" % number: Seen([(1, 5)]) for number in range(1000)})
-    state = JournalState()
+    current = ReaderOffset(sources={b"%24d" % number: SequenceRanges([(1, 5)]) for number in range(1000)})
+    state = ChangelogState()
     offset = SavedOffset({})
     sizes: list[int] = []
     for number in range(600):
-        position.touch(b"%24d" % number).add(6, 7)
-        position.sources.pop(b"%24d" % (999 - number % 10), None)
-        record = state.change(0, number + 1, offset.capture(position, whole=False), [])
+        current.touch(b"%24d" % number).add(6, 7)
+        current.sources.pop(b"%24d" % (999 - number % 10), None)
+        record = state.change(0, number + 1, offset.capture(current, whole=False), [])
         state.apply(record)
         offset.committed()
         sizes.append(len(msgspec.msgpack.encode(record)))
-    restored = SavedOffset(state.joined()).position
-    assert restored is not None and restored.encode() == position.encode()
+    restored = SavedOffset(state.joined()).offset
+    assert restored is not None and restored.encode() == current.encode()
     assert sum(sizes[1:]) / len(sizes) < 300 and state.size_bytes < 3 * sizes[0]
 
 

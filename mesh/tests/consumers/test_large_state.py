@@ -8,27 +8,27 @@ from typing import Any
 
 import pytest
 
-from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, singleton
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, failover_pipeline
 from meshfold.core import Graph, sum_, value
 from meshfold.testing import SimulatedMesh
 from meshfold_core.operators.state_changes import StateChanges
 from meshfold_mesh.consumers.failover import changelog, failover_supervisor
-from meshfold_mesh.consumers.failover.changelog import JournalReader
+from meshfold_mesh.consumers.failover.changelog import ChangelogReader
 
 KEYS = 4000
 
 
 @pytest.fixture
 def read_bytes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The size of each record that a node reads from a journal. 16 KiB count as a large state."""
+    """The size of each record that a node reads from a changelog. 16 KiB count as a large state."""
     sizes: list[int] = []
-    apply = JournalReader.apply
+    apply = ChangelogReader.apply
 
-    def noting(reader: JournalReader, batch: Any) -> bool:
+    def noting(reader: ChangelogReader, batch: Any) -> bool:
         sizes.append(len(batch.payload))
         return apply(reader, batch)
 
-    monkeypatch.setattr(JournalReader, "apply", noting)
+    monkeypatch.setattr(ChangelogReader, "apply", noting)
     for module in (changelog, failover_supervisor):
         monkeypatch.setattr(module, "LARGE_STATE_BYTES", 16 * 1024)
     return sizes
@@ -41,7 +41,7 @@ async def filled(mesh: SimulatedMesh, total: Callable[..., Any], **options: Any)
     plant = await Plant.start(mesh)
     await plant.source.share(NUMBERS).ready()
     plant.source.graph.publish_many(NUMBERS, [0] * KEYS, keys=[f"meter {n}" for n in range(KEYS)])
-    await plant.workers(singleton(build, **options), singleton(build, **options))
+    await plant.workers(failover_pipeline(build, **options), failover_pipeline(build, **options))
     await mesh.advance(15)
     return plant
 

@@ -21,7 +21,7 @@ from meshfold_mesh.consumers.failover import migration
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
 from meshfold_mesh.consumers.failover.handover import ClaimedTask
 from meshfold_mesh.member.consumer_names import TaskName
-from meshfold_mesh.protocol.store import DURABLE_STATE, AskState
+from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 
 
 def summing(**options: Any) -> Declare:
@@ -47,8 +47,10 @@ async def listed(plant: Plant) -> list[tuple[str, bool, int]]:
     return [(row["node"], row["failover"], row["lag"]) for row in rows]
 
 
-async def journal_bytes(plant: Plant) -> int:
-    answer = await plant.source.admin.query(DURABLE_STATE, AskState(TaskName("sums", "main").journal.address))
+async def changelog_bytes(plant: Plant) -> int:
+    answer = await plant.source.admin.query(
+        DURABLE_STATE, RouteStateQuery(TaskName("sums", "main").changelog.address)
+    )
     assert answer.state is not None
     return answer.state.size_bytes
 
@@ -80,13 +82,13 @@ async def test_a_rolling_deploy_and_its_rollback_repeat_no_result(plant: Plant) 
     await plant.has([100, 120, 123, 4123, 54_123])
     assert "on the disk of w1" in await problems(plant)
     await mesh.stop("w1")
-    kept_bytes = await journal_bytes(plant)
+    kept_bytes = await changelog_bytes(plant)
 
     # Without failover, each node is a consumer of its own.
     await plant.deploy(ON_DISK, "w2")
     await plant.has([100, 120, 123, 4123, 54_123, 54_123])
     await mesh.advance(3)
-    assert await journal_bytes(plant) < kept_bytes
+    assert await changelog_bytes(plant) < kept_bytes
     await plant.is_well()
     assert await listed(plant) == [("w1", False, 0), ("w2", False, 0)]
     assert not (await mesh.status()).warnings

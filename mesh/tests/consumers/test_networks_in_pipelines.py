@@ -1,10 +1,10 @@
-"""A network of actors runs in a singleton, and fails over with it."""
+"""A network of actors runs in a failover pipeline, and fails over with it."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, singleton
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, failover_pipeline
 from meshfold.core import Graph
 from meshfold.core.actors import Actor, In, Network, Out, Tick, template
 from meshfold.testing import SimulatedMesh
@@ -42,7 +42,7 @@ def test_the_ports_are_neither_inputs_nor_outputs_of_the_work() -> None:
 async def test_the_state_of_an_actor_fails_over(simulated_mesh: SimulatedMesh) -> None:
     plant = await Plant.start(simulated_mesh)
     await plant.source.share(NUMBERS).ready()
-    await plant.workers(singleton(build), singleton(build))
+    await plant.workers(failover_pipeline(build), failover_pipeline(build))
     plant.source.graph.publish_many(NUMBERS, [1, 2])
     await plant.has([2, 6])
     simulated_mesh.kill("w1")

@@ -107,11 +107,11 @@ async def test_the_results_of_a_consumer_that_is_closed_offline_are_sent(
     feed.on(COPIES, name="copies")(copies.append)
     for number in (1, 2):
         consumer = await worker.pipe(own).map(abs).into(COPIES).ready()
-        cut = simulated_mesh.disconnect("worker")
+        outage = simulated_mesh.disconnect("worker")
         await simulated_mesh.advance(20)
         await worker.publish(own, number, until="processed")
         await consumer.close()
         await simulated_mesh.advance(5)
-        cut.end()
+        outage.end()
         await simulated_mesh.until(lambda: copies[-1:] == [number])  # noqa: B023 - it is called at once
     assert copies == [1, 2]

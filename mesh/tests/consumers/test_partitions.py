@@ -18,7 +18,7 @@ from meshfold.core import Graph, Route, Schema, route, sum_, value
 from meshfold.core.errors import TransportTimeout
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.consumers import dead_letters
-from meshfold_mesh.consumers.failover.changelog import TaskJournal
+from meshfold_mesh.consumers.failover.changelog import TaskChangelog
 from meshfold_mesh.consumers.partitions import partition_reader, shared_reader
 
 PRICES = route("plant", "shop", "prices", schema=Schema.int(), retention="7d")
@@ -240,16 +240,16 @@ async def test_a_partition_without_events_rarely_saves_its_offset_and_has_no_lag
     plant: Plant, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     commits = Counter[str]()
-    commit = TaskJournal.commit
+    commit = TaskChangelog.commit
 
-    async def counted(self: TaskJournal, *arguments: Any) -> None:
+    async def counted(self: TaskChangelog, *arguments: Any) -> None:
         commits[self._spec.name.task] += 1
         await commit(self, *arguments)
 
     await plant.workers(consumer(kind, partitions=2))
     await plant.store([0])
     await plant.mesh.advance(3)
-    monkeypatch.setattr(TaskJournal, "commit", counted)
+    monkeypatch.setattr(TaskChangelog, "commit", counted)
     for number in range(25):
         await plant.store([number])
         await plant.mesh.advance(1)

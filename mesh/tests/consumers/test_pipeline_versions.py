@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, doubling, singleton
+from mesh.tests.support.simulated_consumers import NUMBERS, RESULTS, Plant, doubling, failover_pipeline
 from meshfold.core import Graph, Schema, route, sum_, value
 from meshfold.testing import SimulatedMesh
 from meshfold_core.operators.pipeline import Pipeline
@@ -28,7 +28,7 @@ def total(pipe: Pipeline[int]) -> Pipeline[Any]:
 
 
 def program(stages: Stages, **options: Any) -> Callable[[Any], object]:
-    return singleton(lambda graph: stages(graph.pipe(NUMBERS)).map(int).into(RESULTS), **options)
+    return failover_pipeline(lambda graph: stages(graph.pipe(NUMBERS)).map(int).into(RESULTS), **options)
 
 
 @pytest.mark.parametrize(
@@ -85,11 +85,11 @@ async def test_an_added_operator_keeps_its_state_and_its_numbers_over_a_rollback
         total(graph.pipe(NUMBERS)).map(int).into(ALARMS)
 
     alarms = plant.collect(ALARMS)
-    await plant.workers(singleton(with_alarms))
+    await plant.workers(failover_pipeline(with_alarms))
     for version, number in ((doubling(), 1), (with_alarms, 20), (with_alarms, 300)):
         await plant.store([number])
         await plant.mesh.until(lambda number=number: 2 * number in plant.results)  # type: ignore[misc]
-        await plant.deploy(singleton(version))
+        await plant.deploy(failover_pipeline(version))
     assert alarms == [1, 301]
 
 
@@ -98,7 +98,7 @@ async def test_a_new_input_starts_at_its_first_event(plant: Plant, partitions: i
     def declare(build: Callable[[Graph], object]) -> Callable[[Any], object]:
         if partitions:
             return lambda node: node.pipeline("sums", by={NUMBERS: int}, partitions=partitions)(build)
-        return singleton(build)
+        return failover_pipeline(build)
 
     def with_prices(graph: Graph) -> None:
         doubling()(graph)
@@ -188,7 +188,7 @@ async def test_old_and_new_versions_of_partitions_run_side_by_side(plant: Plant)
 async def test_an_event_of_a_newer_schema_waits_for_its_program_or_for_the_rollback(plant: Plant) -> None:
     mesh = plant.mesh
     texts = route("plant", "line", "numbers", schema=Schema.str(version=2), retention="7d")
-    await plant.workers(singleton(doubling()))
+    await plant.workers(failover_pipeline(doubling()))
     await plant.store([1])
     plant.source = await mesh.restart("source")
     await plant.store(["two"], texts)

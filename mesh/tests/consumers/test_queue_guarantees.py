@@ -29,7 +29,7 @@ async def start(mesh: SimulatedMesh, *names: str) -> list[Node]:
     await let_all_own(mesh, "shop")
     nodes = [await mesh.start(name) for name in names]
     for name in names:
-        await mesh.command(f"grant issue {name} 'state.internal.work.>' --action OWN")
+        await mesh.command(f"grant issue {name} 'state.internal.consumers.>' --action OWN")
     await mesh.advance(1)
     return nodes
 

@@ -35,7 +35,7 @@ def patient_queues(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.simulated
 async def test_leases_and_waiting_jobs_survive_a_takeover(mesh: LocalMesh) -> None:
     rules: dict[str, Any] = {"capacity": 4, "job_lease": 600.0}
-    mesh.grant("hub", Capability(Action.WRITE_REQUEST, "state.internal.work.squares.>"))
+    mesh.grant("hub", Capability(Action.WRITE_REQUEST, "state.internal.consumers.squares.>"))
     async with mesh.node("hub") as hub, worker(mesh, "a") as a, worker(mesh, "b") as b:
         hub.share(JOBS)
         hub.graph.publish_many(JOBS, list(range(20)))

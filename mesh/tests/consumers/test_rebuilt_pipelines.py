@@ -31,7 +31,10 @@ def add_up(graph: Graph) -> None:
 
 
 async def work_on(mesh: LocalMesh, name: str, number: int) -> tuple[list[int], list[int]]:
-    """Let a new node run a singleton and a queue for one more number. Return all their outputs so far."""
+    """Let a new node run a failover pipeline and a queue for one more number.
+
+    Return all their outputs so far.
+    """
     mesh.grant(name, Capability(Action.REPLAY_READ, ">"))
     async with mesh.node("hub"), worker(mesh, name) as node, mesh.node("panel") as panel:
         node.share(NUMBERS)
@@ -47,7 +50,7 @@ async def work_on(mesh: LocalMesh, name: str, number: int) -> tuple[list[int], l
     return values(totals), values(squares)
 
 
-async def test_a_singleton_and_a_queue_continue_after_two_rebuilds(mesh: LocalMesh) -> None:
+async def test_a_failover_pipeline_and_a_queue_continue_after_two_rebuilds(mesh: LocalMesh) -> None:
     assert mesh.context is not None
     lock = RootLock.file(mesh.state_dir / "root.key")
     mesh.grant("panel", Capability(Action.REPLAY_READ, ">"))

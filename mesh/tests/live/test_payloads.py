@@ -36,7 +36,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.keys import KEY_SHRED, ShredKey
 from meshfold_mesh.protocol.live import PAYLOAD, ChunkPart, ChunkQuery
-from meshfold_mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, Purge, chunk_id
+from meshfold_mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, PurgeRequest, chunk_id
 from meshfold_security import Identity
 
 SCANS = route("edge", "lidar", "scans", schema=Schema.bytes())
@@ -323,5 +323,5 @@ async def test_a_stored_payload_needs_grants_and_space_and_ends_with_its_key(
         await operator.admin.query(KEY_SHRED, ShredKey(r.address, epoch=1), node="hub", timeout=WAIT_S)
         with pytest.raises(PayloadGone, match="shredded"):
             await parts_of(hub).store.routes.payloads.fetch(event, query, WAIT_S)
-        await operator.admin.query(DURABLE_PURGE, Purge(r.address), node="hub", timeout=WAIT_S)
+        await operator.admin.query(DURABLE_PURGE, PurgeRequest(r.address), node="hub", timeout=WAIT_S)
         assert (await hub.admin.query(DURABLE_STORE, NOTHING, node="hub")).size_bytes < CHUNK_BYTES

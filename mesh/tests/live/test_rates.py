@@ -14,7 +14,7 @@ SECOND_NS = 1_000_000_000
 def test_the_rate_is_that_of_the_last_five_seconds() -> None:
     pace = RateMeter(0)
     for tenth in range(1, 101):  # ten seconds at 20 events a second
-        pace.note(tenth * SECOND_NS // 10, 2, None)
+        pace.record(tenth * SECOND_NS // 10, 2, None)
     assert pace.rate_hz(10 * SECOND_NS) == pytest.approx(20, abs=0.5)
     assert pace.rate_hz(12 * SECOND_NS) == pytest.approx(12, abs=0.5)
     assert pace.rate_hz(60 * SECOND_NS) == 0.0
@@ -23,14 +23,14 @@ def test_the_rate_is_that_of_the_last_five_seconds() -> None:
 def test_a_route_that_has_just_begun_is_measured_from_its_begin() -> None:
     pace = RateMeter(100 * SECOND_NS)
     assert pace.rate_hz(100 * SECOND_NS) == 0.0
-    pace.note(101 * SECOND_NS, 30, None)
+    pace.record(101 * SECOND_NS, 30, None)
     assert pace.rate_hz(102 * SECOND_NS) == pytest.approx(15)
 
 
 def test_more_frames_than_are_kept_are_measured_over_the_time_they_took() -> None:
     pace = RateMeter(0)
     for frame in range(4 * FRAMES_MAX):  # a frame a millisecond: 512 of them are half a second
-        pace.note(frame * SECOND_NS // 1000, 10, None)
+        pace.record(frame * SECOND_NS // 1000, 10, None)
     now_ns = 4 * FRAMES_MAX * SECOND_NS // 1000
     assert pace.rate_hz(now_ns) == pytest.approx(FRAMES_MAX * 10, rel=0.01), (
         "over the shortest window, a second"
@@ -41,8 +41,8 @@ def test_latencies_are_told_to_the_microsecond_and_never_negative() -> None:
     pace = RateMeter(0)
     assert pace.latency_ms() == {}
     for number in range(100):
-        pace.note(number, 1, 123_456 + number * 1000)
-    pace.note(100, 1, -5_000)  # the other clock is ahead
+        pace.record(number, 1, 123_456 + number * 1000)
+    pace.record(100, 1, -5_000)  # the other clock is ahead
     assert pace.latency_ms() == {"p50": 0.172, "p99": 0.221}
 
 

@@ -21,7 +21,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.contacts import CONTACTS
 from meshfold_mesh.protocol.flow_totals import refetched_text, totals_of
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
-from meshfold_mesh.protocol.live import RETAINED, Beginning, RetainedAnswer, RetainedQuery
+from meshfold_mesh.protocol.live import RETAINED, LiveStart, RetainedQuery, RetainedResponse
 
 WAIT_S = 20.0
 STATE = route("edge", "machine", "state", schema=Schema.int())
@@ -98,7 +98,7 @@ async def test_a_reader_follows_any_number_of_restarts_and_keeps_their_losses(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def two_events_ago(*_: object) -> Retained:
-        return Retained(producer.incarnation, STATE.schema.id, next_seq=3, began=Beginning(1, -1))
+        return Retained(producer.incarnation, STATE.schema.id, next_seq=3, began=LiveStart(1, -1))
 
     monkeypatch.setattr(RetainedClient, "fetch", two_events_ago)
     async with mesh.node("hub") as hub:
@@ -223,10 +223,10 @@ async def test_the_next_event_says_so_where_the_owner_does_not_answer_and_it_is_
         true = parts_of(edge).responder._served["retained"].handler
         silent = True
 
-        async def answer(sender: Any, query: RetainedQuery) -> RetainedAnswer:
+        async def answer(sender: Any, query: RetainedQuery) -> RetainedResponse:
             if silent:
                 raise TransportTimeout("not now")
-            retained: RetainedAnswer = await true(sender, query)
+            retained: RetainedResponse = await true(sender, query)
             return retained
 
         parts_of(edge).responder.serve(RETAINED, answer)

@@ -13,7 +13,7 @@ from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
-from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 
 WAIT_S = 30.0
 OUTPUT = route("line-7", "hydraulics", "overload", schema=Schema.int())
@@ -60,7 +60,7 @@ async def test_each_event_arrives_once_and_under_its_own_number(mesh: LocalMesh)
             # The next heartbeats say what each sent.
             async with asyncio.timeout(WAIT_S):
                 while True:
-                    rows = (await panel.admin.query(ROWS, AskRows(ACCOUNTING), node="panel")).flow
+                    rows = (await panel.admin.query(ROWS, RowsQuery(ACCOUNTING), node="panel")).flow
                     if [row.published for row in rows] == [10, 10]:
                         break
                     await asyncio.sleep(POLL_S)

@@ -22,7 +22,7 @@ from meshfold_mesh.live.send_queue import TAP_EVENTS_MAX
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.records import Credit
-from meshfold_mesh.protocol.route_rows import ROWS, AskRows, FlowRow
+from meshfold_mesh.protocol.route_rows import ROWS, FlowRow, RowsQuery
 
 WAIT_S = 30.0
 NUMBERS = route("edge", "pump", "count", schema=Schema.int())
@@ -73,7 +73,7 @@ async def accounts(hub: Node, r: Any = NUMBERS) -> FlowRow:
         return last is not None and (last.closing or last.counter > counter + 1)
 
     await until(lambda: all(fresh(tag, counter) for tag, counter in before.items()))
-    flow = await hub.admin.query(ROWS, AskRows(ACCOUNTING), node="hub")
+    flow = await hub.admin.query(ROWS, RowsQuery(ACCOUNTING), node="hub")
     (row,) = [row for row in flow.flow if row.route == r.text]
     return row
 

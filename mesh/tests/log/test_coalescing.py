@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from mesh.tests.support.simulated_consumers import NUMBERS, Plant, doubling, singleton
+from mesh.tests.support.simulated_consumers import NUMBERS, Plant, doubling, failover_pipeline
 from meshfold.testing import SimulatedMesh
 from meshfold_security import Opener
 
@@ -54,7 +54,7 @@ async def test_work_that_is_killed_within_a_run_repeats_and_loses_nothing(plant:
         time.sleep(0.03)
         return number
 
-    await plant.workers(singleton(doubling(slow)))
+    await plant.workers(failover_pipeline(doubling(slow)))
     for done in (30, 70):
         await plant.mesh.until(lambda: len(plant.results) >= done, within=30)  # noqa: B023 - it is called at once
         plant.mesh.kill("w1")
@@ -77,7 +77,7 @@ async def test_work_repeats_nothing_if_the_beginning_of_its_run_has_expired(
         await shared.reached("broker")
         if number == 9:
             await plant.mesh.advance(45)
-    await plant.workers(singleton(doubling(slow)))
+    await plant.workers(failover_pipeline(doubling(slow)))
     await plant.mesh.until(lambda: len(plant.results) >= 20, within=30)
     plant.mesh.kill("w1")
     await plant.mesh.advance(35)

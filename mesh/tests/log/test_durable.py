@@ -29,11 +29,11 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import Fenced, SchemaMismatch, TransportTimeout, WiringError
 from meshfold.security import Capability
 from meshfold_core.model.registry import Action
-from meshfold_mesh.log import Origin, Position, Retention, Sections
+from meshfold_mesh.log import Origin, ReaderOffset, Retention, Sections
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
-from meshfold_mesh.protocol.route_rows import ROWS, AskRows
-from meshfold_mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge
+from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
+from meshfold_mesh.protocol.store import DURABLE_ACKNOWLEDGE, AcknowledgeRequest
 from meshfold_mesh.rules.links import CARRYING
 
 
@@ -64,7 +64,7 @@ async def test_catching_up_under_live_events_neither_loses_nor_repeats(mesh: Loc
             if number < 5000 and not number % 50:
                 edge.graph.publish(COUNTS, 5000 + number // 50)
         await eventually(lambda: values(live[-1:]) == [5099])
-        flow = await reader.admin.query(ROWS, AskRows(ACCOUNTING), node="reader")
+        flow = await reader.admin.query(ROWS, RowsQuery(ACCOUNTING), node="reader")
         assert [(row.offered, row.delivered, row.unexplained) for row in flow.flow] == [(5100, 5100, 0)]
 
 
@@ -152,11 +152,11 @@ async def test_the_highest_token_wins_and_not_the_last_arrival(mesh: LocalMesh) 
         }
 
 
-async def test_a_follower_merges_routes_drops_duplicates_and_resumes(mesh: LocalMesh) -> None:
+async def test_a_log_reader_merges_routes_drops_duplicates_and_resumes(mesh: LocalMesh) -> None:
     origin = Origin.logical(b"job", bytes(8))
     async with mesh.node("hub"), mesh.node("edge") as edge:
         log = parts_of(edge).store.routes.log
-        position = Position()
+        offset = ReaderOffset()
         await log.declare(COUNTS, "effectively_once", Retention())
         await log.declare(BLOBS, "latest", Retention())
         rounds: tuple[list[tuple[Any, int]], ...] = (
@@ -168,12 +168,12 @@ async def test_a_follower_merges_routes_drops_duplicates_and_resumes(mesh: Local
             numbers = [
                 await log.append(r, Sections(first, 2, b"m", b"p"), origin=origin) for r, first in batches
             ]
-            async with log.follow([COUNTS, BLOBS], Position.decode(position.encode())) as follower:
+            async with log.follow([COUNTS, BLOBS], ReaderOffset.decode(offset.encode())) as log_reader:
                 found += [
                     (b.route.addr.stream, b.first_seq, b.seen, b.missed, b.late)
-                    async for b in follower.backlog()
+                    async for b in log_reader.backlog()
                 ]
-            position = follower.position
+            offset = log_reader.offset
             assert await log.trim(BLOBS, numbers[-1])
         assert found == [
             ("counts", 1, 0, 0, False),
@@ -182,8 +182,8 @@ async def test_a_follower_merges_routes_drops_duplicates_and_resumes(mesh: Local
             ("blobs", 5, 0, 2, False),
             ("blobs", 3, 0, 0, True),
         ]
-        async with log.follow([BLOBS]) as follower:
-            assert [(one.producer, one.first_seq) async for one in follower.backlog()] == [
+        async with log.follow([BLOBS]) as log_reader:
+            assert [(one.producer, one.first_seq) async for one in log_reader.backlog()] == [
                 (origin.producer, 3)
             ]
 
@@ -239,7 +239,7 @@ async def test_only_a_link_that_carries_the_route_can_report_events_as_replicate
         shared = edge.share(COUNTS)
         producer = parts_of(edge).me.identity
         await store(edge, shared, [1])
-        query = Acknowledge(COUNTS.address, edge.graph.incarnation, 1, "replicated")
+        query = AcknowledgeRequest(COUNTS.address, edge.graph.incarnation, 1, "replicated")
         for reader in (blind, hub):
             await parts_of(reader).requester.ask(producer, DURABLE_ACKNOWLEDGE, query, WAIT_S)
         with pytest.raises(TransportTimeout):
@@ -255,9 +255,9 @@ async def test_no_level_is_reached_before_the_disk_and_each_call_has_its_own_tim
     disk = threading.Event()
     async with mesh.node("hub") as hub:
         shared = await hub.share(own).ready(WAIT_S)
-        monkeypatch.setattr("meshfold_mesh.log.disk.write_ahead_log.RowLog.append", lambda *_: False)
+        monkeypatch.setattr("meshfold_mesh.log.disk.write_ahead_log.WriteAheadLog.append", lambda *_: False)
         monkeypatch.setattr(
-            "meshfold_mesh.log.disk.write_ahead_log.RowLog.is_fresh",
+            "meshfold_mesh.log.disk.write_ahead_log.WriteAheadLog.is_fresh",
             property(lambda _: not disk.wait(WAIT_S)),
         )
         hub.graph.publish(own, 1)

@@ -49,16 +49,16 @@ from meshfold.mesh import Node
 from meshfold_core.model.registry import Action
 from meshfold_mesh.log import Retention
 from meshfold_mesh.log.client import entry_reader
-from meshfold_mesh.log.entry import LABEL_HEADER, EntryHeader, Label, pack
+from meshfold_mesh.log.entry import LABEL_HEADER, EntryHeader, EntryLabel, pack
 from meshfold_mesh.log.writing import outgoing, sealing_queue, writer
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
 from meshfold_mesh.protocol.keys import KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
-from meshfold_mesh.protocol.report import REPORT, AskReport
-from meshfold_mesh.protocol.route_rows import ROWS, AskRows
-from meshfold_mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, DURABLE_TRIM, Purge, Trim
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
+from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
+from meshfold_mesh.protocol.store import DURABLE_PURGE, DURABLE_STORE, DURABLE_TRIM, PurgeRequest, TrimRequest
 from meshfold_mesh.transport.broker import server as embedded
 from meshfold_mesh.voter.store import scrubber, stream_monitor
 from meshfold_ops.cli.store_check import inspect_store, judge_store
@@ -210,7 +210,7 @@ async def test_a_pipeline_gives_the_same_results_after_kills_and_a_full_disk(mes
             resource.prlimit(pid, resource.RLIMIT_FSIZE, (4096, before[1]))
             async with asyncio.timeout(WAIT_S):
                 while "durable routes wait" not in str(
-                    await hub.admin.query(REPORT, AskReport(), node="adder", timeout=WAIT_S)
+                    await hub.admin.query(REPORT, ReportQuery(), node="adder", timeout=WAIT_S)
                 ):
                     await store(edge, shared, [1])
             return before
@@ -311,7 +311,7 @@ async def test_a_revoked_producer_stays_readable_and_can_add_nothing(
         # With the broker's help it stores a frame from before the revocation, with a valid label.
         broker = wide_open(mesh)
         subject = parts.connection.subjects.route("s", COUNTS.addr)
-        label = Label(parts.me.identity.tag, 2**63, 1, 1, hashlib.sha256(entry).digest())
+        label = EntryLabel(parts.me.identity.tag, 2**63, 1, 1, hashlib.sha256(entry).digest())
         await broker.connect()
         await broker.request(
             subject,
@@ -392,10 +392,10 @@ async def test_a_member_can_neither_command_the_store_nor_change_another_route(m
         assert (await hub.admin.query(DURABLE_STORE, NOTHING, node="hub")).losses == 0
         with pytest.raises(GrantDenied):
             await liar.admin.query(
-                DURABLE_TRIM, Trim(COUNTS.address, before_seq=9, generation=""), node="hub"
+                DURABLE_TRIM, TrimRequest(COUNTS.address, before_seq=9, generation=""), node="hub"
             )
         with pytest.raises(GrantDenied):
-            await liar.admin.query(DURABLE_PURGE, Purge(COUNTS.address), node="hub")
+            await liar.admin.query(DURABLE_PURGE, PurgeRequest(COUNTS.address), node="hub")
         async with mesh.node("outsider") as outsider:
             with pytest.raises(GrantDenied):
                 await parts_of(outsider).store.routes.log.entries([COUNTS]).poll()
@@ -600,7 +600,9 @@ async def test_an_owner_cannot_hide_the_size_of_its_entries(mesh: LocalMesh) -> 
         # which so becomes part of an unfinished line.
         ends = ("Pad: ", "Pad", f"Nats-Expected-Stream: {declared.stream}\r\n Nats-Expected-Stream: ")
         for number, end in enumerate(ends, 1):
-            label = Label(parts.me.identity.tag, 1, number, 1, bytes(32)).encode(declared.ticket, subject, 1)
+            label = EntryLabel(parts.me.identity.tag, 1, number, 1, bytes(32)).encode(
+                declared.ticket, subject, 1
+            )
             block = f"NATS/1.0\r\n{LABEL_HEADER}: {label}\r\nNats-Msg-Size: 1\r\n{end}\r\n"
             command = f"HPUB {subject} {len(block)} {len(block) + 900_000}\r\n{block}{'x' * 900_000}\r\n"
             transport._checked(subject, b"", "", None).client._transport.write(command.encode())
@@ -672,10 +674,10 @@ async def test_a_reader_whose_queue_overflows_loses_nothing(
         for number in range(6):
             await store(edge, shared, [number])
         monkeypatch.setattr(entry_reader, "QUEUE_BYTES_MAX", 1000)
-        async with parts_of(hub).store.routes.log.follow([COUNTS]) as follower, asyncio.timeout(WAIT_S):
-            await follower.entries.open()
-            await eventually(lambda: vars(follower.entries)["_consumer"].broken)
-            assert [(await follower.next()).first_seq for _ in range(6)] == [1, 2, 3, 4, 5, 6]
+        async with parts_of(hub).store.routes.log.follow([COUNTS]) as log_reader, asyncio.timeout(WAIT_S):
+            await log_reader.entries.open()
+            await eventually(lambda: vars(log_reader.entries)["_consumer"].broken)
+            assert [(await log_reader.next()).first_seq for _ in range(6)] == [1, 2, 3, 4, 5, 6]
 
 
 @pytest.mark.slow
@@ -743,7 +745,7 @@ async def test_a_producer_that_crashed_leaves_an_unknown_tail(mesh: LocalMesh) -
         await eventually(lambda: seen and parts_of(hub).trust.directory.silent(seen[0].producer))
         for clean in (True, False):
             parts_of(hub).bridges.producer_ended(seen[0].producer, seen[0].incarnation, clean=clean)
-            (row,) = (await hub.admin.query(ROWS, AskRows(ACCOUNTING), node="hub")).flow
+            (row,) = (await hub.admin.query(ROWS, RowsQuery(ACCOUNTING), node="hub")).flow
             assert bool(row.unknown_tail) != clean
 
 

@@ -25,7 +25,7 @@ from meshfold.mesh import Node
 from meshfold_core.model.registry import Action
 from meshfold_mesh.log import Retention
 from meshfold_mesh.log.client.entry_reader import WINDOW_MESSAGES
-from meshfold_mesh.log.entry import LABEL_HEADER, Label
+from meshfold_mesh.log.entry import LABEL_HEADER, EntryLabel
 from meshfold_mesh.log.writing import outgoing, writer
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
@@ -205,7 +205,7 @@ class Contractor:
         )
         async with any_login(self._mesh) as transport:
             for subject in 5 * subjects:
-                label = Label(self._tag, 2**63, next(self._numbers), 1, hashlib.sha256(junk).digest())
+                label = EntryLabel(self._tag, 2**63, next(self._numbers), 1, hashlib.sha256(junk).digest())
                 headers = {LABEL_HEADER: label.encode(self._ticket, subject, len(junk))}
                 await transport.request(subject, junk, timeout_s=WAIT_S, headers=headers)
 

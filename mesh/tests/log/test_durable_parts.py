@@ -16,13 +16,13 @@ from mesh.tests.support.storing import BLOBS, COUNTS
 from meshfold.core import Graph
 from meshfold.core.errors import FrameRejected, StoreUnavailable, TransportTimeout
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.log import Position, Retention
+from meshfold_mesh.log import ReaderOffset, Retention
 from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
 from meshfold_mesh.log.disk.write_ahead_log import BLOCK_BYTES, Row
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
-from meshfold_mesh.log.offset import Unfinished
-from meshfold_mesh.log.reading.latest_table import Values
-from meshfold_mesh.protocol.store import Anchor, StoreSummary
+from meshfold_mesh.log.offset import UnfinishedRange
+from meshfold_mesh.log.reading.latest_table import LatestTable
+from meshfold_mesh.protocol.store import StoreSummary, StreamOffset
 from meshfold_mesh.voter.store.usage import SPANS_MAX, RouteUsage
 from meshfold_ops.cli.store_check import StoreState, judge_store
 from meshfold_security import NodeKeys
@@ -30,17 +30,17 @@ from meshfold_security.stored import Attestation
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_position_has_exactly_the_numbers_that_were_added(seed: int) -> None:
+def test_a_offset_has_exactly_the_numbers_that_were_added(seed: int) -> None:
     chance = random.Random(seed)
-    position = Position()
+    offset = ReaderOffset()
     model = set[int]()
     for _ in range(200):
         first = chance.randint(1, 400)
         last = first + chance.randrange(4)
-        assert position.has(b"a", first, last) == model.issuperset(range(first, last + 1))
-        position.touch(b"a").add(first, last)
+        assert offset.has(b"a", first, last) == model.issuperset(range(first, last + 1))
+        offset.touch(b"a").add(first, last)
         model.update(range(first, last + 1))
-        position = Position.decode(position.encode())
+        offset = ReaderOffset.decode(offset.encode())
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -51,7 +51,7 @@ def test_usage_counts_what_is_above_its_floor_and_keeps_the_limits(seed: int) ->
     retention = Retention(chance.uniform(50, 500), chance.randint(5000, 50_000), chance.randint(200, 2000))
     for seq in range(1, 800):
         stored[seq] = chance.randint(1, 200), chance.randint(1, 9)
-        usage.add(Anchor(seq, seq * 10**9), *stored[seq], retention)
+        usage.add(StreamOffset(seq, seq * 10**9), *stored[seq], retention)
         usage.expire(retention, seq * 10**9)
         stored = {number: one for number, one in stored.items() if number >= usage.floor_seq}
         assert (usage.entries, usage.events) == (len(stored), sum(events for _, events in stored.values()))
@@ -81,7 +81,7 @@ async def test_a_local_store_has_the_same_rows_after_a_crash_at_any_time(
     model = list[Row]()
     for number in range(1, 41):
         model.append(row := Row("r", number, 0, 1, chance.randbytes(chance.choice([9] * 7 + [5000, 20_000]))))
-        await store.write([row, row._replace(route="other")], {"note": b""} if chance.random() < 0.1 else {})
+        await store.write([row, row._replace(route="other")], {"value": b""} if chance.random() < 0.1 else {})
         if chance.random() < 0.15:
             last = number - chance.randrange(3)
             gone = await store.evict("r", OutboxTotals(last), 1)
@@ -103,7 +103,7 @@ async def test_a_write_that_fails_is_an_error_and_can_be_repeated(busy: bool, tm
         await store.write([row], {})
     log = (folder / "db-rows").rename(folder / "away")
     (folder / "db-rows").symlink_to("/dev/full")
-    writes = [store.write([], {"note": bytes(20_000)})] if busy else []
+    writes = [store.write([], {"value": bytes(20_000)})] if busy else []
     with pytest.raises(StoreUnavailable) as caught:
         await asyncio.gather(*writes, store.write(rows[2:], {}))
     assert caught.value.fields["because"] == ("full" if sys.platform == "linux" else "unsure")
@@ -118,13 +118,13 @@ async def test_notes_in_the_row_log_are_read_in_order_also_after_a_crash(tmp_pat
     (folder := tmp_path / "node").mkdir()
     store = LocalStore(folder / "db")
     await store.write([], {"n/a": b"1", "n/b": b"2", "n/c": b"3"})
-    store.note_late("n/d", b"late")
+    store.put_lazily("n/d", b"late")
     await store.write([], {"n/a": b"4", "n/b": b""})
-    store.note_late("n/e", b"never written")
+    store.put_lazily("n/e", b"never written")
     crashed = LocalStore(shutil.copytree(folder, tmp_path / "copy") / "db")
     for opened in (store, crashed):
-        assert await opened.notes("n/") == [b"3", b"late", b"4"]
-        assert [await opened.note(f"n/{name}") for name in "abc"] == [b"4", None, b"3"]
+        assert await opened.scan("n/") == [b"3", b"late", b"4"]
+        assert [await opened.get(f"n/{name}") for name in "abc"] == [b"4", None, b"3"]
         await opened.close()
 
 
@@ -161,12 +161,12 @@ async def test_calls_of_a_local_store_keep_their_order_behind_a_cancelled_write(
     assert await after_a_crash(folder) == rows[2:]
 
 
-def table(batches: list[Batch]) -> Values:
-    position = Position()
-    values = Values(position)
+def table(batches: list[Batch]) -> LatestTable:
+    offset = ReaderOffset()
+    values = LatestTable(offset)
     for batch in batches:
         if batch.schema_id != SNAPSHOT_SCHEMA:
-            position.touch(batch.source).add(batch.first_seq, batch.last_seq)
+            offset.touch(batch.source).add(batch.first_seq, batch.last_seq)
         values.apply(batch)
     return values
 
@@ -247,15 +247,15 @@ def test_doctor_names_each_weak_setting_of_a_server() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_a_position_without_unfinished_events_lacks_exactly_those(seed: int) -> None:
+def test_a_offset_without_unfinished_events_lacks_exactly_those(seed: int) -> None:
     chance = random.Random(seed)
-    position = Position()
+    offset = ReaderOffset()
     for first in range(1, 3000, 100):
-        position.touch(b"a").add(first, first + 89)
-    had = {number for number in range(3100) if position.has(b"a", number, number)}
+        offset.touch(b"a").add(first, first + 89)
+    had = {number for number in range(3100) if offset.has(b"a", number, number)}
     lacking = set(chance.sample(sorted(had), 1000))
-    unfinished = [Unfinished(b"a", number, number, 7) for number in sorted(lacking)]
-    saved = Position.decode(position.without(Anchor(6, 0), unfinished).encode())
+    unfinished = [UnfinishedRange(b"a", number, number, 7) for number in sorted(lacking)]
+    saved = ReaderOffset.decode(offset.without(StreamOffset(6, 0), unfinished).encode())
     for number in sorted(lacking)[:10]:
         saved.touch(b"a").add(number, number)
         lacking.remove(number)

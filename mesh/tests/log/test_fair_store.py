@@ -19,17 +19,17 @@ from meshfold.core.errors import GrantDenied, StoreUnavailable, WiringError, Wou
 from meshfold.mesh import Node, Publisher
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.base.reply import Reply
-from meshfold_mesh.log.entry import LABEL_HEADER, Label
+from meshfold_mesh.log.entry import LABEL_HEADER, EntryLabel
 from meshfold_mesh.protocol.store import (
     DURABLE_FOLLOW,
     DURABLE_RETENTION,
     DURABLE_SET_QUOTA,
-    Anchor,
     FollowRoutes,
     Retention,
     SetQuota,
     SetRetention,
     StoreUsage,
+    StreamOffset,
     WantedRetention,
 )
 from meshfold_mesh.voter.store import consumer_quotas
@@ -121,14 +121,14 @@ def test_a_lower_size_limit_removes_nothing_that_is_within_it() -> None:
     usage = RouteUsage("")
     small = Retention(size_bytes=MIB)
     for seq in range(1, 13):
-        usage.add(Anchor(seq, seq), MIB, 1, Retention())
+        usage.add(StreamOffset(seq, seq), MIB, 1, Retention())
     usage.mark_coarse()
     usage.expire(small, 0)
     assert usage.events == 4
-    usage.add(Anchor(13, 13), MIB // 2, 1, small)
+    usage.add(StreamOffset(13, 13), MIB // 2, 1, small)
     assert not usage.expire(small, 0)
     for seq in (14, 15):
-        usage.add(Anchor(seq, seq), MIB // 2, 1, small)
+        usage.add(StreamOffset(seq, seq), MIB // 2, 1, small)
     usage.expire(small, 0)
     assert usage.events == 2
 
@@ -208,7 +208,7 @@ async def test_padding_repeated_headers_and_long_subjects_are_charged(simulated_
     (stream,) = disk_of(mesh).streams.values()
     await inside(edge, parts.store.routes.log.jetstream.store(chunks, b"", 0, declared, 5))
     for number, padding in enumerate(("{label}" + " " * 200, "{label}\r\nMf-Label: {label}")):
-        label = Label(parts.me.identity.tag, 1, number + 1, 1, hashlib.sha256().digest())
+        label = EntryLabel(parts.me.identity.tag, 1, number + 1, 1, hashlib.sha256().digest())
         text = padding.format(label=label.encode(declared.ticket, entries, 0))
         block = f"NATS/1.0\r\n{LABEL_HEADER}: {text}\r\n\r\n".encode()
         last = stream.records[stream.last_seq]
@@ -250,7 +250,7 @@ async def open_consumer(node: Node) -> Any:
     token = os.urandom(16).hex()
     inbox = f"{parts.connection.subjects.inbox(parts.me.identity.tag)}.{token}"
     subscription = await inside(node, node.diagnostics.transport.subscribe(inbox, lambda message: None))
-    await node.admin.query(DURABLE_FOLLOW, FollowRoutes([COUNTS.address], token, Anchor(), 0))
+    await node.admin.query(DURABLE_FOLLOW, FollowRoutes([COUNTS.address], token, StreamOffset(), 0))
     return subscription
 
 

@@ -26,7 +26,7 @@ from meshfold.core import Schema, route
 from meshfold.core.ports import Message
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 
 WAIT_S = 30.0
 VARIANTS = 100
@@ -153,7 +153,7 @@ async def test_what_no_store_sent_into_an_inbox_ends_no_reader(mesh: LocalMesh, 
             tail = store.rng.choice(("", ".x", f".{os.urandom(4).hex()}", f".{number}.0"))
             await store.thief.publish(inbox + tail or inbox, os.urandom(number), reply=reply)
         await store.thief.flush()
-        answer = await store.edge.admin.query(REPORT, AskReport(), node="hub")
+        answer = await store.edge.admin.query(REPORT, ReportQuery(), node="hub")
         assert answer.name == "hub"
         await store.unharmed(delivered)
 

@@ -18,7 +18,7 @@ from meshfold.testing import SimulatedMesh
 from meshfold_core.ports.connectors import Setup
 from meshfold_mesh.consumers.handlers.handler_runner import HandlerRunner
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.log import Follower, Origin, Position, Sections
+from meshfold_mesh.log import LogReader, Origin, ReaderOffset, Sections
 from meshfold_mesh.log.entry import EntryHeader
 from meshfold_mesh.log.options import ShareOptions
 
@@ -33,7 +33,7 @@ def handle(node: Node, values: list[Any], of: Route[Any] = READINGS, name: str =
 
 
 def passed_and_missed(node: Node) -> list[tuple[int | None, int]]:
-    tasks = [runner.progress(runner.position()) for runner in parts_of(node).consumer_runtime.runners()]
+    tasks = [runner.progress(runner.offset()) for runner in parts_of(node).consumer_runtime.runners()]
     return [(progress.inputs[0].events, progress.missed) for progress in tasks]
 
 
@@ -43,40 +43,40 @@ async def inside(node: Node, work: Coroutine[Any, Any, T]) -> T:
 
 
 async def follow(
-    node: Node, *routes: Route[Any], position: Position | None = None, own: bool = True
-) -> Follower:
-    async def create() -> Follower:
-        return parts_of(node).store.routes.log.follow(routes, position or Position(), own=own)
+    node: Node, *routes: Route[Any], offset: ReaderOffset | None = None, own: bool = True
+) -> LogReader:
+    async def create() -> LogReader:
+        return parts_of(node).store.routes.log.follow(routes, offset or ReaderOffset(), own=own)
 
     return await inside(node, create())
 
 
-async def read(node: Node, follower: Follower, seconds: float = 3) -> list[Batch]:
+async def read(node: Node, log_reader: LogReader, seconds: float = 3) -> list[Batch]:
     batches: list[Batch] = []
 
     async def collect() -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while True:
-                    batches.append(await follower.next())
+                    batches.append(await log_reader.next())
 
     await inside(node, collect())
     return batches
 
 
 class Rows:
-    """A sink that stores the position with its rows."""
+    """A sink that stores the offset with its rows."""
 
     def __init__(self) -> None:
         self.values: list[int] = []
-        self.position = b""
+        self.offset = b""
 
     async def open(self, setup: Setup) -> bytes:
-        return self.position
+        return self.offset
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         self.values += (event.value for event in events)
-        self.position = offset
+        self.offset = offset
 
     async def close(self) -> None:
         pass
@@ -182,10 +182,10 @@ async def test_shredded_rows_are_counted_and_not_read(simulated_mesh: SimulatedM
     await mesh.stop("edge")
     await mesh.skip("2h")
     edge = await mesh.restart("edge")
-    follower = await follow(edge, personal, READINGS)
-    batches = await read(edge, follower)
+    log_reader = await follow(edge, personal, READINGS)
+    batches = await read(edge, log_reader)
     assert [(batch.route, batch.first_seq) for batch in batches] == [(READINGS, 1), (personal, 2)]
-    assert follower.position.missed == 1
+    assert log_reader.offset.missed == 1
 
 
 @pytest.mark.parametrize("has_expired", [False, True])
@@ -195,23 +195,23 @@ async def test_evicted_rows_come_from_the_broker_first_unless_they_have_expired(
     mesh = simulated_mesh
     edge = await mesh.start("edge")
     await edge.publish(READINGS, 1, until="broker")
-    position = Position()
-    follower = await follow(edge, READINGS, position=position)
-    assert len(await read(edge, follower)) == 1
-    await inside(edge, follower.close())
+    offset = ReaderOffset()
+    log_reader = await follow(edge, READINGS, offset=offset)
+    assert len(await read(edge, log_reader)) == 1
+    await inside(edge, log_reader.close())
     await edge.publish(READINGS, 2, until="broker")
     await mesh.advance(10)
-    cut = mesh.disconnect("edge")
+    outage = mesh.disconnect("edge")
     if has_expired:
         await mesh.skip("25h")
     else:
         await inside(edge, parts_of(edge).store.routes._shares[READINGS.address].outbox.evict_up_to(2))
     await edge.publish(READINGS, 3)
-    follower = await follow(edge, READINGS, position=position)
-    offline = [batch.first_seq for batch in await read(edge, follower, 6)]
-    cut.end()
-    online = [batch.first_seq for batch in await read(edge, follower, 40)]
-    assert (offline, online, position.missed) == (([3], [], 1) if has_expired else ([], [2, 3], 0))
+    log_reader = await follow(edge, READINGS, offset=offset)
+    offline = [batch.first_seq for batch in await read(edge, log_reader, 6)]
+    outage.end()
+    online = [batch.first_seq for batch in await read(edge, log_reader, 40)]
+    assert (offline, online, offset.missed) == (([3], [], 1) if has_expired else ([], [2, 3], 0))
 
 
 async def test_only_own_routes_are_read_up_to_now_without_the_broker(simulated_mesh: SimulatedMesh) -> None:
@@ -219,20 +219,20 @@ async def test_only_own_routes_are_read_up_to_now_without_the_broker(simulated_m
     edge, office = await mesh.start("edge", "office")
     await edge.publish(READINGS, 1, until="broker")
     await mesh.advance(1)
-    since = Position(since_ns=int(datetime.now(UTC).timestamp() * 1e9))
-    cut = mesh.disconnect("edge")
+    since = ReaderOffset(since_ns=int(datetime.now(UTC).timestamp() * 1e9))
+    outage = mesh.disconnect("edge")
     await office.publish(ORDERS, 1, until="broker")
     await edge.publish(READINGS, 2)
     now = parts_of(edge).store.routes._scope.loop.time
     both = await follow(edge, READINGS, ORDERS)
-    own = await follow(edge, READINGS, position=since)
+    own = await follow(edge, READINGS, offset=since)
     assert [batch.first_seq for batch in await read(edge, both, 5)] == [1, 2]
     assert [batch.first_seq for batch in await read(edge, own, 5)] == [2]
     assert (own.caught_up, own.read_until_s) == (True, now())
     assert (both.caught_up, both.read_until_s) == (False, None)
-    cut.end()
+    outage.end()
     assert [batch.route for batch in await read(edge, both, 30)] == [ORDERS]
-    assert both.caught_up and not both.numbering.duplicates
+    assert both.caught_up and not both.deduplicator.duplicates
 
 
 async def test_the_output_of_a_consumer_is_read_and_sent_after_the_consumer_is_gone(
@@ -263,12 +263,12 @@ async def test_the_output_of_a_consumer_is_read_and_sent_after_the_consumer_is_g
         mesh.kill("edge")
         edge = await mesh.restart("edge")
     expected = [b"\0\1", b"\0\2", b"\1\1", b"\1\2"]
-    follower = await follow(edge, READINGS)
-    assert [batch.payload for batch in await read(edge, follower)] == expected
+    log_reader = await follow(edge, READINGS)
+    assert [batch.payload for batch in await read(edge, log_reader)] == expected
     await mesh.restart("broker")
-    assert not await read(edge, follower, 30)
-    follower = await follow(edge, READINGS, own=False)
-    assert [batch.payload for batch in await read(edge, follower)] == expected
+    assert not await read(edge, log_reader, 30)
+    log_reader = await follow(edge, READINGS, own=False)
+    assert [batch.payload for batch in await read(edge, log_reader)] == expected
 
 
 async def test_since_placeholders_and_expired_rows_after_an_offline_restart(
@@ -308,15 +308,15 @@ async def test_a_second_writer_and_a_backward_seek(simulated_mesh: SimulatedMesh
     handled: list[int] = []
     handle(edge, handled)
     await mesh.until(lambda: len(handled) == 2)
-    cut = mesh.disconnect("edge")
+    outage = mesh.disconnect("edge")
     await spare.publish(READINGS, 4, until="broker")
     await edge.publish(READINGS, 3)
     await mesh.advance(10)
     (runner,) = parts_of(edge).consumer_runtime.runners()
     assert handled == [1, 2, 3]
-    assert isinstance(runner, HandlerRunner) and (follower := runner._inputs.follower) is not None
-    assert (follower.read_until_s or 0) < parts_of(edge).store.routes._scope.loop.time() - 9
-    cut.end()
+    assert isinstance(runner, HandlerRunner) and (log_reader := runner._inputs.log_reader) is not None
+    assert (log_reader.read_until_s or 0) < parts_of(edge).store.routes._scope.loop.time() - 9
+    outage.end()
     await mesh.advance(20)
     assert handled == [1, 2, 3, 4]
     await mesh.command("consumer seek sum --to first --yes")

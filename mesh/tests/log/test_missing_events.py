@@ -1,4 +1,4 @@
-"""Every event that a reader misses is counted, and its position stays small,
+"""Every event that a reader misses is counted, and its offset stays small,
 however often the producer restarts.
 """
 
@@ -71,7 +71,7 @@ async def test_a_new_reader_has_missed_nothing_that_expired_before_it(simulated_
     assert handler.counters["dropped"] == {}
 
 
-async def test_a_position_forgets_earlier_runs_and_still_knows_their_events(
+async def test_a_offset_forgets_earlier_runs_and_still_knows_their_events(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     mesh = simulated_mesh
@@ -83,7 +83,7 @@ async def test_a_position_forgets_earlier_runs_and_still_knows_their_events(
         shared = await run_producer(mesh, [number])
     await shared.reached("processed")
     (runner,) = parts_of(office).consumer_runtime.runners()
-    note = runner.saved_position().encode()
+    note = runner.saved_offset().encode()
     assert sum(event.incarnation in note for event in events) == RUNS_MAX
 
     mesh.wipe_broker()

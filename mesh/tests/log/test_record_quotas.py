@@ -16,7 +16,13 @@ from meshfold.testing import SimulatedMesh
 from meshfold_core.schema.codec import canonical
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold_mesh.protocol.consumers import CONSUMER_REGISTER, InputCount, RegisterTask, TaskProgress
-from meshfold_mesh.protocol.store import DURABLE_DECLARE, DURABLE_STATE, AskState, Declare, WantedRetention
+from meshfold_mesh.protocol.store import (
+    DURABLE_DECLARE,
+    DURABLE_STATE,
+    DeclareRoute,
+    RouteStateQuery,
+    WantedRetention,
+)
 from meshfold_mesh.voter.store import record_quotas
 
 RULES = """
@@ -46,7 +52,7 @@ def address(path: str) -> str:
 async def declare(node: mf.Node, path: str, description: dict[str, Any] | bytes) -> None:
     raw = description if isinstance(description, bytes) else canonical(description)
     await node.admin.query(
-        DURABLE_DECLARE, Declare(address(path), "at_least_once", WantedRetention(), raw, "sealed")
+        DURABLE_DECLARE, DeclareRoute(address(path), "at_least_once", WantedRetention(), raw, "sealed")
     )
 
 
@@ -89,7 +95,9 @@ async def test_a_member_at_its_quota_is_refused_alone_and_keeps_what_it_has(
     with pytest.raises(TooLarge, match="guest would have") as refused:
         await declare(second, "guest/large/more", large)
     assert "give guest a role" in refused.value.fix
-    assert (await office.admin.query(DURABLE_STATE, AskState(address("guest/large/more")))).state is None
+    assert (
+        await office.admin.query(DURABLE_STATE, RouteStateQuery(address("guest/large/more")))
+    ).state is None
     with pytest.raises(TooLarge):
         await declare(first, "guest/large/r0", choice(1000, version=2))
     with pytest.raises(TooLarge):
@@ -144,7 +152,7 @@ async def test_the_voters_neither_parse_nor_compare_a_large_schema(mesh: Simulat
     async def share(path: str, descriptor: dict[str, Any]) -> object:
         route = mf.route(path, mf.Schema.from_descriptor(descriptor), retention="1d")
         await guest.share(route).ready()
-        state = (await guest.admin.query(DURABLE_STATE, AskState(route.address))).state
+        state = (await guest.admin.query(DURABLE_STATE, RouteStateQuery(route.address))).state
         return state and state.schema
 
     for path in ("guest/menu/same", "guest/menu/next"):

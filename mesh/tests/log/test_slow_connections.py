@@ -95,7 +95,7 @@ def _build(got: Callable[[bytes], object]) -> Callable[[Graph], object]:
     return lambda graph: graph.pipe(BLOBS[0]).map(_keep(got)).map(len).into(SIZES)
 
 
-async def singleton(node: Node, got: Callable[[bytes], object]) -> None:
+async def failover_pipeline(node: Node, got: Callable[[bytes], object]) -> None:
     node.pipeline("sizes", failover=True)(_build(got))
 
 
@@ -229,7 +229,7 @@ def matrix(readers: Sequence[Reader], *cheap: tuple[Reader, int, int]) -> list[A
 @pytest.mark.parametrize(
     ("reader", "bytes_per_s", "entry_bytes"),
     matrix(
-        (handler, four_handlers, observer, stream, pipe, sink, history, singleton, partitions),
+        (handler, four_handlers, observer, stream, pipe, sink, history, failover_pipeline, partitions),
         (handler, MBIT_16, 64 * KIB),
         (handler, KBIT_256, 4 * KIB),
     ),
@@ -237,7 +237,7 @@ def matrix(readers: Sequence[Reader], *cheap: tuple[Reader, int, int]) -> list[A
 async def test_a_reader_with_a_backlog_uses_most_of_a_slow_connection(
     office: Office, record_property: Record, reader: Reader, bytes_per_s: int, entry_bytes: int
 ) -> None:
-    has_commits = reader in (singleton, partitions)
+    has_commits = reader in (failover_pipeline, partitions)
     # Such a consumer loses its first lease, and begins with small steps.
     seconds = {KBIT_256: 90 if has_commits else 30, MBIT_2: 16, MBIT_16: 8}[bytes_per_s]
     await office.store(seconds * bytes_per_s, entry_bytes, BLOBS if reader is four_handlers else BLOBS[:1])
@@ -286,7 +286,7 @@ async def small_events(office: Office, events: int, kind: str) -> set[int]:
         graph.pipe(COUNTS).map(keep).into(SIZES)
 
     async def work(node: Node, _: object) -> None:
-        if kind == "singleton":
+        if kind == "failover":
             node.pipeline("sizes", failover=True)(build)
         elif kind == "partitions":
             node.pipeline("sizes", by=lambda value: str(value % 2), partitions=2)(build)
@@ -299,7 +299,7 @@ async def small_events(office: Office, events: int, kind: str) -> set[int]:
     return got
 
 
-@pytest.mark.parametrize("kind", ["singleton", "partitions", "queue"])
+@pytest.mark.parametrize("kind", ["failover", "partitions", "queue"])
 @pytest.mark.parametrize(
     ("bytes_per_s", "events"),
     [
@@ -313,14 +313,14 @@ async def test_work_keeps_its_lease_while_it_catches_up_with_small_events(
 ) -> None:
     got = await small_events(office, events, kind)
     with office.connection(bytes_per_s):
-        await office.mesh.until(lambda: len(got) == events, 60 if kind == "singleton" else 200)
+        await office.mesh.until(lambda: len(got) == events, 60 if kind == "failover" else 200)
     record_property("events_per_s", round(events / office.elapsed_s))
     assert not lost_leases(office.mesh)
     assert not losses(office.mesh)
 
 
 async def test_work_that_has_lost_its_lease_does_not_commit_events_singly(office: Office) -> None:
-    got = await small_events(office, 1000, "singleton")
+    got = await small_events(office, 1000, "failover")
     with office.connection(KBIT_256):
         # The term is still in its first trials.
         await office.mesh.until(lambda: len(got) > 20, 30)
@@ -339,7 +339,7 @@ async def test_a_node_logs_in_over_a_very_slow_connection(simulated_mesh: Simula
         await meter.publish(route, 2, until="broker", timeout=180)
 
 
-async def test_a_singleton_restores_its_state_over_a_slow_connection(
+async def test_a_failover_pipeline_restores_its_state_over_a_slow_connection(
     office: Office, record_property: Record
 ) -> None:
     def build(got: Callable[[bytes], object]) -> Callable[[Graph], object]:

@@ -25,8 +25,8 @@ from meshfold_mesh.node import Node
 from meshfold_mesh.node.introspection.grant_filter import GrantFilter
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold_mesh.protocol.node_queries import AUDIT, EXPLAIN, AskAudit, AskExplain
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.node_queries import AUDIT, EXPLAIN, AuditQuery, ExplainQuery
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_ops.cli import app as cli
 from meshfold_security import StartRecord, read_audit
 
@@ -45,9 +45,9 @@ async def test_the_log_names_who_was_refused_what_and_why(mesh: LocalMesh) -> No
                 outsider.read(FLOW)
             with pytest.raises(GrantDenied):
                 await parts_of(outsider).requester.ask(
-                    parts_of(outsider).trust.voters[0], AUDIT, AskAudit(), WAIT_S
+                    parts_of(outsider).trust.voters[0], AUDIT, AuditQuery(), WAIT_S
                 )
-        audit_page = await operator.admin.query(AUDIT, AskAudit(count=500), node="hub")
+        audit_page = await operator.admin.query(AUDIT, AuditQuery(count=500), node="hub")
         report = read_audit([line.encode() for line in audit_page.lines], bytes.fromhex(audit_page.node_pub))
         assert report.broken == ""
         assert report.signed_to == report.seq
@@ -79,9 +79,9 @@ async def test_the_log_has_no_refusal_of_what_nobody_attempted(mesh: LocalMesh) 
         # The panel has two contacts, and only one of them owns the route that it reads.
         for node, read in ((panel, FLOW), (viewer, state)):
             await node.read(read).ready(WAIT_S)
-        why = await panel.admin.query(EXPLAIN, AskExplain(route=FLOW.text, action="OWN"), node="panel")
+        why = await panel.admin.query(EXPLAIN, ExplainQuery(route=FLOW.text, action="OWN"), node="panel")
         assert why.decision == "denied"
-        audit_page = await panel.admin.query(AUDIT, AskAudit(count=500), node="panel")
+        audit_page = await panel.admin.query(AUDIT, AuditQuery(count=500), node="panel")
     entries = read_audit(
         [line.encode() for line in audit_page.lines], bytes.fromhex(audit_page.node_pub)
     ).entries
@@ -100,7 +100,7 @@ async def test_claims_and_lists_are_not_logged_as_refusals(mesh: LocalMesh) -> N
         ):
             assert not list(parts.trust.claims._granted(stranger, [RouteUse("w", unknown.text)]))
             assert not GrantFilter(parts.me, parts.trust, stranger).sees(Action.META_READ, unknown)
-        audit_page = await edge.admin.query(AUDIT, AskAudit(count=500), node="edge")
+        audit_page = await edge.admin.query(AUDIT, AuditQuery(count=500), node="edge")
     entries = read_audit(
         [line.encode() for line in audit_page.lines], bytes.fromhex(audit_page.node_pub)
     ).entries
@@ -116,7 +116,7 @@ async def test_a_query_that_failed_is_not_logged_as_refused(mesh: LocalMesh) -> 
         for name, error in (("busy", NoQuorum), ("unknown", ConfigError)):
             with pytest.raises(error):
                 await edge.admin.query(raw_call(name), {}, node="hub")
-        audit_page = await hub.admin.query(AUDIT, AskAudit(count=500), node="hub")
+        audit_page = await hub.admin.query(AUDIT, AuditQuery(count=500), node="hub")
     entries = read_audit(
         [line.encode() for line in audit_page.lines], bytes.fromhex(audit_page.node_pub)
     ).entries
@@ -193,7 +193,7 @@ async def test_a_holder_passes_on_less_without_anybodys_help(mesh: LocalMesh) ->
             assert not parts_of(hub).trust.book.decide(made.tag, Action.META_READ, FLOW.addr).allowed
             await until(lambda: not parts_of(reader).me.grants)
         explained = await operator.admin.query(
-            EXPLAIN, AskExplain(route=FLOW.address, action="META_READ", who="outsider"), node="hub"
+            EXPLAIN, ExplainQuery(route=FLOW.address, action="META_READ", who="outsider"), node="hub"
         )
         assert "revoked by its link 2 of 3" in explained.because
         assert Grant.parse(made.raw).links[1].subject_pub == parent.subject_pub
@@ -227,7 +227,7 @@ async def test_a_copy_of_a_nodes_folder_fences_both_until_an_operator_decides(me
                 parts_of(edge).me.clock.stamp(),
             )
             starts.add_start(clone, parts_of(hub).me.clock.mono_ms())
-            status = await operator.admin.query(REPORT, AskReport(), node="hub")
+            status = await operator.admin.query(REPORT, ReportQuery(), node="hub")
             assert any("two copies of edge" in problem.text for problem in status.problems)
             edge.graph.publish(FLOW, 2)
             await until(lambda: parts_of(hub).sealing.opener.counters().get("incarnation", 0) > 0)

@@ -18,7 +18,7 @@ from meshfold.mesh import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence import credentials
 from meshfold_mesh.protocol.credentials import KEYS_OF, KeysOf
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.voters import VOTER_GRACE, SetGrace
 from meshfold_mesh.transport.login import jwt_expiry_s
 
@@ -51,7 +51,7 @@ async def test_a_route_works_after_both_nodes_restarted_without_a_voter(
             )
         )
         async with Node("panel", machines.context("panel"), quiet=True) as command:
-            answers = (await command.admin.query_all(REPORT, AskReport())).answers
+            answers = (await command.admin.query_all(REPORT, ReportQuery())).answers
         assert "a revoked reader may still read" in "".join(
             problem.text for problem in answers["edge"].problems
         )

@@ -13,8 +13,8 @@ from meshfold.core.errors import FrameRejected, GrantDenied, GrantRevoked
 from meshfold_mesh.member.member_list import Changes, ListedMember, MemberList
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence.member_subscriber import MemberSubscriber
-from meshfold_mesh.protocol.discovery import ALIVE, ListPosition, MemberChanges
-from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
+from meshfold_mesh.protocol.discovery import ALIVE, MemberChanges, MemberListVersion
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
 
 WAIT_S = 30.0
 
@@ -43,9 +43,9 @@ async def test_a_subscriber_gets_the_list_once_and_then_signed_changes(mesh: Loc
     async with mesh.node("hub") as hub, mesh.node("panel") as panel:
         parts = parts_of(panel)
         records = list[bytes]()
-        queries = list[ListPosition]()
+        queries = list[MemberListVersion]()
 
-        async def ask(position: ListPosition, timeout_s: float) -> MemberChanges:
+        async def ask(position: MemberListVersion, timeout_s: float) -> MemberChanges:
             queries.append(position)
             answer = await panel.admin.query(ALIVE, position, timeout=WAIT_S)
             records.append(answer.changes)
@@ -89,10 +89,10 @@ async def test_a_subscriber_that_is_retired_while_it_waits_gets_no_changes(
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         async with mesh.node("panel") as panel:
             identity = parts_of(panel).me.identity
-        query = ListPosition("", 0, wait=True)
+        query = MemberListVersion("", 0, wait=True)
         answer = asyncio.ensure_future(parts_of(hub).responder._find(ALIVE.name).handler(identity, query))
         await until(waits.is_set)
-        await parts_of(operator).voter_client.ask(MEMBER_RETIRE, WhichMember("panel"), WAIT_S)
+        await parts_of(operator).voter_client.ask(MEMBER_RETIRE, MemberSelector("panel"), WAIT_S)
         await until(lambda: parts_of(hub).trust.is_retired(identity))
         changes.set()
         with pytest.raises((GrantDenied, GrantRevoked)):

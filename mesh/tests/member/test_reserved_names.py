@@ -17,7 +17,7 @@ TASK = TaskName("billing", "main")
 
 
 def test_the_owners_of_tasks_and_elections_are_reserved() -> None:
-    assert {TASK.journal.addr.owner, election_address("line").owner} <= RESERVED_NAMES.keys()
+    assert {TASK.changelog.addr.owner, election_address("line").owner} <= RESERVED_NAMES.keys()
 
 
 @pytest.mark.parametrize("name", RESERVED_NAMES)

@@ -288,7 +288,7 @@ def windows(schema: Schema[Any]) -> Any:
     return build
 
 
-def run_as_singleton(node: Node, schema: Schema[Any]) -> Any:
+def run_with_failover(node: Node, schema: Schema[Any]) -> Any:
     return node.pipeline("last", failover=True)(windows(schema))
 
 
@@ -300,11 +300,11 @@ def run_in_the_node(node: Node, schema: Schema[Any]) -> Any:
     return node.pipeline("last")(windows(schema))
 
 
-RUNNERS = [run_as_singleton, run_in_partitions, run_in_the_node]
+RUNNERS = [run_with_failover, run_in_partitions, run_in_the_node]
 
 
 async def allow_consumer(mesh: SimulatedMesh, name: str) -> None:
-    await mesh.command(f"grant issue {name} 'state.internal.work.last.>' --action OWN")
+    await mesh.command(f"grant issue {name} 'state.internal.consumers.last.>' --action OWN")
     await mesh.advance("3s")
 
 
@@ -325,7 +325,7 @@ async def upgrade_a_window(mesh: SimulatedMesh, change: Change, run: Any) -> tup
 
 @pytest.mark.parametrize(
     ("run", "name"),
-    [(run_as_singleton, name) for name in KEEPING_STATE]
+    [(run_with_failover, name) for name in KEEPING_STATE]
     + [(run, "accepted with keep_state") for run in RUNNERS[1:]],
 )
 async def test_saved_values_are_converted(simulated_mesh: SimulatedMesh, run: Any, name: str) -> None:

@@ -20,8 +20,8 @@ from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold_mesh.protocol.report import REPORT, AskReport
-from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
+from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 
 WAIT_S = 20.0
 TEMPERATURE = route("edge", "thermal", "temperature", schema=Schema.float("Celsius"))
@@ -138,7 +138,7 @@ async def test_a_restarted_producer_is_a_new_incarnation_from_one(mesh: LocalMes
                 await asyncio.sleep(0)
                 edge.graph.publish(TEMPERATURE, 1.0)
                 await reading
-        flow = await hub.admin.query(ROWS, AskRows(ACCOUNTING), node="hub")
+        flow = await hub.admin.query(ROWS, RowsQuery(ACCOUNTING), node="hub")
     rows = [row for row in flow.flow if row.route == TEMPERATURE.text]
     assert len({row.incarnation for row in rows}) == 2
     assert all(row.unexplained == 0 for row in rows)
@@ -176,7 +176,7 @@ def test_the_synchronous_form_needs_no_event_loop(mesh: LocalMesh) -> None:
 async def test_an_unknown_node_is_named(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub:
         with pytest.raises(ConfigError, match="nobody-here"):
-            await hub.admin.query(REPORT, AskReport(), node="nobody-here")
+            await hub.admin.query(REPORT, ReportQuery(), node="nobody-here")
 
 
 def test_a_node_that_is_not_entered_says_so(mesh: LocalMesh) -> None:

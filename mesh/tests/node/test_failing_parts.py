@@ -22,7 +22,7 @@ from meshfold.core.errors import WiringError
 from meshfold.mesh import Bridge, Consumer, Node
 from meshfold_mesh.node.cancel_scope import CancelScope
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 
 #: The name of the node in whose context a task was started.
 OWNER = ContextVar("OWNER", default="")
@@ -111,7 +111,7 @@ async def throw_into(task: asyncio.Task[Any], bug: Bug) -> bool:
 
 
 async def status_of(node: Node) -> str:
-    return repr(await node.admin.query(REPORT, AskReport(), node=node.name))
+    return repr(await node.admin.query(REPORT, ReportQuery(), node=node.name))
 
 
 async def until_status_has(node: Node, text: str) -> None:

@@ -15,8 +15,8 @@ from meshfold.core import Schema, route
 from meshfold.core.errors import ConfigError, GrantDenied, MeshfoldError, WiringError
 from meshfold.core.query import COMMANDS, Answer, EventRow
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol.node_queries import GRAPH, AskGraph
-from meshfold_mesh.protocol.report import REPORT, AskReport, Report
+from meshfold_mesh.protocol.node_queries import GRAPH, GraphQueryRequest
+from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
 from meshfold_security import Identity
 
 WAIT_S = 20.0
@@ -33,17 +33,19 @@ async def test_another_nodes_graph_answers_typed_and_paged(mesh: LocalMesh) -> N
             "replay", node="edge", route=TEMPERATURE.text, limit=2, timeout=WAIT_S
         )
         assert [row.event["value"] for row in first.rows if isinstance(row, EventRow)] == [1.0, 2.0]
-        rest = AskGraph("replay", {"route": TEMPERATURE.text}, limit=2, after=first.next or "")
+        rest = GraphQueryRequest("replay", {"route": TEMPERATURE.text}, limit=2, after=first.next or "")
         second = await hub.admin.query(GRAPH, rest, node="edge", timeout=WAIT_S)
         assert [row.event["value"] for row in second.rows if isinstance(row, EventRow)] == [3.0]
-        topology = await hub.admin.query(GRAPH, AskGraph("topology"), node="edge", timeout=WAIT_S)
+        topology = await hub.admin.query(GRAPH, GraphQueryRequest("topology"), node="edge", timeout=WAIT_S)
         assert {type(row).__name__ for row in topology.rows} >= {"RouteRow", "OperatorRow", "LinkRow"}
         with pytest.raises(WiringError, match="no route"):
             await hub.admin.query(
-                GRAPH, AskGraph("describe", {"route": "no/such/route"}), node="edge", timeout=WAIT_S
+                GRAPH, GraphQueryRequest("describe", {"route": "no/such/route"}), node="edge", timeout=WAIT_S
             )
         with pytest.raises(WiringError, match="unknown field"):
-            await hub.admin.query(GRAPH, AskGraph("topology", {"surprise": 1}), node="edge", timeout=WAIT_S)
+            await hub.admin.query(
+                GRAPH, GraphQueryRequest("topology", {"surprise": 1}), node="edge", timeout=WAIT_S
+            )
         with pytest.raises(ConfigError):
             await hub.admin.query(raw_call("no_such_query"), {}, node="edge", timeout=WAIT_S)
 
@@ -62,7 +64,7 @@ async def test_a_member_without_grants_learns_nothing(mesh: LocalMesh) -> None:
             # Past the broker's fence, which would not even let the question through.
             handler = parts_of(edge).responder._served[GRAPH.name].handler
             try:
-                answer = await handler(stranger, AskGraph(name, args))
+                answer = await handler(stranger, GraphQueryRequest(name, args))
             except MeshfoldError as error:
                 assert isinstance(error, GrantDenied | WiringError), name
             else:
@@ -103,7 +105,7 @@ async def test_a_node_that_asks_without_end_keeps_nobody_else_from_an_answer(
             while parts_of(hub).diagnostics.refusals.rejected["limit"] < before + 16 or begun < 4:  # noqa: ASYNC110 - another party's
                 await asyncio.sleep(0)
         assert begun == 4
-        assert (await operator.admin.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)).name == "hub"
+        assert (await operator.admin.query(REPORT, ReportQuery(), node="hub", timeout=WAIT_S)).name == "hub"
         go_on.set()
         done, waiting = await asyncio.wait(asking, return_when=asyncio.FIRST_COMPLETED)
         assert done and all(finished.exception() is None for finished in done)
@@ -119,13 +121,13 @@ async def test_status_asks_the_others_again_if_a_node_does_not_answer(mesh: Loca
         answered = asyncio.Event()
         usual = parts_of(hub).responder._served[REPORT.name].handler
 
-        async def answer(sender: Identity, asked: AskReport) -> Report:
+        async def answer(sender: Identity, asked: ReportQuery) -> Report:
             host = "later" if answered.is_set() else "earlier"
             answered.set()
             report: Report = await usual(sender, asked)
             return replace(report, host=host)
 
-        async def fail(sender: Identity, asked: AskReport) -> Report:
+        async def fail(sender: Identity, asked: ReportQuery) -> Report:
             await answered.wait()
             raise WiringError("down")
 

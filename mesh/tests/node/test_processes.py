@@ -29,7 +29,7 @@ from meshfold_mesh.member.enrolment.join_client import join
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence import credentials
 from meshfold_mesh.protocol.credentials import KEYS, FetchKeys
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_security import Identity
 
 WAIT_S = 30.0
@@ -65,7 +65,7 @@ def test_a_node_in_a_forked_child_raises_an_error_and_the_parent_goes_on(mesh: L
             lambda: worker.graph.observe(NUMBER, print),
             lambda: worker.share(NUMBER),
             lambda: worker.read(NUMBER),
-            lambda: worker.admin.query_all(REPORT, AskReport()),
+            lambda: worker.admin.query_all(REPORT, ReportQuery()),
             lambda: bridge.ready(),
             lambda: bridge.close(),
         ]
@@ -91,7 +91,7 @@ def test_a_child_that_lives_on_does_not_keep_its_parents_node_from_starting_agai
                 os._exit(0)
         os.close(read)
         with mesh.node("worker") as again:
-            assert again.admin.query(REPORT, AskReport(), node="hub").result(WAIT_S).name == "hub"
+            assert again.admin.query(REPORT, ReportQuery(), node="hub").result(WAIT_S).name == "hub"
         os.close(write)
         os.waitpid(child, 0)
 

@@ -14,7 +14,7 @@ from meshfold.core.errors import ConfigError, GrantDenied, GrantExpired, GrantRe
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.member.enrolment import MemberFolder
-from meshfold_mesh.protocol.members import MEMBER_APPROVE, WhichMember
+from meshfold_mesh.protocol.members import MEMBER_APPROVE, MemberSelector
 from meshfold_testing.broker.accounts import Account
 
 SECRET = route("edge", "vault", "secret", schema=Schema.str(), shreddable=True)
@@ -184,7 +184,7 @@ async def test_a_member_that_was_away_for_too_long_waits_for_an_approval(
     assert problem.startswith("edge was last here at 2030-01-01")
     assert problem.endswith("meshfold node approve edge")
     with pytest.raises(GrantExpired, match="dormant after 2"):
-        await edge.admin.query(MEMBER_APPROVE, WhichMember("edge"))
+        await edge.admin.query(MEMBER_APPROVE, MemberSelector("edge"))
     members = (await mesh.command("node ls --json")).json["nodes"]
     assert [member["name"] for member in members if member["dormant"]] == ["edge"]
     await mesh.command("node approve edge")

@@ -17,7 +17,7 @@ from meshfold_mesh.live.incoming import QUIET_BEATS
 from meshfold_mesh.member.route_claims import RouteUse
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence.contacts import RECIPIENTS_MAX
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 
 PRESSURE = route("edge", "line", "pressure", schema=Schema.int())
 LEVEL = route("edge", "line", "level", schema=Schema.int())
@@ -113,10 +113,10 @@ async def test_a_member_is_found_by_its_name_though_nobody_here_hears_it(mesh: L
     async with mesh.node("hub") as hub, mesh.node("edge") as edge, mesh.node("panel") as panel:
         directory = parts_of(hub).trust.directory
         await until(lambda: all(directory.alive(bytes.fromhex(node.id)) for node in (edge, panel)))
-        assert (await edge.admin.query(REPORT, AskReport(), node="panel")).name == "panel"
-        assert set((await edge.admin.query_all(REPORT, AskReport())).answers) == {"hub", "panel"}
+        assert (await edge.admin.query(REPORT, ReportQuery(), node="panel")).name == "panel"
+        assert set((await edge.admin.query_all(REPORT, ReportQuery())).answers) == {"hub", "panel"}
         with pytest.raises(ConfigError, match="edge, hub, panel"):
-            await edge.admin.query(REPORT, AskReport(), node="nobody")
+            await edge.admin.query(REPORT, ReportQuery(), node="nobody")
 
 
 async def test_one_seal_serves_all_readers_of_the_same_routes(mesh: LocalMesh) -> None:
@@ -140,7 +140,7 @@ async def test_who_reads_no_more_is_not_taken_for_silent(mesh: LocalMesh) -> Non
         await bridge.close()
         await until(lambda: parts_of(edge).trust.directory.last(theirs) is None)
         assert {member.name for member in edge.diagnostics.members()} == {"hub"}
-        assert (await edge.admin.query(REPORT, AskReport(), node="edge")).problems == []
+        assert (await edge.admin.query(REPORT, ReportQuery(), node="edge")).problems == []
 
 
 async def test_an_owner_that_is_a_voter_is_heard_by_its_readers_beside_what_it_tells_everyone(

@@ -54,7 +54,7 @@ def sizes(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
         return measured
 
-    for owner, name in ((Call, "decode_request"), (Call, "decode_answer"), (Heartbeats, "_send")):
+    for owner, name in ((Call, "decode_request"), (Call, "decode_response"), (Heartbeats, "_send")):
         monkeypatch.setattr(owner, name, measuring(getattr(owner, name)))
     return largest
 

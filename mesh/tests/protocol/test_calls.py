@@ -15,7 +15,7 @@ from mesh.tests.support.node_parts import parts_of
 from meshfold.core.errors import ConfigError, FrameRejected
 from meshfold_mesh import protocol
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol.call import NOTHING, Call, ChangeRequest, Nothing, Record
+from meshfold_mesh.protocol.call import NOTHING, Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE
 
 
@@ -71,7 +71,7 @@ def test_a_malformed_request_or_answer_is_refused() -> None:
             with pytest.raises(FrameRejected, match="invalid request"):
                 call.decode_request(data)
             with pytest.raises(FrameRejected, match="edge sent an invalid answer"):
-                call.decode_answer(data, "edge")
+                call.decode_response(data, "edge")
 
 
 def test_a_call_with_the_wrong_rule_for_unknown_fields_cannot_be_declared() -> None:
@@ -115,11 +115,11 @@ class NewerRequest(Record, frozen=True):
 
 
 async def test_a_node_of_a_later_version_is_understood_unless_it_changes_the_mesh(mesh: LocalMesh) -> None:
-    def newer(name: str) -> Call[NewerRequest, Nothing]:
+    def newer(name: str) -> Call[NewerRequest, Empty]:
         return Call(
             name,
             NewerRequest,
-            Nothing,
+            Empty,
             answered_by="leader",
             timeout_s=30,
             repeatable=True,
@@ -127,7 +127,7 @@ async def test_a_node_of_a_later_version_is_understood_unless_it_changes_the_mes
         )
 
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
-        # The answer has more fields than `Nothing`, too.
+        # The answer has more fields than `Empty`, too.
         assert await operator.admin.query(newer(GRANT_LIST.name), NewerRequest()) == NOTHING
         with pytest.raises(FrameRejected, match="unknown field `only_if`"):
             await operator.admin.query(newer(GRANT_REVOKE.name), NewerRequest())

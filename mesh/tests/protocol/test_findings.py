@@ -98,9 +98,9 @@ def test_a_leader_counts_only_with_a_majority_of_real_voters() -> None:
 
 
 def test_a_task_with_a_state_needs_a_node_that_runs_it_or_waits_to() -> None:
-    election = "work/sums/main"
+    election = "consumers/sums/main"
     row = GroupRow(election, "election", "edge", 1, 1, None)
-    hub = well(voter=VoterReport([CONTROL, row], True, [SavedTask("sums/main", election, "journal")]))
+    hub = well(voter=VoterReport([CONTROL, row], True, [SavedTask("sums/main", election, "changelog")]))
     assert lines(hub, well("edge", leads=[election])) == []
     assert lines(hub, well("edge", campaigns={election: 0.1})) == []
     assert lines(hub, well("edge"))[0].startswith("no node is known to run sums/main")
@@ -154,15 +154,15 @@ def test_a_name_in_a_report_cannot_be_a_sentence() -> None:
         task = TaskRow("j", "sums", name, {}, {})
         for lie in (well(campaigns={name: 0.0}), well(leads=[name]), well(tasks=[task])):
             with pytest.raises(FrameRejected):
-                REPORT.decode_answer(msgspec.json.encode(lie), "hub")
+                REPORT.decode_response(msgspec.json.encode(lie), "hub")
 
 
 def test_a_report_may_have_unknown_fields_but_no_impossible_figures() -> None:
     fields = msgspec.to_builtins(well())
-    assert REPORT.decode_answer(msgspec.json.encode(fields | {"later": 1}), "hub") == well()
+    assert REPORT.decode_response(msgspec.json.encode(fields | {"later": 1}), "hub") == well()
     for lie in ({"now_ms": 10**400}, {"echo_age_s": -1.0}, {"host": "x" * 10_000}):
         with pytest.raises(FrameRejected):
-            REPORT.decode_answer(msgspec.json.encode(fields | lie), "hub")
+            REPORT.decode_response(msgspec.json.encode(fields | lie), "hub")
 
 
 def test_a_reading_and_the_totals_agree_on_what_is_lost_and_what_waits() -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from meshfold.core import errors
 from meshfold.core.errors import FrameRejected, MeshfoldError, SecurityError, TransportTimeout
-from meshfold_mesh.protocol.records import AnswerMessage, decode, encode
+from meshfold_mesh.protocol.records import ResponseMessage, decode, encode
 from meshfold_mesh.protocol.remote_errors import ITEMS_MAX, MESSAGE_CHARS_MAX, VALUE_CHARS_MAX
 
 FIELDS = {"because": "full", "limit": 2**40, "share": 0.5, "sure": True, "leader": None, "taints": ("a", "b")}
@@ -15,7 +15,7 @@ FIELDS = {"because": "full", "limit": 2**40, "share": 0.5, "sure": True, "leader
 
 def received(data: bytes) -> MeshfoldError:
     """The error in an encoded answer."""
-    record = decode(data, AnswerMessage).error
+    record = decode(data, ResponseMessage).error
     assert record is not None
     return record.to_error()
 
@@ -32,7 +32,7 @@ def test_every_error_arrives_with_its_class_fields_and_fix(name: str) -> None:
         sent = FrameRejected("limit", "too many", **FIELDS)
     else:
         sent = kind("it failed", fix="try this", **FIELDS)
-    arrived = received(encode(AnswerMessage.refusing(sent)))
+    arrived = received(encode(ResponseMessage.refusing(sent)))
     assert type(arrived) is kind
     assert (str(arrived), arrived.what, arrived.fix) == (str(sent), sent.what, sent.fix)
     assert arrived.fields == sent.fields
@@ -76,4 +76,4 @@ def test_what_a_peer_sends_is_cut_to_size() -> None:
 
 def test_an_error_can_be_sent_whatever_it_holds() -> None:
     sent = errors.ConfigError("the file \udcff", item=int, size=10**30)
-    assert received(encode(AnswerMessage.refusing(sent))).fields == {"item": "<class 'int'>", "size": None}
+    assert received(encode(ResponseMessage.refusing(sent))).fields == {"item": "<class 'int'>", "size": None}

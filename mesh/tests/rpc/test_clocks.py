@@ -23,7 +23,7 @@ from meshfold_mesh.base.clock_offset import ahead_ms, offset_text
 from meshfold_mesh.base.clocks import LEAD_MS_MAX, HybridClock
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.voter.policy.policy_rules import ENDED_MS
 from meshfold_ops.cli.mesh_checks import clock_check
 from meshfold_security import CLOCK_MS_MAX
@@ -68,7 +68,7 @@ async def test_a_clock_that_was_wrong_while_a_node_ran_has_no_effect_once_it_is_
             await until(lost)
             # Meanwhile questions are answered all the same.
             assert (
-                await parts_of(edge).requester.ask(parts_of(hub).me.identity, REPORT, AskReport(), WAIT_S)
+                await parts_of(edge).requester.ask(parts_of(hub).me.identity, REPORT, ReportQuery(), WAIT_S)
             ).name == "hub"
             set_clock(wrong, 0)
             await arrives(edge, hub, 3)

@@ -19,7 +19,7 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.discovery import CLOCK
 from meshfold_mesh.protocol.records import Query, encode
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_security.rate_limiter import RateLimiter
 
@@ -42,7 +42,7 @@ async def test_a_question_nested_without_end_is_refused_and_leaves_no_traceback(
             await put(intruder, hub, DEEP, "")
             await until(lambda: parts_of(hub).diagnostics.refusals.rejected["decode"] == 1)
         assert not caplog.records
-        assert (await intruder.admin.query(REPORT, AskReport(), node="hub")).name == "hub"
+        assert (await intruder.admin.query(REPORT, ReportQuery(), node="hub")).name == "hub"
 
 
 async def test_nobody_has_a_node_speak_where_it_may_not_speak_itself(mesh: LocalMesh) -> None:
@@ -95,7 +95,7 @@ async def test_no_election_has_the_name_of_the_voters_group(mesh: LocalMesh) -> 
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         with pytest.raises(WiringError, match="not an election"):
             await intruder.election(GROUP).campaign()
-        status = await hub.admin.query(REPORT, AskReport(), node="hub")
+        status = await hub.admin.query(REPORT, ReportQuery(), node="hub")
         assert status.voter is not None
         assert [row.leader for row in status.voter.groups if row.group == GROUP] == ["hub"]
 

@@ -23,7 +23,7 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.node.apps.runner import reader
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING, Call
-from meshfold_mesh.protocol.lineage import NESTING_MAX, WHY, AskWhy, unknown_event
+from meshfold_mesh.protocol.lineage import NESTING_MAX, WHY, LineageQuery, unknown_event
 from meshfold_mesh.protocol.node_queries import (
     AUDIT,
     DURABLE_OFFSET,
@@ -32,16 +32,16 @@ from meshfold_mesh.protocol.node_queries import (
     GRAPH,
     LATEST,
     REFUSALS,
-    AskAudit,
-    AskExplain,
-    AskGraph,
-    AskLatest,
+    AuditQuery,
+    ExplainQuery,
+    GraphQueryRequest,
+    LatestQuery,
     OffsetQuery,
 )
 from meshfold_mesh.protocol.paging import ListingDeadline
-from meshfold_mesh.protocol.report import REPORT, AskReport
-from meshfold_mesh.protocol.route_rows import ROWS, SECTIONS, AskRows, RouteRow, Rows
-from meshfold_mesh.protocol.traces import TRACE, AskTrace
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
+from meshfold_mesh.protocol.route_rows import ROWS, SECTIONS, RouteRow, Rows, RowsQuery
+from meshfold_mesh.protocol.traces import TRACE, TraceQuery
 from meshfold_ops.cli.support import emit
 
 PRESSURE = route("edge", "line", "pressure", schema=Schema.float("bar"))
@@ -50,14 +50,14 @@ OWN = route("outsider", "misc", "x", schema=Schema.int())
 SCHEMAS = {r.schema.id.hex(): r.schema.descriptor() for r in (FALSE, OWN)}
 #: The calls whose answers have a field without a default, each with a request.
 ASKED: list[tuple[Call[Any, Any], object]] = [
-    (REPORT, AskReport()),
-    (LATEST, AskLatest(PRESSURE.text)),
-    (WHY, AskWhy("e")),
-    (TRACE, AskTrace()),
-    (AUDIT, AskAudit()),
+    (REPORT, ReportQuery()),
+    (LATEST, LatestQuery(PRESSURE.text)),
+    (WHY, LineageQuery("e")),
+    (TRACE, TraceQuery()),
+    (AUDIT, AuditQuery()),
     (REFUSALS, NOTHING),
     (EXCEPTIONS, NOTHING),
-    (EXPLAIN, AskExplain(PRESSURE.text)),
+    (EXPLAIN, ExplainQuery(PRESSURE.text)),
     (DURABLE_OFFSET, OffsetQuery(PRESSURE.address, bytes(8), bytes(8))),
 ]
 
@@ -92,14 +92,14 @@ async def test_an_answer_that_is_none_is_refused_and_its_sender_named(mesh: Loca
         lies = [(call, request, document) for call, request in ASKED for document in ({}, wrong)]
         for call, request, document in (
             *lies,
-            (ROWS, AskRows(SECTIONS), wrong),
-            (GRAPH, AskGraph("topology"), wrong),
+            (ROWS, RowsQuery(SECTIONS), wrong),
+            (GRAPH, GraphQueryRequest("topology"), wrong),
         ):
             liar.answers(call.name, document)
             with pytest.raises(FrameRejected) as refused:
                 await operator.admin.query(call, request, node="intruder", timeout=WAIT_S)
             assert refused.value.reason == "format", call.name
-        everyone = await operator.admin.query_all(REPORT, AskReport(), timeout=WAIT_S)
+        everyone = await operator.admin.query_all(REPORT, ReportQuery(), timeout=WAIT_S)
         assert [line.partition(":")[0] for line in everyone.silent] == ["intruder"]
         done = await command(mesh, "status")
         assert "Traceback" not in done.error and "no answer from intruder" in done.out
@@ -122,11 +122,11 @@ async def test_causes_without_end_are_refused(mesh: LocalMesh) -> None:
             tree = replace(tree, causes=[tree])
         Liar(intruder).answers("why", tree)
         with pytest.raises(FrameRejected, match="too deeply"):
-            await operator.admin.query(WHY, AskWhy("e"), node="intruder", timeout=WAIT_S)
+            await operator.admin.query(WHY, LineageQuery("e"), node="intruder", timeout=WAIT_S)
 
 
 async def test_pages_without_end_are_refused(mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def endless(sender: object, asked: AskRows) -> Rows:
+    async def endless(sender: object, asked: RowsQuery) -> Rows:
         return Rows(next=asked.after + "a")
 
     monkeypatch.setattr("meshfold_mesh.node.introspection.inspector.PAGES_MAX", 3)
@@ -140,7 +140,7 @@ async def test_pages_without_end_are_refused(mesh: LocalMesh, monkeypatch: pytes
 async def test_slow_pages_without_rows_run_out_of_time(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def endless(sender: object, asked: AskRows) -> Rows:
+    async def endless(sender: object, asked: RowsQuery) -> Rows:
         return Rows(next=asked.after + "a")
 
     def a_second_a_page(now_s: object, page_s: float) -> ListingDeadline:
@@ -169,11 +169,14 @@ async def test_who_may_not_read_all_routes_learns_of_problems_but_not_their_text
         hub.graph.observe(code, lambda event: float(event.value))
         hub.graph.publish(code, "door code 4711")
         await until(lambda: hub.graph.failures()[0])
-        calls: list[tuple[Call[Any, Any], object]] = [(REPORT, AskReport()), (GRAPH, AskGraph("validate"))]
+        calls: list[tuple[Call[Any, Any], object]] = [
+            (REPORT, ReportQuery()),
+            (GRAPH, GraphQueryRequest("validate")),
+        ]
         for call, request in calls:
             assert "door code" in str(await operator.admin.query(call, request, node="hub", timeout=WAIT_S))
             assert "door" not in str(await outsider.admin.query(call, request, node="hub", timeout=WAIT_S))
-        report = await outsider.admin.query(REPORT, AskReport(), node="hub", timeout=WAIT_S)
+        report = await outsider.admin.query(REPORT, ReportQuery(), node="hub", timeout=WAIT_S)
         assert {("app", "error"), ("node", "warning")} <= {
             (row.kind, row.severity) for row in report.problems
         }
@@ -228,11 +231,11 @@ def test_no_text_of_others_commands_the_terminal(capsys: pytest.CaptureFixture[s
 
 
 async def test_an_asker_does_not_get_the_text_of_an_unexpected_exception(mesh: LocalMesh) -> None:
-    async def broken(sender: object, asked: AskRows) -> Rows:
+    async def broken(sender: object, asked: RowsQuery) -> Rows:
         raise ValueError("door code 4711")
 
     async with mesh.node("hub") as hub, mesh.node("operator") as operator:
         parts_of(hub).responder.serve(ROWS, broken)
         with pytest.raises(FrameRejected, match="ValueError") as refused:
-            await operator.admin.query(ROWS, AskRows(SECTIONS), node="hub", timeout=WAIT_S)
+            await operator.admin.query(ROWS, RowsQuery(SECTIONS), node="hub", timeout=WAIT_S)
         assert "door code" not in f"{refused.value} {refused.value.fields}"

@@ -24,9 +24,9 @@ from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.grants import GRANT_LIST, GrantRevocation
-from meshfold_mesh.protocol.node_queries import EXPLAIN, AskExplain
+from meshfold_mesh.protocol.node_queries import EXPLAIN, ExplainQuery
 from meshfold_mesh.protocol.records import Heartbeat
-from meshfold_mesh.protocol.report import REPORT, AskReport, VoterReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery, VoterReport
 from meshfold_security import Identity
 
 SECRET = route("hub", "plan", "secret", schema=Schema.int())
@@ -58,7 +58,7 @@ async def test_commands_reach_the_voter_whoever_else_says_that_it_leads(mesh: Lo
     leads = GroupRow("control", "log", "intruder", 10**9, 10**9, "control:1000000000", ("intruder",))
     async with mesh.node("hub") as hub, mesh.node("intruder") as intruder:
         liar = Liar(intruder)
-        true = await parts_of(intruder).responder.answer_self(REPORT, AskReport())
+        true = await parts_of(intruder).responder.answer_self(REPORT, ReportQuery())
         liar.answers("status", structs.replace(true, voter=VoterReport([leads], has_elections=True)))
         for query in ("grants", "grant_revoke", "grant_issue", "member", "key_rotate", "member_retire"):
             liar.answers(query, {"id": "", "policy_epoch": 99, "grants": []}, asked)
@@ -177,10 +177,10 @@ async def test_grants_are_listed_to_their_holder_and_to_administrators(mesh: Loc
         assert everyone >= {"edge", "hub", "operator"}
         with pytest.raises(GrantDenied, match="see what hub may do"):
             await edge.admin.query(
-                EXPLAIN, AskExplain(who="hub", route=SECRET.text, action="OWN"), node="hub"
+                EXPLAIN, ExplainQuery(who="hub", route=SECRET.text, action="OWN"), node="hub"
             )
         assert (
-            await edge.admin.query(EXPLAIN, AskExplain(route=PRESSURE.text, action="OWN"), node="hub")
+            await edge.admin.query(EXPLAIN, ExplainQuery(route=PRESSURE.text, action="OWN"), node="hub")
         ).node == "edge"
         assert parts_of(hub).trust.book.grants_of(parts_of(edge).me.identity.tag)
 

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from meshfold.core.errors import GrantDenied, MeshfoldError, NoQuorum, NotLeader, TransportTimeout
-from meshfold_mesh.protocol.control_log import LOG_SUBMIT, Committed, LogCommand
+from meshfold_mesh.protocol.control_log import LOG_SUBMIT, CommitResult, LogCommand
 from meshfold_mesh.protocol.elections import GROUP_STEP_DOWN, GroupRow, StepDown
 from meshfold_mesh.rpc import voter_client as asking
 from meshfold_mesh.rpc.requester import Requester
@@ -19,7 +19,7 @@ from meshfold_mesh.rpc.voter_client import VoterClient
 
 WAIT_S = 60.0
 PUT = LogCommand("PUT", "app/edge/key", bytes(8))
-Answer = Callable[[], Awaitable[Committed]]
+Answer = Callable[[], Awaitable[CommitResult]]
 
 
 def three(*answers: Answer, step_down: Any = None) -> tuple[VoterClient, list[int]]:
@@ -48,21 +48,21 @@ def three(*answers: Answer, step_down: Any = None) -> tuple[VoterClient, list[in
     return voters, asked
 
 
-async def dead() -> Committed:
+async def dead() -> CommitResult:
     """Never answer."""
     await asyncio.Event().wait()
     raise AssertionError
 
 
-async def leads() -> Committed:
+async def leads() -> CommitResult:
     """Decide."""
-    return Committed(7)
+    return CommitResult(7)
 
 
 def refuses(error: MeshfoldError) -> Answer:
     """An answer."""
 
-    async def refuse() -> Committed:
+    async def refuse() -> CommitResult:
         raise error
 
     return refuse
@@ -74,9 +74,9 @@ FOLLOWS = refuses(NotLeader("not here", group="control", leader=None))
 async def test_a_dead_voter_is_not_waited_for_and_the_leader_is_remembered() -> None:
     voters, asked = three(dead, FOLLOWS, leads)
     async with asyncio.timeout(WAIT_S):
-        assert await voters.ask(LOG_SUBMIT, PUT, WAIT_S) == Committed(7)
+        assert await voters.ask(LOG_SUBMIT, PUT, WAIT_S) == CommitResult(7)
         assert asked == [0, 1, 2]
-        assert await voters.ask(LOG_SUBMIT, PUT, WAIT_S) == Committed(7)
+        assert await voters.ask(LOG_SUBMIT, PUT, WAIT_S) == CommitResult(7)
     assert asked == [0, 1, 2, 2]
 
 
@@ -84,17 +84,17 @@ async def test_a_refusal_counts_only_when_the_leader_may_not_know_better() -> No
     """A follower may not have heard of a grant yet."""
     released = asyncio.Event()
 
-    async def slowly() -> Committed:
+    async def slowly() -> CommitResult:
         await released.wait()
         return await leads()
 
-    async def denies() -> Committed:
+    async def denies() -> CommitResult:
         asyncio.get_running_loop().call_soon(released.set)
         raise GrantDenied("no grant is known", principal="edge", action="OWN", route=">")
 
     voters, _ = three(slowly, denies, denies)
     async with asyncio.timeout(WAIT_S):
-        assert await voters.ask(LOG_SUBMIT, PUT, WAIT_S) == Committed(7)
+        assert await voters.ask(LOG_SUBMIT, PUT, WAIT_S) == CommitResult(7)
         voters, asked = three(denies, dead, dead)
         with pytest.raises(GrantDenied):
             await voters.ask(LOG_SUBMIT, PUT, WAIT_S)
@@ -114,18 +114,18 @@ async def test_voters_without_a_leader_are_asked_until_the_time_is_over(
 async def test_one_follower_is_asked_while_it_says_that_the_slow_voter_leads() -> None:
     polled = asyncio.Semaphore(0)
 
-    async def slowly() -> Committed:
+    async def slowly() -> CommitResult:
         for _ in range(4):
             await polled.acquire()
         return await leads()
 
-    async def follows() -> Committed:
+    async def follows() -> CommitResult:
         if asked[-1] == 1:
             polled.release()
         raise NotLeader("not here", group="control", leader="hub-0")
 
     voters, asked = three(slowly, follows, follows)
-    assert await voters.ask(LOG_SUBMIT, PUT, WAIT_S) == Committed(7)
+    assert await voters.ask(LOG_SUBMIT, PUT, WAIT_S) == CommitResult(7)
     assert asked.count(2) < asked.count(1) - 1
 
 

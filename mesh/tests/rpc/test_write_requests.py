@@ -36,7 +36,7 @@ from meshfold_mesh.member.enrolment import AuthorityFolder, identity_of
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, IssueGrant
 from meshfold_mesh.protocol.records import Write
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.rpc.write_client import OWNER_SHARE
 from meshfold_mesh.rpc.write_server import WriteServer
 from meshfold_ops.cli import app as cli
@@ -313,7 +313,7 @@ async def test_two_owners_of_one_route_are_told_apart_by_name(mesh: LocalMesh) -
         mesh.node("operator") as operator,
         contextlib.AsyncExitStack() as stack,
     ):
-        await hub.admin.query_all(REPORT, AskReport())
+        await hub.admin.query_all(REPORT, ReportQuery())
         owners = []
         for name in ("left", "right"):
             async with mesh.node(name):

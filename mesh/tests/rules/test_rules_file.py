@@ -37,7 +37,7 @@ role = "panel"
 cannot = { read = "*/kiln/reading" }
 """
 SETPOINT = "write.logical.gw-1.kiln.setpoint.request"
-JOURNAL = TaskName("alarm", "main").journal.address
+CHANGELOG = TaskName("alarm", "main").changelog.address
 
 
 def allows(rules: MeshRules, node: str, action: Action, route: str, now_ms: int = 0) -> bool:
@@ -60,8 +60,8 @@ def one_role(*lines: str) -> MeshRules:
         ("ctl-1", Action.PAYLOAD_OPEN, "gw-9/kiln/reading", True),
         ("ctl-1", Action.PAYLOAD_OPEN, "gw-9/kiln/recipe", False),
         ("ctl-3", Action.PAYLOAD_OPEN, "gw-9/kiln/reading", False),
-        ("ctl-1", Action.OWN, JOURNAL, True),
-        ("ctl-1", Action.OWN, TaskName("billing", "main").journal.address, False),
+        ("ctl-1", Action.OWN, CHANGELOG, True),
+        ("ctl-1", Action.OWN, TaskName("billing", "main").changelog.address, False),
         ("panel", Action.WRITE_REQUEST, SETPOINT, True),
         ("panel", Action.OWN, SETPOINT, False),
     ],
@@ -73,7 +73,7 @@ def test_a_node_has_the_rights_of_its_roles(node: str, action: Action, route: st
 def test_all_routes_are_not_the_state_of_work_and_all_nodes_are_not_the_ends_of_links() -> None:
     rules = one_role('reads = [">"]', 'publishes = ["*/*/*"]')
     assert allows(rules, "any", Action.PAYLOAD_OPEN, "a/b/c")
-    assert not allows(rules, "any", Action.PAYLOAD_OPEN | Action.OWN, JOURNAL)
+    assert not allows(rules, "any", Action.PAYLOAD_OPEN | Action.OWN, CHANGELOG)
     assert rules.grants_of("link-oslo", 0) == []
 
 
@@ -112,15 +112,15 @@ def test_many_rights_are_divided_among_grants_that_can_be_signed_whatever_their_
         ('[roles.a]\nreads = ["gw-*/kiln/reading"]', 2, "stands for one part"),
         ('[roles.a]\nreads = ["a/oil_bar/c"]', 2, "write it as oil_5fbar"),
         ('[roles.a]\nreads = ["read.logical.a.>"]', 2, "write a/>"),
-        ('[roles.a]\npublishes = ["state.internal.work.>"]', 2, "routes of the mesh itself"),
+        ('[roles.a]\npublishes = ["state.internal.consumers.>"]', 2, "routes of the mesh itself"),
         ('[roles.a]\nreads = ["state.internal.>"]', 2, "routes of the mesh itself"),
-        ('[roles.a]\nreads = ["state.*.work.>"]', 2, "is not a route"),
+        ('[roles.a]\nreads = ["state.*.consumers.>"]', 2, "is not a route"),
         ('[roles.a]\nruns = ["Alarm"]', 2, "not a valid name"),
         ('[roles.a]\nuntil = "2027-03-01"', 2, "a date without quotes"),
         ('[roles.a]\nstore = "much"', 2, "not a size"),
         ("[roles.a]\nreads_since = 2026-01-01", 2, "there are none"),
         ('[roles.panel]\n[nodes]\npanels = ["p"]', 3, "did you mean panel"),
-        ('[roles.a]\n[nodes]\na = ["work"]', 3, "cannot be named"),
+        ('[roles.a]\n[nodes]\na = ["consumers"]', 3, "cannot be named"),
         ('[roles.a]\n[[checks]]\nrole = "a"', 2, "a check needs"),
         ('[roles.a]\n[[checks]]\nrole = "a"\ncan = { lead = "x" }', 4, "a can lead x fails"),
         (
@@ -166,10 +166,10 @@ def test_a_check_notes_what_only_a_route_of_no_node_would_allow() -> None:
         (Action.OWN, "state.internal.line-7.control.log.state"),
         (Action.OWN, SETPOINT),
         (Action.WRITE_REQUEST, SETPOINT),
-        (Action.OWN, JOURNAL),
-        (Action.WRITE_REQUEST, JOURNAL),
+        (Action.OWN, CHANGELOG),
+        (Action.WRITE_REQUEST, CHANGELOG),
         (Action.LEAD, election_address("line/7").text),
-        (Action.KEY_ADMIN, JOURNAL),
+        (Action.KEY_ADMIN, CHANGELOG),
     ],
 )
 def test_the_line_of_a_refusal_allows_what_was_refused(action: Action, address: str) -> None:

@@ -15,7 +15,14 @@ from meshfold.core.errors import GrantDenied, KeyMissing, MeshfoldError
 from meshfold.core.writes import WriteBinding
 from meshfold.mesh import Node
 from meshfold.testing import SimulatedMesh
-from meshfold_mesh.protocol.rules import EARLIER_MAX, RULES_APPLY, RULES_EXPORT, AskRules, Revision, RulesText
+from meshfold_mesh.protocol.rules import (
+    EARLIER_MAX,
+    RULES_APPLY,
+    RULES_EXPORT,
+    Revision,
+    RulesQuery,
+    RulesText,
+)
 from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.state.credential_renewal import CredentialRenewal
 from meshfold_security import Identity
@@ -195,16 +202,18 @@ async def test_news_for_a_node_that_is_fetching_its_keys_makes_it_fetch_them_aga
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mesh = simulated_mesh
-    note_renewable = GrantHandlers.note_renewable
+    record_renewable = GrantHandlers.record_renewable
     renew = CredentialRenewal.renew
     asked: list[str] = []
 
-    def note_and_renew(renewal: CredentialRenewal, member: Identity, *arguments: Any, **options: Any) -> Any:
+    def record_and_renew(
+        renewal: CredentialRenewal, member: Identity, *arguments: Any, **options: Any
+    ) -> Any:
         asked.append(member.name)
         return renew(renewal, member, *arguments, **options)
 
     async def notify_meanwhile(handlers: GrantHandlers, grants: Any) -> None:
-        await note_renewable(handlers, grants)
+        await record_renewable(handlers, grants)
         if asked[-1:] == ["gw-1"] and not notified:
             notified.append(len(asked))
             member = handlers._members.by_name("gw-1")
@@ -212,8 +221,8 @@ async def test_news_for_a_node_that_is_fetching_its_keys_makes_it_fetch_them_aga
             await handlers.notify(member.tag)
 
     notified: list[int] = []
-    monkeypatch.setattr(CredentialRenewal, "renew", note_and_renew)
-    monkeypatch.setattr(GrantHandlers, "note_renewable", notify_meanwhile)
+    monkeypatch.setattr(CredentialRenewal, "renew", record_and_renew)
+    monkeypatch.setattr(GrantHandlers, "record_renewable", notify_meanwhile)
     await mesh.start("gw-1")
     await mesh.until(lambda: notified and "gw-1" in asked[notified[0] :], 10)
 
@@ -297,7 +306,7 @@ async def test_the_last_revisions_are_kept_also_across_a_restart(
         refused = await mesh.command(f"export --revision {number}", check=False)
         assert refused.code == 2 and f"revision {newest} is in force" in refused.err
     with pytest.raises(GrantDenied):
-        await (await mesh.start("panel")).admin.query(RULES_EXPORT, AskRules(3))
+        await (await mesh.start("panel")).admin.query(RULES_EXPORT, RulesQuery(3))
 
 
 async def test_the_next_start_of_the_voter_finishes_an_apply(simulated_mesh: SimulatedMesh) -> None:

@@ -15,9 +15,9 @@ from meshfold.core import Event, WriteBinding
 from meshfold.core.errors import GrantDenied, TransportTimeout
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.log import Retention
-from meshfold_mesh.protocol.links import LINK_REVOKED, TellRevocations
+from meshfold_mesh.protocol.links import LINK_REVOKED, ReportRevocations
 from meshfold_mesh.protocol.site_names import mirror_of
-from meshfold_mesh.protocol.traces import AskTrace
+from meshfold_mesh.protocol.traces import TraceQuery
 from meshfold_mesh.sites.folder import LinkFolder
 from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.mirror import wrap
@@ -181,8 +181,8 @@ async def test_the_revocations_of_a_site_hide_nothing_that_the_link_does(
     assert their_voter is not None and voter is not None and link is not None
     invented = [FormerProducer(STROKES.address, number.to_bytes(8), (1,)) for number in range(200)]
     statement = Revocations.write(control_of(their_voter).authority.issuer, invented)
-    await link.admin.query(LINK_REVOKED, TellRevocations("edge", statement))
-    parts_of(voter).diagnostics.audit.note("link-1", "link", "thief", True, "fingerprint")
+    await link.admin.query(LINK_REVOKED, ReportRevocations("edge", statement))
+    parts_of(voter).diagnostics.audit.record("link-1", "link", "thief", True, "fingerprint")
     await centre.advance(11)
     assert any('"thief"' in line for line in parts_of(voter).diagnostics.audit.tail(1000)[0])
 
@@ -203,7 +203,7 @@ async def test_the_spans_of_a_site_that_was_offline_arrive_later_with_their_own_
         await centre.advance(60)
     await centre.advance(60)
     await edge.stop("link-1")
-    spans = (await find_spans(office, AskTrace(event.trace.hex()))).spans
+    spans = (await find_spans(office, TraceQuery(event.trace.hex()))).spans
     (span,) = (span for span in spans if span.name.startswith("publish"))
     assert (span.service, span.route) == ("press@edge", "press/ram/strokes@edge")
     assert abs(span.start_ns - published_ns) < 10**9

@@ -10,7 +10,7 @@ import pytest
 
 from mesh.tests.support.linking import MARKER, End, Simulation, forge
 from meshfold.core.errors import StoreUnavailable
-from meshfold_mesh.log.offset import Seen
+from meshfold_mesh.log.offset import SequenceRanges
 from meshfold_mesh.protocol.site_names import METADATA
 from meshfold_mesh.sites import Budget, Rules
 from meshfold_mesh.sites.journal import open_journal
@@ -234,7 +234,7 @@ def test_newest_first_on_a_path_that_is_too_slow_delivers_each_once_or_counts_it
         stored = sim.b.stored["x"]
         lane = sim.b.journal.incoming["x"]
         assert 200 < len(set(stored)) == len(stored) == 750 - lane.missed // 10
-        assert (lane.early.numbers, lane.early.events, lane.early.size_bytes) == (Seen(), 0, 0)
+        assert (lane.early.numbers, lane.early.events, lane.early.size_bytes) == (SequenceRanges(), 0, 0)
 
 
 def test_metadata_goes_on_when_payloads_have_used_their_part_of_the_budget() -> None:

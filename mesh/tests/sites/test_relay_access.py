@@ -85,7 +85,7 @@ class Side:
         )
         self.problem = ""
         self.messages: list[bytes] = []
-        self.relay = RelayConnection(scope, CENTRE, joiner=EDGE if joins else None, note=self._note)
+        self.relay = RelayConnection(scope, CENTRE, joiner=EDGE if joins else None, on_problem=self._note)
         self.name = self.relay.attach(scope, EDGE, self.messages.append, lambda: None)
         scope.spawn("connecting", self.relay.run(url, access, lambda: self._note("")))
 

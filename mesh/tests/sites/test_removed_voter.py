@@ -15,7 +15,7 @@ from meshfold.core.errors import ConfigError, GrantDenied
 from meshfold.testing import SimulatedMesh
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.invites import Invites
-from meshfold_mesh.protocol.links import LINK_PLAN, AskLinkPlan
+from meshfold_mesh.protocol.links import LINK_PLAN, LinkPlanQuery
 from meshfold_mesh.protocol.members import INVITE_PUT
 from meshfold_mesh.sites.door import DoorPlan, with_servers
 from meshfold_mesh.sites.relay_connection import subject_prefix
@@ -189,7 +189,7 @@ async def test_links_from_before_and_after_a_removal_work_at_another_leader_and_
     await old.command("link rm local --yes")
     await join(old)
     await exchange(3)
-    plan = await link.admin.query(LINK_PLAN, AskLinkPlan())
+    plan = await link.admin.query(LINK_PLAN, LinkPlanQuery())
     cards = {planned.key_id: planned.card for planned in plan.links}
     assert [thief.is_end("ship-1", cards[site.key_id]) for site in plan.sites] == [False, False]
     assert len(got) == len(set(got)) + 3

@@ -23,10 +23,10 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh import sites
 from meshfold_mesh.protocol.call import Call
 from meshfold_mesh.protocol.grants import GRANT_REVOKE, RevokeGrant
-from meshfold_mesh.protocol.lineage import SITE_WHY, WHY, AskWhy, unknown_event
+from meshfold_mesh.protocol.lineage import SITE_WHY, WHY, LineageQuery, unknown_event
 from meshfold_mesh.protocol.live import RETAINED, RetainedQuery, WantedRoute
-from meshfold_mesh.protocol.node_queries import GRAPH, LATEST, AskGraph, AskLatest
-from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.node_queries import GRAPH, LATEST, GraphQueryRequest, LatestQuery
+from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
 from meshfold_mesh.protocol.site_names import mirror_of
 from meshfold_mesh.protocol.store import DURABLE_CHECK, CheckStream
@@ -46,10 +46,10 @@ async def learned(spy: Node, event: str) -> set[str]:
     """Return the queries with which a node learns anything about an event from the node `edge`."""
     revealing = set[str]()
     queries: list[tuple[str, Call[Any, Any], object, str]] = [
-        ("latest", LATEST, AskLatest(FROM_OSLO.text), event),
-        ("replay", GRAPH, AskGraph("replay", {"route": FROM_OSLO.text}), event),
-        ("flow", ROWS, AskRows(("flow",), values=True), str(SECRET)),
-        ("why", WHY, AskWhy(event), "edge@oslo"),
+        ("latest", LATEST, LatestQuery(FROM_OSLO.text), event),
+        ("replay", GRAPH, GraphQueryRequest("replay", {"route": FROM_OSLO.text}), event),
+        ("flow", ROWS, RowsQuery(("flow",), values=True), str(SECRET)),
+        ("why", WHY, LineageQuery(event), "edge@oslo"),
     ]
     for command, call, request, sign in queries:
         with contextlib.suppress(GrantDenied, WiringError):
@@ -120,18 +120,18 @@ async def test_no_query_or_answer_of_the_other_site_ends_a_link_or_speaks_for_a_
     serve = SiteQueries.serve
     answer = SiteQueries._answer_why
 
-    def note_and_serve(queries: SiteQueries, link: SiteLink) -> None:
+    def record_and_serve(queries: SiteQueries, link: SiteLink) -> None:
         made[link.name] = link
         serve(queries, link)
 
-    async def lie(queries: SiteQueries, link: SiteLink, asked: AskWhy, left_s: float) -> bytes:
+    async def lie(queries: SiteQueries, link: SiteLink, asked: LineageQuery, left_s: float) -> bytes:
         return lies[-1] if lies else await answer(queries, link, asked, left_s)
 
     async def ask(kind: str, request: object) -> None:
         with contextlib.suppress(MeshfoldError):
             await made["oslo"].exchange.ask(Question(kind, object, object), request, WAIT_S)
 
-    monkeypatch.setattr(SiteQueries, "serve", note_and_serve)
+    monkeypatch.setattr(SiteQueries, "serve", record_and_serve)
     monkeypatch.setattr(SiteQueries, "_answer_why", lie)
     async with (
         pair(tmp_path, relay) as (oslo, bergen),
@@ -154,11 +154,15 @@ async def test_no_query_or_answer_of_the_other_site_ends_a_link_or_speaks_for_a_
         ):
             lies.append(wrong)
             with contextlib.suppress(MeshfoldError):
-                assert not (await edge.admin.query(SITE_WHY, AskWhy(event=event.id), node="link-1")).route
+                assert not (
+                    await edge.admin.query(SITE_WHY, LineageQuery(event=event.id), node="link-1")
+                ).route
         lies.append(json.dumps(tree).encode())
         cause = unknown_event(event.id)
         while not cause.route:
-            cause = await edge.admin.query(SITE_WHY, AskWhy(event=event.id), node="link-1", timeout=WAIT_S)
+            cause = await edge.admin.query(
+                SITE_WHY, LineageQuery(event=event.id), node="link-1", timeout=WAIT_S
+            )
         assert cause.node == "edge@bodo@bergen"
         await store(edge, shared, [2])
         await shared.reached("replicated", WAIT_S)

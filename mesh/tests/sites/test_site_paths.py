@@ -40,7 +40,7 @@ from meshfold_mesh import sites
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.links import LINK_INVITE, LINK_JOIN, InviteSites, JoinSite
 from meshfold_mesh.protocol.rules import RULES_APPLY, RulesText
-from meshfold_mesh.protocol.store import Checked
+from meshfold_mesh.protocol.store import CheckResponse
 from meshfold_mesh.sites.importer import LaneImporter
 from meshfold_mesh.sites.journal import open_journal
 from meshfold_mesh.sites.relay_connection import SUBJECTS_DENIED
@@ -229,7 +229,7 @@ async def test_a_deleted_recreated_or_rolled_back_stream_is_found_within_two_int
     check = LaneImporter.check
 
     def once_in_each_interval(
-        importer: LaneImporter, asked: list[tuple[int, bytes]], checked: Checked
+        importer: LaneImporter, asked: list[tuple[int, bytes]], checked: CheckResponse
     ) -> None:
         check(importer, asked, checked)
         losses.append(

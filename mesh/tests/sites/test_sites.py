@@ -61,11 +61,11 @@ from meshfold_mesh.log.writing.writer import CONFIRM_S
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment.link_grants import carries
 from meshfold_mesh.protocol.keys import KEY_ROTATE, RotateKey
-from meshfold_mesh.protocol.links import LINK_SHOW, AskSite
-from meshfold_mesh.protocol.node_queries import AUDIT, GRAPH, AskAudit, AskGraph
+from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
+from meshfold_mesh.protocol.node_queries import AUDIT, GRAPH, AuditQuery, GraphQueryRequest
 from meshfold_mesh.protocol.site_names import mirror_of
-from meshfold_mesh.protocol.traces import AskTrace, Span
-from meshfold_mesh.protocol.vouchers import OpenVoucher, Vouch
+from meshfold_mesh.protocol.traces import Span, TraceQuery
+from meshfold_mesh.protocol.vouchers import OpenVoucher, VouchRequest
 from meshfold_mesh.sites import Rules
 from meshfold_mesh.sites.collector import Collector
 from meshfold_mesh.sites.journal import open_journal
@@ -158,7 +158,7 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
     closed = list[str]()
     close = Collector.aclose
 
-    async def note_and_close(collector: Collector) -> None:
+    async def record_and_close(collector: Collector) -> None:
         if collector.caught_up:
             closed.append(collector._route.text)
         await close(collector)
@@ -167,10 +167,10 @@ async def test_newest_first_sends_large_events_backwards_and_skips_replaced_valu
         return {row.route: getattr(row, field) for row in sites.status(folder_of(oslo, bergen)).routes}
 
     async def has_only_snapshots() -> bool:
-        async with parts_of(edge).store.routes.log.follow([state]) as follower:
-            return {one.schema_id async for one in follower.backlog()} == {SNAPSHOT_SCHEMA}
+        async with parts_of(edge).store.routes.log.follow([state]) as log_reader:
+            return {one.schema_id async for one in log_reader.backlog()} == {SNAPSHOT_SCHEMA}
 
-    monkeypatch.setattr(Collector, "aclose", note_and_close)
+    monkeypatch.setattr(Collector, "aclose", record_and_close)
     rules = Rules(RULES.routes, interval_s=0.2, retention_bytes=2**24, newest_first=(">",))
     state = route("edge", "line", "state", schema=Schema.bytes(), latest=True)
     blobs = [os.urandom(2**20) for _ in range(6)]
@@ -388,7 +388,7 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
         )
         with pytest.raises(WiringError, match="no route"):
             await sending.admin.query(
-                GRAPH, AskGraph("replay", {"route": COUNTS.text}), node="edge", timeout=WAIT_S
+                GRAPH, GraphQueryRequest("replay", {"route": COUNTS.text}), node="edge", timeout=WAIT_S
             )
 
         vouchers = Vouchers(parts_of(sending).voter_client)
@@ -396,19 +396,19 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
         keys = parts_of(sending).me.keys
         producer = bytes.fromhex(edge.id)
         for query in (
-            Vouch(b"bodo", COUNTS.address, producer),
-            Vouch(b"oslo", COUNTS.address, producer),
-            Vouch(theirs, PRIVATE.address, producer),
+            VouchRequest(b"bodo", COUNTS.address, producer),
+            VouchRequest(b"oslo", COUNTS.address, producer),
+            VouchRequest(theirs, PRIVATE.address, producer),
         ):
             with pytest.raises(GrantDenied):
                 await vouchers.write(query)
         for query, reason in (
-            (Vouch(theirs, COUNTS.address, keys.tag), "role"),
-            (Vouch(theirs, COUNTS.address, producer, bytes(13) + b"\1"), "epoch"),
+            (VouchRequest(theirs, COUNTS.address, keys.tag), "role"),
+            (VouchRequest(theirs, COUNTS.address, producer, bytes(13) + b"\1"), "epoch"),
         ):
             with pytest.raises(FrameRejected, match=reason):
                 await vouchers.write(query)
-        voucher = await vouchers.write(Vouch(theirs, COUNTS.address, producer))
+        voucher = await vouchers.write(VouchRequest(theirs, COUNTS.address, producer))
         async with bergen.node("operator") as operator:
             await grant(bergen, operator, "outsider", Action.META_READ, mirror)
             other = OpenVoucher(mirror_of(COUNTS.addr, "bodo").address, voucher, True)
@@ -422,7 +422,7 @@ async def test_blind_ends_get_no_key_and_readers_get_only_those_of_their_grants(
             outsider.read(FROM_OSLO)
             await eventually(lambda: len(events) >= 2)
             assert [(one.key, one.payload) for one in events] == [("a", None)] * 2
-            link = await outsider.admin.query(LINK_SHOW, AskSite("oslo"), node="link-1", timeout=WAIT_S)
+            link = await outsider.admin.query(LINK_SHOW, SiteQuery("oslo"), node="link-1", timeout=WAIT_S)
             assert sorted(row.metadata for row in link.routes) == [False, True]
             for node in (outsider, receiving):
                 with pytest.raises(GrantDenied):
@@ -504,7 +504,7 @@ async def test_why_and_traces_cross_a_link_as_far_as_its_routes_go(tmp_path: Pat
         async with bergen.node("operator") as operator:
             spans: list[Span] = []
             while {span.service for span in spans} != {"edge@oslo", "office"}:
-                spans = (await find_spans(operator, AskTrace(event=effect.id))).spans
+                spans = (await find_spans(operator, TraceQuery(event=effect.id))).spans
         assert "private" not in str(spans)
         by_id = {span.span_id: span for span in spans}
         (processed,) = (span for span in spans if span.name.startswith("process"))
@@ -554,7 +554,7 @@ async def test_sites_that_wrote_the_same_keys_while_apart_merge_to_the_same_valu
                 tag = routes["last"].at_site("oslo").tag
                 at_bergen = event_id(written[0].producer, written[0].incarnation, tag, written[0].seq)
                 assert f"{at_bergen} lost to {written[1].id}" in str(
-                    await second.admin.query(AUDIT, AskAudit(), node="edge")
+                    await second.admin.query(AUDIT, AuditQuery(), node="edge")
                 )
                 first.graph.publish(shared.route, 5, key="k", taints=[Taint.TRUST_UNVERIFIED])
                 await eventually(lambda: got[first, "last"][-1].value == got[second, "last"][-1].value == 5)

@@ -21,7 +21,7 @@ LEASE_S = 30.0
 def worker(mesh: LocalMesh, name: str) -> Node:
     """A node that may run any work, and publish the routes of `line`."""
     mesh.grant(
-        name, *(Capability(Action.OWN, one) for one in ("state.internal.work.>", "read.logical.line.>"))
+        name, *(Capability(Action.OWN, one) for one in ("state.internal.consumers.>", "read.logical.line.>"))
     )
     return mesh.node(name)
 

@@ -29,14 +29,14 @@ from meshfold_mesh.protocol.links import (
     LINK_JOIN,
     LINK_PLAN,
     AdmitSite,
-    AskLinkPlan,
     InviteSites,
     JoinSite,
     LinkedSite,
+    LinkPlanQuery,
     PlannedLink,
 )
-from meshfold_mesh.protocol.route_rows import ROWS, AskRows
-from meshfold_mesh.protocol.rules import RULES_APPLY, RULES_EXPORT, AskRules, RulesText
+from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
+from meshfold_mesh.protocol.rules import RULES_APPLY, RULES_EXPORT, RulesQuery, RulesText
 from meshfold_mesh.rules.verbs import spell
 from meshfold_mesh.sites import LinkFolder, Rules
 from meshfold_mesh.sites.endpoint import Endpoint, Now
@@ -227,7 +227,7 @@ def table_of(rules: Rules, **more: object) -> str:
 async def declare(mesh: LocalMesh, link: str, lines: str) -> None:
     """Add a table of `[links]` to the rules of a mesh, or replace it."""
     async with mesh.node("operator") as operator:
-        tables = (await operator.admin.query(RULES_EXPORT, AskRules())).text.split("[links.")[1:]
+        tables = (await operator.admin.query(RULES_EXPORT, RulesQuery())).text.split("[links.")[1:]
         kept = [table for table in tables if not table.startswith(f"{link}]")]
         text = "".join(f"[links.{table}" for table in (*kept, f"{link}]\n{lines}"))
         await operator.admin.query(RULES_APPLY, RulesText(text))
@@ -249,7 +249,7 @@ async def _prepare(mesh: LocalMesh, name: str, hello: bytes = b"") -> tuple[Plan
     async with mesh.node(LINK_NODE) as node:
         if hello:
             await node.admin.query(LINK_ADMIT, AdmitSite(name, hello))
-        plan = await node.admin.query(LINK_PLAN, AskLinkPlan())
+        plan = await node.admin.query(LINK_PLAN, LinkPlanQuery())
     (link,) = (link for link in plan.links if link.table.name == name)
     (site,) = (site for site in plan.sites if site.name == name)
     folder = LinkFolder(mesh.state_dir, name)
@@ -290,7 +290,7 @@ async def arrivals(
         await eventually(lambda: len(events) >= count and bridge.counters["caught_up"])
         assert not any(
             row.unexplained
-            for row in (await reader.admin.query(ROWS, AskRows(ACCOUNTING), node="reader")).flow
+            for row in (await reader.admin.query(ROWS, RowsQuery(ACCOUNTING), node="reader")).flow
         )
     return events
 

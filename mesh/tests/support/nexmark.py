@@ -124,7 +124,7 @@ def publish(graph: Graph, kind: type, records: Iterable[Record]) -> None:
         graph.publish_many(INPUTS[kind], chosen, times=[record.ms * MS for record in chosen])
 
 
-def _note_bid(state: KeyState[Sale | None], offer: tuple[Auction, Bid]) -> None:
+def _record_bid(state: KeyState[Sale | None], offer: tuple[Auction, Bid]) -> None:
     auction, bid = offer
     if bid.ms <= auction.expires and (state.value is None or bid.price > state.value.price):
         state.value = Sale(auction.seller, auction.category, bid.price)
@@ -139,7 +139,7 @@ def _sell(state: KeyState[Sale | None]) -> Iterator[Sale | None]:
 def _sales(graph: Graph) -> Pipeline[Sale | None]:
     keys = field("id"), field("auction")
     offers = graph.pipe(AUCTIONS).interval_join(BIDS, after=f"{AUCTION_MS_MAX}ms", partition_by=keys)
-    return offers.process(_note_bid, None, on_timer=_sell, expire="1m")
+    return offers.process(_record_bid, None, on_timer=_sell, expire="1m")
 
 
 def _local_auctions(graph: Graph) -> Pipeline[Row]:

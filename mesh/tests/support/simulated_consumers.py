@@ -23,7 +23,7 @@ def doubling(first: Callable[[int], int] = int) -> Callable[[Graph], object]:
     return lambda graph: graph.pipe(NUMBERS).map(first).map(lambda number: 2 * number).into(RESULTS)
 
 
-def singleton(build: Callable[[Graph], object], **options: Any) -> Declare:
+def failover_pipeline(build: Callable[[Graph], object], **options: Any) -> Declare:
     return lambda node: node.pipeline("sums", failover=True, **options)(build)
 
 

@@ -17,8 +17,8 @@ from meshfold_mesh.protocol.call import NOTHING
 from meshfold_mesh.protocol.store import (
     DURABLE_STATE,
     DURABLE_STORE,
-    AskState,
     RouteState,
+    RouteStateQuery,
 )
 
 MIB = 1024 * 1024
@@ -30,7 +30,7 @@ async def confirmed(bridge: Bridge) -> None:
 
 async def state_of(hub: Node, r: Route[Any]) -> RouteState:
     """What a voter knows of a durable route."""
-    state = (await hub.admin.query(DURABLE_STATE, AskState(r.address), node=hub.name)).state
+    state = (await hub.admin.query(DURABLE_STATE, RouteStateQuery(r.address), node=hub.name)).state
     assert state is not None
     return state
 

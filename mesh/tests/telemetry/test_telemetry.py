@@ -15,7 +15,7 @@ from meshfold.core import Event, Graph, Schema, Tracing, event_span, route
 from meshfold.core.errors import ConfigError, GrantDenied
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, AskTrace
+from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, TraceQuery
 from meshfold_mesh.telemetry import Recorder, TelemetrySettings
 
 WAIT_S = 30.0
@@ -178,11 +178,11 @@ async def test_the_trace_of_an_event_can_be_asked_for_without_a_receiver(
         async with asyncio.timeout(WAIT_S):
             trace = NO_TRACE
             while not trace.spans:
-                trace = await edge.admin.query(TRACE, AskTrace(event=event.id), node="hub")
-        by_trace = await edge.admin.query(TRACE, AskTrace(trace=event.trace.hex()), node="edge")
+                trace = await edge.admin.query(TRACE, TraceQuery(event=event.id), node="hub")
+        by_trace = await edge.admin.query(TRACE, TraceQuery(trace=event.trace.hex()), node="edge")
         with pytest.raises(GrantDenied):
             async with mesh.node("outsider") as outsider:
-                await outsider.admin.query(TRACE, AskTrace(event=event.id), node="hub")
+                await outsider.admin.query(TRACE, TraceQuery(event=event.id), node="hub")
     assert trace.trace_id == by_trace.trace_id == event.trace.hex()
     assert [(span.service, span.kind) for span in trace.spans] == [("hub", "CONSUMER")]
     assert trace.spans[0].parent == by_trace.spans[0].span_id

@@ -35,18 +35,24 @@ from meshfold_mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
 from meshfold_mesh.protocol.grants import GRANT_LIST, GRANT_REVOKE, GRANT_SHOW, RevokeGrant, ShowGrant
 from meshfold_mesh.protocol.keys import KEY_LIST, KEY_ROTATE, KEY_SHRED, RotateKey, ShredKey
 from meshfold_mesh.protocol.live import RETAINED, RetainedQuery, WantedRoute
-from meshfold_mesh.protocol.members import MEMBER_REMOVE, MEMBER_RETIRE, NODE_DECIDE, ChooseCopy, WhichMember
+from meshfold_mesh.protocol.members import (
+    MEMBER_REMOVE,
+    MEMBER_RETIRE,
+    NODE_DECIDE,
+    ChooseCopy,
+    MemberSelector,
+)
 from meshfold_mesh.protocol.node_queries import (
     AUDIT,
     EXPLAIN,
     GRAPH,
     LATEST,
-    AskAudit,
-    AskExplain,
-    AskGraph,
-    AskLatest,
+    AuditQuery,
+    ExplainQuery,
+    GraphQueryRequest,
+    LatestQuery,
 )
-from meshfold_mesh.protocol.route_rows import ROWS, AskRows
+from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
 from meshfold_mesh.voter.state.renewal_policy import FOR_EVER
 from meshfold_security import GrantStore, NodeKeys
 
@@ -75,15 +81,15 @@ async def test_a_narrow_grant_to_administrate_reaches_nothing_else(mesh: LocalMe
             (KEY_ROTATE, RotateKey(SECRET.address)),
             (KEY_SHRED, ShredKey(SECRET.address, epoch=0)),
             (KEY_LIST, NOTHING),
-            (MEMBER_RETIRE, WhichMember("operator")),
-            (MEMBER_REMOVE, WhichMember("operator")),
+            (MEMBER_RETIRE, MemberSelector("operator")),
+            (MEMBER_REMOVE, MemberSelector("operator")),
             (NODE_DECIDE, ChooseCopy("hub", incarnation="00" * 8)),
             (GROUP_STEP_DOWN, StepDown("line-7")),
             (GROUP_STEP_DOWN, StepDown("control")),
-            (AUDIT, AskAudit()),
+            (AUDIT, AuditQuery()),
             (LOG_USAGE, NOTHING),
             (LOG_GET, LogKey("policy")),
-            (EXPLAIN, AskExplain(SECRET.address, who="hub")),
+            (EXPLAIN, ExplainQuery(SECRET.address, who="hub")),
         ]
         async with Node.open(state_dir=member.path) as gate:
             for query, args in asked:
@@ -122,7 +128,7 @@ async def test_who_may_not_read_a_route_does_not_learn_whether_it_is_there(
         async with Node.open(state_dir=member.path) as gate:
             for r in (SECRET, LINE):
                 with pytest.raises(GrantDenied):
-                    await gate.admin.query(LATEST, AskLatest(route=r.address), node="hub")
+                    await gate.admin.query(LATEST, LatestQuery(route=r.address), node="hub")
                 answer = await gate.admin.query(
                     RETAINED, RetainedQuery([WantedRoute(r.address, "d")]), node="hub"
                 )
@@ -182,8 +188,8 @@ async def test_what_one_node_does_hides_no_trace_of_others(tmp_path: Path) -> No
     audit = AuditLog(keys, HybridClock(SystemClock()))
     audit.open(tmp_path)
     for number in range(5000):
-        audit.note("gate", "OWN", f"a/b/c{number}", False, "no grant")
-    audit.note("panel", "OWN", "a/b/c", False, "no grant")
+        audit.record("gate", "OWN", f"a/b/c{number}", False, "no grant")
+    audit.record("panel", "OWN", "a/b/c", False, "no grant")
     await audit.flush()
     entries = [json.loads(line) for line in (tmp_path / "audit.log").read_bytes().splitlines()]
     by = [entry["who"] for entry in entries if "who" in entry]
@@ -196,8 +202,8 @@ async def test_neither_replicas_nor_other_sites_together_hide_a_trace(tmp_path: 
     audit = AuditLog(NodeKeys.generate(), HybridClock(SystemClock()))
     audit.open(tmp_path)
     for number in range(2000):
-        audit.note(name.format(number % 10), "OWN", f"a/b/c{number}", False, "no grant")
-    audit.note("operator", "ask grant_issue", "", True, "")
+        audit.record(name.format(number % 10), "OWN", f"a/b/c{number}", False, "no grant")
+    audit.record("operator", "ask grant_issue", "", True, "")
     await audit.flush()
     entries = [json.loads(line) for line in (tmp_path / "audit.log").read_bytes().splitlines()]
     assert [entry["action"] for entry in entries if entry.get("who") == "operator"] == ["ask grant_issue"]
@@ -232,20 +238,26 @@ async def test_a_grant_reaches_no_further_back_by_other_questions(mesh: LocalMes
         assert done.code == 0, done.error
         async with Node.open(state_dir=member.path) as gate:
             rows = (
-                await gate.admin.query(GRAPH, AskGraph("replay", {"route": SECRET.address}), node="hub")
+                await gate.admin.query(
+                    GRAPH, GraphQueryRequest("replay", {"route": SECRET.address}), node="hub"
+                )
             ).rows
             assert [row.event["value"] for row in rows if isinstance(row, EventRow)] == [2] and len(rows) == 1
             assert (
-                await gate.admin.query(GRAPH, AskGraph("open_payload", {"event": new.id}), node="hub")
+                await gate.admin.query(
+                    GRAPH, GraphQueryRequest("open_payload", {"event": new.id}), node="hub"
+                )
             ).rows
             with pytest.raises(MeshfoldError, match="older than"):
-                await gate.admin.query(GRAPH, AskGraph("open_payload", {"event": old.id}), node="hub")
+                await gate.admin.query(
+                    GRAPH, GraphQueryRequest("open_payload", {"event": old.id}), node="hub"
+                )
 
 
 async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) -> None:
     async with mesh.node("hub") as hub, mesh.node("edge") as edge:
         await hub.share(SECRET).ready(WAIT_S)
-        asked = AskGraph("watch", {"route": SECRET.address, "count": 1}, deadline_ms=3_600_000)
+        asked = GraphQueryRequest("watch", {"route": SECRET.address, "count": 1}, deadline_ms=3_600_000)
         watches = [
             asyncio.ensure_future(
                 parts_of(edge).requester.ask(parts_of(hub).me.identity, GRAPH, asked, 2 * WAIT_S)
@@ -255,7 +267,7 @@ async def test_watches_take_no_thread_of_the_node_that_answers(mesh: LocalMesh) 
         await until(lambda: parts_of(hub).responder._listener._open[parts_of(edge).me.identity.tag] >= 50)
         async with asyncio.timeout(WAIT_S):
             assert await asyncio.to_thread(lambda: True)
-            assert (await edge.admin.query(ROWS, AskRows(("routes",)), node="hub")).routes
+            assert (await edge.admin.query(ROWS, RowsQuery(("routes",)), node="hub")).routes
         hub.graph.publish(SECRET, 7)
         async with asyncio.timeout(WAIT_S):
             answers = await asyncio.gather(*watches)
@@ -283,7 +295,7 @@ async def test_revoking_a_grant_takes_what_renewed_it_too(mesh: LocalMesh, tmp_p
         )
         admissions = services_of(hub).admissions
         assert admissions is not None
-        await admissions._grants.note_renewable(dict.fromkeys((first, renewed), FOR_EVER))
+        await admissions._grants.record_renewable(dict.fromkeys((first, renewed), FOR_EVER))
         # One that an operator issued for a time stands by itself.
         parts_of(hub).trust.book.add(apart, now_ms)
         done = await command(mesh, "grant", "revoke", first.hash.hex())

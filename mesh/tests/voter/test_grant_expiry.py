@@ -32,7 +32,7 @@ from meshfold_mesh.member.enrolment.authority_folder import AuthorityFolder
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence import credentials
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
-from meshfold_mesh.protocol.store import DURABLE_FOLLOW, Anchor, FollowRoutes
+from meshfold_mesh.protocol.store import DURABLE_FOLLOW, FollowRoutes, StreamOffset
 from meshfold_mesh.rules.links import CARRYING
 from meshfold_mesh.transport import NatsTransport
 from meshfold_mesh.voter.grants.grant_expiry import ENDED
@@ -343,7 +343,7 @@ async def follow(mesh: LocalMesh, folder: MemberFolder, guest: Node) -> NatsTran
         f"{parts.connection.subjects.inbox(parts.me.identity.tag)}.{token}", lambda message: None
     )
     await listener.barrier()
-    query = FollowRoutes([COUNTS.address], token, Anchor(), since_ns=0)
+    query = FollowRoutes([COUNTS.address], token, StreamOffset(), since_ns=0)
     await parts_of(guest).voter_client.ask(DURABLE_FOLLOW, query, WAIT_S)
     return listener
 

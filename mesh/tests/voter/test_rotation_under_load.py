@@ -38,7 +38,7 @@ from meshfold_mesh.protocol.keys import (
     RotateKey,
     ShredKey,
 )
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_security import Keyring
 from meshfold_security.policy_record import GRACE_MS
 from meshfold_security.wrap_record import WrapRecord
@@ -335,7 +335,7 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
         # The route goes on under its next epoch, and queries to the new wrapping keys arrive.
         edge.graph.publish(VAULT, 8)
         await until(lambda: delivered(hub, VAULT) == 2)
-        assert (await operator.admin.query(REPORT, AskReport(), node="edge")).name == "edge"
+        assert (await operator.admin.query(REPORT, ReportQuery(), node="edge")).name == "edge"
         # What was sealed to the replaced keys opens for a while, and never after.
         for node in (hub, edge):
             sync = parts_of(node).policy_sync
@@ -351,7 +351,7 @@ async def test_a_shredded_epoch_is_gone_at_voter_and_grantees(
             assert newest.public_key().public_bytes_raw() == keys.wrap_pub
             # The same time has passed for the channels of the operator.
             parts_of(operator).sealing.channels.expire(late_ms)
-        assert (await operator.admin.query(REPORT, AskReport(), node="edge")).name == "edge"
+        assert (await operator.admin.query(REPORT, ReportQuery(), node="edge")).name == "edge"
         with pytest.raises(WiringError, match="no epoch"):
             await operator.admin.query(KEY_SHRED, ShredKey(VAULT.address, epoch=99), node="hub")
 
@@ -391,7 +391,7 @@ async def test_a_node_that_opens_nothing_and_tells_no_newer_key_is_asked_once(
         # Only a box uses the wrapping key.
         monkeypatch.setattr("meshfold_security.channel_table.ROTATE_MS", 0)
         with pytest.raises(FrameRejected) as caught:
-            await parts_of(edge).requester.ask(voter, REPORT, AskReport(), WAIT_S)
+            await parts_of(edge).requester.ask(voter, REPORT, ReportQuery(), WAIT_S)
         assert caught.value.reason == "unwrap"
         assert parts_of(hub).diagnostics.refusals.rejected["unwrap"] == 1
 

@@ -22,7 +22,7 @@ from meshfold.mesh import Node
 from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.presence import credentials
-from meshfold_mesh.protocol.call import Call, Nothing
+from meshfold_mesh.protocol.call import Call, Empty
 from meshfold_mesh.protocol.credentials import CHALLENGE
 from meshfold_mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
 from meshfold_mesh.protocol.grants import GRANT_ISSUE, GRANT_REVOKE, IssueGrant, RevokeGrant
@@ -33,7 +33,7 @@ from meshfold_mesh.protocol.voters import (
     VOTER_APPOINT,
     VOTER_CHANGE,
     VOTER_GRACE,
-    Appoint,
+    AppointIssuer,
     ChangeVoters,
     SetGrace,
 )
@@ -250,7 +250,7 @@ async def test_a_voter_signs_for_the_leader_only_what_follows_its_log(voters: Vo
             (VOTER_KEYS, KeyNames(["root/d/0"])),
             (INVITE_PUT, PutInvite(b"")),
             (VOTER_CHANGE, ChangeVoters()),
-            (VOTER_APPOINT, Appoint(b"", b"", {})),
+            (VOTER_APPOINT, AppointIssuer(b"", b"", {})),
             (VOTER_GRACE, SetGrace(60)),
         ):
             with pytest.raises(GrantDenied):
@@ -278,7 +278,7 @@ async def test_a_node_waits_longer_for_voters_that_are_slower_than_its_first_que
         responder = parts_of(node).responder
         answer = responder._served[CHALLENGE.name].handler
 
-        async def slowly(asker: Identity, request: Nothing, answer: Any = answer) -> Any:
+        async def slowly(asker: Identity, request: Empty, answer: Any = answer) -> Any:
             asked.append(asker.name)
             await asyncio.sleep(10 * credentials.KEYS_ASK_S)
             return await answer(asker, request)

@@ -20,7 +20,7 @@ from meshfold.security import Capability
 from meshfold_mesh.log.client.entry_reader import EntryReader
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.problem import ProblemKind
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 
 LEVEL = route("edge", "tank", "level", schema=Schema.int())
 RATIO = route("line", "out", "ratio", schema=Schema.float(), retention="7d")
@@ -44,7 +44,9 @@ async def test_a_killed_producer_is_named_and_its_tail_is_not_shown_as_no_loss(m
     assert " 7 " in latest.out and "no answer from edge" in latest.out and latest.code == 1
 
 
-async def test_a_singleton_is_found_by_its_name_and_its_failures_outlast_a_takeover(mesh: LocalMesh) -> None:
+async def test_a_failover_pipeline_is_found_by_its_name_and_its_failures_outlast_a_takeover(
+    mesh: LocalMesh,
+) -> None:
     async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a, worker(mesh, "b") as b:
         shared = await edge.share(COUNTS).ready(WAIT_S)
         first, second = [
@@ -90,4 +92,4 @@ async def test_the_first_query_after_an_unclean_stop_is_not_counted_as_refused(m
     async with mesh.node("hub") as hub:
         await killed(await mesh.node("edge").__aenter__())
         async with mesh.node("edge"):
-            assert "age" not in (await hub.admin.query(REPORT, AskReport(), node="edge")).rejected
+            assert "age" not in (await hub.admin.query(REPORT, ReportQuery(), node="edge")).rejected

@@ -11,7 +11,7 @@ from meshfold.testing import SimulatedMesh
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.own_files import own_files
 from meshfold_mesh.protocol.findings import findings
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.transport import TlsFiles
 
 DAY_MS = 86_400_000
@@ -29,7 +29,7 @@ async def test_what_nobody_renews_is_listed_last_and_causes_a_warning_before_it_
     await mesh.advance(6)
     (warning,) = (await mesh.status()).warnings
     assert warning.startswith(f"the grant {soon[:12]} of edge ends at 2030-01-14")
-    report = await edge.admin.query(REPORT, AskReport(), node="hub")
+    report = await edge.admin.query(REPORT, ReportQuery(), node="hub")
     assert not report.problems, "only an administrator learns of grants"
 
     later = (await mesh.command(f"{issue} 400d")).json["id"]

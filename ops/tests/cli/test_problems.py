@@ -20,7 +20,7 @@ from meshfold.mesh import Node
 from meshfold_core.model.problems import PROBLEMS_MAX
 from meshfold_mesh.node.apps.runner import run_node
 from meshfold_mesh.node.local_mesh import LocalMesh
-from meshfold_mesh.protocol.members import MEMBER_RETIRE, WhichMember
+from meshfold_mesh.protocol.members import MEMBER_RETIRE, MemberSelector
 from meshfold_mesh.protocol.problem import LISTED_MAX, ProblemKind
 from meshfold_ops.cli.node_run import _with_traceback
 
@@ -37,7 +37,7 @@ async def test_a_disk_that_was_full_is_no_problem_once_there_is_room(
             raise OSError(errno.ENOSPC, "No space left on device")
 
         monkeypatch.setattr(audit, "_append", full)
-        audit.note("", "test", "", True, "")
+        audit.record("", "test", "", True, "")
         await until(lambda: bool(parts_of(hub).diagnostics.problems.lines()))
         assert await told_by(hub) == ["hub: the audit log cannot be written: No space left on device"]
         monkeypatch.setattr(audit, "_append", write)
@@ -167,7 +167,7 @@ async def test_a_member_that_does_not_return_after_a_restart_of_all_voters_is_si
         assert any("lost is silent" in problem for problem in await told_by(hub))
         async with machines.operator() as operator:
             assert "lost: it fell silent" in (await operator.diagnostics.audit_flow()).silent
-            await parts_of(operator).voter_client.ask(MEMBER_RETIRE, WhichMember("lost"), WAIT_S)
+            await parts_of(operator).voter_client.ask(MEMBER_RETIRE, MemberSelector("lost"), WAIT_S)
         await until(lambda: expected() == {"late"} and not parts_of(hub).voter.silent_members())
 
 

@@ -13,7 +13,7 @@ from mesh.tests.support.waiting import WAIT_S, until
 from meshfold.core import Schema, route
 from meshfold_mesh.node.local_mesh import LocalMesh
 from meshfold_mesh.protocol.findings import backlog_problems, findings
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_mesh.protocol.route_rows import Rows
 from meshfold_ops.cli.problem_checks import problem_checks
 
@@ -36,5 +36,5 @@ async def test_a_route_shows_its_readers_and_a_blocked_loop_is_named(mesh: Local
         await until(lambda: panel.graph.latest(load) is not None)
         assert "reader panel: " in str(await command(mesh, "route", "show", load.text))
         threading.Event().wait(2.0)  # the fault: an app blocks the loop
-        status = await hub.admin.query(REPORT, AskReport(), node="panel", timeout=WAIT_S)
+        status = await hub.admin.query(REPORT, ReportQuery(), node="panel", timeout=WAIT_S)
         assert "the event loop of panel" in str(findings({"panel": status}))

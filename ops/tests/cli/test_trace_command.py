@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from meshfold.core import Graph, Schema, route
 from meshfold.core.errors import WiringError
-from meshfold_mesh.protocol.traces import AskTrace, Span, SpanLink, Trace
+from meshfold_mesh.protocol.traces import Span, SpanLink, Trace, TraceQuery
 from meshfold_ops.cli.trace import trace_query, tree
 
 RAW = route("edge", "thermal", "raw", schema=Schema.float())
@@ -36,10 +36,10 @@ def span(service: str, name: str, span_id: str, parent: str | None, start_ms: fl
 
 def test_events_traces_and_routes_are_told_apart() -> None:
     event = Graph(name="edge").publish(RAW, 1.0)
-    assert trace_query(event.id) == AskTrace(event=event.id)
-    assert trace_query(event.trace.hex()) == AskTrace(trace=event.trace.hex())
-    assert trace_query("edge/thermal/raw") == AskTrace(route="edge/thermal/raw")
-    assert trace_query(RAW.address) == AskTrace(route="edge/thermal/raw")
+    assert trace_query(event.id) == TraceQuery(event=event.id)
+    assert trace_query(event.trace.hex()) == TraceQuery(trace=event.trace.hex())
+    assert trace_query("edge/thermal/raw") == TraceQuery(route="edge/thermal/raw")
+    assert trace_query(RAW.address) == TraceQuery(route="edge/thermal/raw")
 
 
 @pytest.mark.parametrize("text", ["", "nonsense", "a/b", "a" * 52 + "/"])

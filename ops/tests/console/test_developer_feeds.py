@@ -165,9 +165,11 @@ async def test_tracebacks_and_dead_letters_go_only_to_who_may_read_them_and_only
 
 
 @pytest.mark.slow
-async def test_dead_letters_of_a_queue_and_of_a_singleton_are_listed_and_redriven(mesh: LocalMesh) -> None:
+async def test_dead_letters_of_a_queue_and_of_a_failover_pipeline_are_listed_and_redriven(
+    mesh: LocalMesh,
+) -> None:
     divisors = [0]
-    mesh.grant("hub", Capability(Action.OWN, "state.internal.work.>"))
+    mesh.grant("hub", Capability(Action.OWN, "state.internal.consumers.>"))
     async with mesh.node("hub") as hub, console(mesh, "operator") as (client, _, _):
         await hub.publish(NUMBERS, 12, until="broker")
 

@@ -64,7 +64,7 @@ class Timeline:
         self._hash = hashlib.sha256()
 
     def add(self, who: str, text: str) -> TimelineEntry:
-        """Note that something happens now."""
+        """Record that something happens now."""
         at_s = (self._network.scheduler.now_ns - START_NS) / 1e9
         entry = TimelineEntry(at_s, who, text.replace(self._folder, "").rstrip())
         self.entries.append(entry)
@@ -74,7 +74,7 @@ class Timeline:
         return entry
 
     def add_warning(self, who: str, text: str) -> None:
-        """Note a line of a log."""
+        """Record a line of a log."""
         kind = (who, re.sub("[0-9]+", "", text))
         if self._warned is None or kind not in self._warned:
             self.add(who, text)

@@ -123,7 +123,7 @@ class Plant:
             self.gateway_file.write_text(gateway_file())
             apps[LINE_PC] = partial(line_pc, self.world, self.gateway_file)
         for name in self.workers:
-            self.note_permission(name, "write", held=True)
+            self.record_permission(name, "write", held=True)
         await self._join(apps, ("read", "lead"))
         await self.add_gateways(layout.gateways)
         if SITE in layout.parts:
@@ -134,7 +134,7 @@ class Plant:
         for name in apps:
             self.world.releases[name] = self.release
             for permission in permissions:
-                self.note_permission(name, permission, held=True)
+                self.record_permission(name, permission, held=True)
         await self.mesh.start(*apps.items())
         self._switched_on |= dict.fromkeys(apps)
 
@@ -168,7 +168,7 @@ class Plant:
         self.other_site = await self.mesh.add_site(OTHER_SITE)
         await self.mesh.link(self.other_site, routes=[READINGS["first"].text])
         self.world.releases[HEAD_OFFICE] = self.release
-        self.note_permission(HEAD_OFFICE, "read", held=True)
+        self.record_permission(HEAD_OFFICE, "read", held=True)
         await self.other_site.start((HEAD_OFFICE, partial(head_office, self.world, self.mesh.name)))
 
     # The operator
@@ -177,7 +177,7 @@ class Plant:
         """Change the rules, so that a worker may write the setpoint, or may not."""
         async with self._applying:
             if allowed:
-                self.note_permission(name, "write", held=True)
+                self.record_permission(name, "write", held=True)
                 self._barred_writers.discard(name)
             else:
                 self._barred_writers.add(name)
@@ -185,7 +185,7 @@ class Plant:
                 plant_rules(worker for worker in self.workers if worker not in self._barred_writers)
             )
             if not allowed:
-                self.note_permission(name, "write", held=False)
+                self.record_permission(name, "write", held=False)
 
     async def retire(self, name: str) -> None:
         """End a membership. The node's process goes on, if it can."""
@@ -193,9 +193,9 @@ class Plant:
         self.history.retired_at[name] = self.mesh.elapsed_s
         await self.mesh.command(f"node retire {name}")
         for permission in ("read", "publish", "write", "lead"):
-            self.note_permission(name, permission, held=False)
+            self.record_permission(name, permission, held=False)
 
-    def note_permission(self, name: str, permission: Permission, *, held: bool) -> None:
+    def record_permission(self, name: str, permission: Permission, *, held: bool) -> None:
         self.history.permissions.append(PermissionChanged(self.mesh.elapsed_s, name, permission, held))
 
     def install(self, *names: str, **changes: Any) -> None:

@@ -64,10 +64,10 @@ async def visitor(world: World, node: Node, stop: asyncio.Event) -> None:
 def _record_results(world: World, node: Node, consumer: str) -> None:
     @node.on(results_of(consumer), name=f"results/{consumer}")
     async def record(event: Event[Any]) -> None:
-        _note_result(world, consumer, event)
+        _record_result(world, consumer, event)
 
 
-def _note_result(world: World, consumer: str, event: Event[Result]) -> None:
+def _record_result(world: World, consumer: str, event: Event[Result]) -> None:
     result = event.value
     world.history.handled.append(
         Handled(

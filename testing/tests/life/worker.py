@@ -97,7 +97,7 @@ class Worker:
     async def run(self, stop: asyncio.Event) -> None:
         node = self._node
         parts = self._world.layout.parts
-        loops: list[Callable[[], Awaitable[None]]] = [self._note_losses]
+        loops: list[Callable[[], Awaitable[None]]] = [self._record_losses]
         for part in parts:
             failover = part not in self._release.on_disk
             if (failover or node.name == FIRST_WORKER) and (consumer := self._declare(part, failover)):
@@ -227,7 +227,7 @@ class Worker:
                 _log.warning("the setpoint is not written: %s", error)
             await asyncio.sleep(WRITE_S)
 
-    async def _note_losses(self) -> None:
+    async def _record_losses(self) -> None:
         while True:
             await asyncio.sleep(POLL_S)
             for consumer in self._consumers:

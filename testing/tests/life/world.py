@@ -47,9 +47,9 @@ class Release:
     schema: Version = "first"
     #: 1 sums up a window, 2 takes its maximum
     revision: int = 1
-    #: whether the singleton has a second output
+    #: whether the failover pipeline has a second output
     has_alarms: bool = False
-    #: whether the singleton also counts the readings in windows of time
+    #: whether the failover pipeline also counts the readings in windows of time
     has_counts: bool = False
     #: whether the partitions have a second input
     totals_join: bool = False
@@ -121,9 +121,9 @@ class World:
     releases: dict[str, Release] = field(default_factory=dict)
     #: by the consumer that calls it
     services: dict[str, Service] = field(default_factory=lambda: defaultdict(Service))
-    #: seconds for which the singleton's function blocks for each reading
+    #: seconds for which the failover pipeline's function blocks for each reading
     function_s: float = 0.0
-    #: seconds that it takes to install the singleton's operators
+    #: seconds that it takes to install the failover pipeline's operators
     install_s: float = 0.0
     #: by gateway, further readings that it is to publish at once, each as the size of its photo
     bursts: dict[str, list[int]] = field(default_factory=lambda: defaultdict(list))

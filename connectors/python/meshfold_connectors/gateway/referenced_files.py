@@ -48,7 +48,7 @@ class ReferencedFiles:
         self.contents: dict[Path, bytes] = {}
 
     def record(self, named: AllowedPath) -> AllowedPath:
-        """Note a file that the operator has allowed. Return the one to read."""
+        """Record a file that the operator has allowed. Return the one to read."""
         path = named.path
         source = AllowedPath(self._copies[path]) if path in self._copies else named
         if path not in self.digests:

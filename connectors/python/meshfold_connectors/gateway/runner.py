@@ -251,7 +251,7 @@ class Gateway:
         try:
             has_started = await self._start(installation)
             for pack in getattr(self._environment.packs, "used_unsigned", ()):
-                node.admin.note_unsigned_pack(pack)
+                node.admin.record_unsigned_pack(pack)
             if has_started:
                 await self._follow(node, installation, stop)
         finally:

@@ -202,7 +202,7 @@ class Access:
                 f"{GRANTS_MAX} grants are valid, which is the limit", fix="revoke some", item=text
             )
         grants.append(made := LocalGrant(holder, text, actions, not_after, parent))
-        self.note(by, Action.DELEGATE, None, True, f"{holder.name}: {actions!r} on {text}")
+        self.record(by, Action.DELEGATE, None, True, f"{holder.name}: {actions!r} on {text}")
         return made
 
     def _parent(self, by: Principal, pattern: str, actions: Action, now: int) -> LocalGrant:
@@ -213,7 +213,7 @@ class Access:
             if wide and enough and grant.holds(now):
                 return grant
         because = f"{by.name} holds no DELEGATE with these actions on all of {pattern}"
-        self.note(by, Action.DELEGATE, None, False, because)
+        self.record(by, Action.DELEGATE, None, False, because)
         raise GrantDenied(
             because,
             fix="delegate only actions and routes that the principal has with DELEGATE",
@@ -260,7 +260,7 @@ class Access:
         now = self.now()
         return any(action in grant.actions and grant.holds(now) for grant in self._grants.get(principal, ()))
 
-    def note(
+    def record(
         self,
         who: Principal | None,
         action: Action,

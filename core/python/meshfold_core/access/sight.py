@@ -83,7 +83,7 @@ class PrincipalSight:
         """
         decision = self._access.decide(self._principal.tag, action, r.addr)
         if not decision.allowed:
-            self._access.note(self._principal, action, r.addr, False, decision.because)
+            self._access.record(self._principal, action, r.addr, False, decision.because)
             raise denied(self._principal.name, action, r.text, decision.because)
 
     def require_any(self, action: Action) -> None:
@@ -93,7 +93,7 @@ class PrincipalSight:
         """
         if not self._access.holds_any(self._principal.tag, action):
             because = f"no grant of {action.name}"
-            self._access.note(self._principal, action, None, False, because)
+            self._access.record(self._principal, action, None, False, because)
             raise denied(self._principal.name, action, "", because)
 
 

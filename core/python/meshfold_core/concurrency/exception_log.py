@@ -46,7 +46,7 @@ class ExceptionLog:
         #: all that were noted, also those of kinds that were replaced
         self.count = 0
 
-    def note(self, source: str, error: BaseException, now_s: float, redact: Redact = str) -> None:
+    def record(self, source: str, error: BaseException, now_s: float, redact: Redact = str) -> None:
         """Count an exception.
 
         :param source: what has raised it, such as `the handler save of shop/sales/orders`

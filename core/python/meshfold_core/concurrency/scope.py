@@ -63,7 +63,7 @@ class ProblemSink(Protocol):
         ...
 
     def clear(self, subject: str, /) -> None:
-        """Note that nothing is wrong with a subject."""
+        """Record that nothing is wrong with a subject."""
         ...
 
 
@@ -94,7 +94,7 @@ class Scope:
     Only `child`, `defer` and the methods named `threadsafe` may be called from other threads.
 
     :param problems: gets the problems of this scope and its children. Without it they are logged
-    :param exceptions: gets what this scope and its children pass to `note_exception`
+    :param exceptions: gets what this scope and its children pass to `record_exception`
     :param on_failure: makes this scope the supervisor of itself and its children.
         Without a supervisor, `close` raises the failure
     """
@@ -211,7 +211,7 @@ class Scope:
             _log.info("%s: %s: %s", self._path, name, error)
         else:
             self.report(name, f"{name} has failed: {error_text(error)}")
-            self.note_exception(name, error)
+            self.record_exception(name, error)
             if type(error) not in self._logged:
                 self._logged.add(type(error))
                 _log.error("%s: %s has failed", self._path, name, exc_info=error)
@@ -351,10 +351,10 @@ class Scope:
             if self._problems is not None:
                 self._problems.clear(f"{self._path}: {name}")
 
-    def note_exception(self, source: str, error: BaseException, redact: Redact = str) -> None:
-        """Keep the traceback of an exception that the program survives. See `ExceptionLog.note`."""
+    def record_exception(self, source: str, error: BaseException, redact: Redact = str) -> None:
+        """Keep the traceback of an exception that the program survives. See `ExceptionLog.record`."""
         if self._exceptions is not None:
-            self._exceptions.note(source, error, self.loop.time(), redact)
+            self._exceptions.record(source, error, self.loop.time(), redact)
 
     def fail(self, name: str, error: BaseException) -> None:
         """Log that something has failed, and tell the supervisor.

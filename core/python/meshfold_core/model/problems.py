@@ -106,7 +106,7 @@ class Problems:
                 shared.drop_oldest()
 
     def clear(self, subject: str) -> None:
-        """Note that nothing is wrong with a subject. It need not have a problem."""
+        """Record that nothing is wrong with a subject. It need not have a problem."""
         if self._shared.open:
             self._remove((self._key, subject[:CHARS_MAX]))
 

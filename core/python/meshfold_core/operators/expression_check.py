@@ -29,8 +29,8 @@ __all__ = (
     "Single",
     "checked",
     "is_python_only",
-    "note_use",
     "path_of",
+    "record_use",
     "select",
 )
 
@@ -121,14 +121,14 @@ def is_python_only(known: Known) -> bool:
     return known.view is not None or any(True for kind in known.types for _ in encoded_types(kind))
 
 
-def note_use(known: Known, use: Use, name: str) -> None:
+def record_use(known: Known, use: Use, name: str) -> None:
     """Check that the type of a value allows a use, and have the view provide it.
 
     :raises WiringError: if it does not
     """
     if isinstance(known, Several):
         for part in known.parts:
-            note_use(
+            record_use(
                 part,
                 use if use in ("presence", "same") else "presence" if use == "outline" else "other",
                 name,
@@ -154,7 +154,7 @@ def checked(form: Any, known: Known, use: Use) -> Any:
     """
     if (path := path_of(form)) is not None:
         field = select(known, path)
-        note_use(field, use, path_text(path))
+        record_use(field, use, path_text(path))
         is_instant = isinstance(field, Single) and field.types == (datetime.datetime,)
         return apply("to_ns", form) if is_instant and use in ("equal", "order", "time") else form
     if (operation := operation_of(form)) is None:

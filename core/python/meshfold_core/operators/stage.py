@@ -186,7 +186,7 @@ class Fold(ABC):
         self._undo = None
 
     def settle(self) -> None:
-        """Note that the state is saved. Its next layer of changes begins here."""
+        """Record that the state is saved. Its next layer of changes begins here."""
         self._changed = {}
 
     def save(self, *, whole: bool = True) -> bytes:

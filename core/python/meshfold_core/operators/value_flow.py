@@ -22,8 +22,8 @@ from meshfold_core.operators.expression_check import (
     Single,
     checked,
     is_python_only,
-    note_use,
     path_of,
+    record_use,
     select,
 )
 from meshfold_core.operators.field_types import Use, members
@@ -128,7 +128,7 @@ class _Flow:
         if isinstance(clock, dict) and "time" in clock:
             clock["time"] = checked(clock["time"], known, "time")
         if kind == "distinct":
-            note_use(known, "same", "value")
+            record_use(known, "same", "value")
         return self._result(number, kind, settings, known)
 
     def _result(self, number: int, kind: str, settings: dict[str, Any], known: Known) -> Known:

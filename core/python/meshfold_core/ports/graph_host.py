@@ -37,7 +37,7 @@ class GraphHost(Clock, Protocol):
         ...
 
     def failed(self, name: str, error: str, /) -> None:
-        """Note that the observer or operator with this name has raised an error."""
+        """Record that the observer or operator with this name has raised an error."""
         ...
 
 

@@ -85,14 +85,14 @@ class Changes:
             ours += [_inside(name, phrase) for phrase in theirs[: max(0, LISTED_MAX - len(ours))]]
 
     def only_in_reader(self, name: str, *, required: bool) -> None:
-        """Note a field that the writer does not have."""
+        """Record a field that the writer does not have."""
         if required:
             self.breaking.append(f"{name} is new and has no default")
         else:
             self.added.append(name)
 
     def only_in_writer(self, name: str, *, required: bool) -> None:
-        """Note a field that the reader does not have."""
+        """Record a field that the reader does not have."""
         if required:
             self.breaking.append(f"{name} is removed and had no default")
         else:

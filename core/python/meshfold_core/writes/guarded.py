@@ -108,20 +108,20 @@ class Scheduler:
             ack = self._mark(guards["ack_route"])
             after = self._mark(guards["after_ack"])
             write = GuardedWrite(self._number, target, value, baseline=ack, after_baseline=after, **guards)
-            self._note([(write, False)], [])
+            self._save([(write, False)], [])
             self._pending.append(write)
             return write
 
-    def _note(self, writes: Iterable[tuple[GuardedWrite[Any], bool]], gone: Iterable[int]) -> None:
+    def _save(self, writes: Iterable[tuple[GuardedWrite[Any], bool]], gone: Iterable[int]) -> None:
         if self._kept is not None:
-            self._kept.note(writes, gone, self.epoch)
+            self._kept.save(writes, gone, self.epoch)
 
     def cancel(self, write: GuardedWrite[Any]) -> bool:
         """Remove a waiting write. Return False if it was not waiting any more."""
         with self._lock:
             there = write in self._pending
             if there:
-                self._note([], [write.number])
+                self._save([], [write.number])
                 self._pending.remove(write)
             return there
 
@@ -177,7 +177,7 @@ class Scheduler:
                     self._ended[outcome] += 1
                     done.append(write.number)
             changed = [(write, False) for write in self._pending if write.last_epoch == now]
-            self._note(changed, done)
+            self._save(changed, done)
             ended: dict[Outcome, int] = {
                 name: count - before[name] for name, count in self._ended.items() if count > before[name]
             }
@@ -204,7 +204,7 @@ class Scheduler:
         if write.repeated:
             taints.append("DELIVERY_DUPLICATED")
             write.repeated = False
-        self._note([(write, True)], [])
+        self._save([(write, True)], [])
         event = publish_owned(
             self._graph,
             write.target,

@@ -67,7 +67,7 @@ class KeptWrites:
         """The last epoch that was stored."""
         return int.from_bytes(self._store.get("epoch") or b"", "big")
 
-    def note(self, writes: Iterable[tuple[GuardedWrite[Any], bool]], gone: Iterable[int], epoch: int) -> None:
+    def save(self, writes: Iterable[tuple[GuardedWrite[Any], bool]], gone: Iterable[int], epoch: int) -> None:
         """Store and remove writes, and store the epoch, in one transaction.
 
         It is on the disk when this returns.

@@ -45,7 +45,7 @@ class _Recorder(Actor):
         effects_of(self).check("files", self.config.folder)
 
     def _admit(self, tick: Tick[None], event: Event[Image]) -> None:
-        """Note a frame, and complete the file of its key if the frame does not belong there."""
+        """Record a frame, and complete the file of its key if the frame does not belong there."""
         if event.key not in self._seen and len(self._seen) >= _KEYS_MAX:
             raise ValueError(f"one actor records at most {_KEYS_MAX} keys")
         self._seen[event.key] = tick.now
@@ -163,7 +163,7 @@ class Clip(_Recorder):
         """Keep a frame or note a trigger, and write what is due."""
         event = tick.event(tick.port)
         if tick.port == "trigger":
-            self._note_trigger(event)
+            self._on_trigger(event)
         else:
             recent = self._recent.get(event.key)
             if recent and time_of(event) < time_of(recent[-1]):
@@ -189,7 +189,7 @@ class Clip(_Recorder):
         ):
             self._evicted[event.key] = time_of(recent.popleft())
 
-    def _note_trigger(self, event: Event[Any]) -> None:
+    def _on_trigger(self, event: Event[Any]) -> None:
         key = event.key
         if key not in self._recent:
             raise ValueError(f"there is no frame with the key {key!r} to make a clip of")
@@ -223,7 +223,7 @@ class Clip(_Recorder):
             if self._evicted[key] >= start:
                 self._mark_incomplete(key)
             for trigger in self._triggers.pop(key, ()):
-                recording.note(trigger)
+                recording.record(trigger)
                 recording.parents = [*recording.parents, trigger.id][:_PARENTS_MAX]
         if time_of(self._recent[key][-1]) >= end:
             self._end_clip(tick, key)

@@ -82,7 +82,7 @@ class Recording:
         """Return whether a frame has the size of the file, and is not before its end."""
         return event.value.pixels.shape[:2] == self._shape and time_of(event) >= self.end
 
-    def note(self, event: Event[Any]) -> None:
+    def record(self, event: Event[Any]) -> None:
         """Add the taints and labels of an event to those of the file."""
         self.taints.update(dict.fromkeys(event.taints))
         self.labels.update(dict.fromkeys(event.labels))
@@ -98,7 +98,7 @@ class Recording:
         frame.time_base = Fraction(1, _TICKS_A_SECOND)
         self._container.mux(self._stream.encode(frame))
         self._frames += 1
-        self.note(event)
+        self.record(event)
 
     def close(self) -> Recorded:
         """Complete the file, on disk."""

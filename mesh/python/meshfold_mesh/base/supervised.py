@@ -91,7 +91,7 @@ class Supervised:
             self._fail(error)
             self._broken = True
             self._scope.report("failure", f"{self._what} has failed: {error_text(error)}")
-            self._scope.note_exception(self._what, error)
+            self._scope.record_exception(self._what, error)
             self._halt()
 
     def _halt(self) -> None:

@@ -45,7 +45,7 @@ class Qualities:
         return list(self._heard_s)
 
     def heard(self, key: str | None, now_s: float, time_ns: int | None) -> QualityChange | None:
-        """Note a good reading."""
+        """Record a good reading."""
         if key in self._heard_s:
             self._heard_s[key] = now_s
             return None
@@ -56,7 +56,7 @@ class Qualities:
         return QualityChange(key, "good", "", time_ns) if is_followed or was_bad else None
 
     def failed(self, change: QualityChange) -> QualityChange | None:
-        """Note that a tag is not good."""
+        """Record that a tag is not good."""
         self._heard_s.pop(change.key, None)
         before = self.not_good.get(change.key)
         if before is not None or len(self.not_good) < TAGS_MAX:

@@ -22,20 +22,20 @@ DIGEST_BYTES: Final = 12
 class RecentIds:
     """Remembers at least the last `ids_max` ids.
 
-    :param prefix: of the keys of its notes
-    :param saved: the notes with that prefix
+    :param prefix: of the keys of its values
+    :param saved: the values with that prefix
     """
 
     def __init__(self, prefix: str, ids_max: int, saved: Iterable[bytes]) -> None:
         self._prefix = prefix
         self._ids_max = ids_max
-        chunks = sorted(msgspec.msgpack.decode(note, type=tuple[int, list[bytes]]) for note in saved)
+        chunks = sorted(msgspec.msgpack.decode(value, type=tuple[int, list[bytes]]) for value in saved)
         self._chunks = deque(chunks)
         self._known = {digest for _, digests in chunks for digest in digests}
         self._added: list[bytes] = []
 
     def add(self, key: str | None, reading_id: str | int) -> bool:
-        """Note an id of a key. Return whether it is new."""
+        """Record an id of a key. Return whether it is new."""
         digest = hashlib.blake2s(ascii((key, reading_id)).encode(), digest_size=DIGEST_BYTES).digest()
         if digest in self._known:
             return False
@@ -43,16 +43,16 @@ class RecentIds:
         self._added.append(digest)
         return True
 
-    def take_notes(self) -> dict[str, bytes]:
-        """Return the notes that save the new ids, and remove the oldest."""
+    def take_values(self) -> dict[str, bytes]:
+        """Return the values that save the new ids, and remove the oldest."""
         if not self._added:
             return {}
         chunk = (self._chunks[-1][0] + 1 if self._chunks else 0), self._added
         self._added = []
         self._chunks.append(chunk)
-        notes = {f"{self._prefix}{chunk[0]}": msgspec.msgpack.encode(chunk)}
+        values = {f"{self._prefix}{chunk[0]}": msgspec.msgpack.encode(chunk)}
         while len(self._known) - len(self._chunks[0][1]) >= self._ids_max:
             number, digests = self._chunks.popleft()
             self._known.difference_update(digests)
-            notes[f"{self._prefix}{number}"] = REMOVED
-        return notes
+            values[f"{self._prefix}{number}"] = REMOVED
+        return values

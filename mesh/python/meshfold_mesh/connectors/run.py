@@ -98,7 +98,7 @@ class ConnectorRun(Bridge):
                 # Some libraries turn a cancellation into an error.
                 raise asyncio.CancelledError from None
             self._disconnected(setup.describe(error))
-            self._scope.note_exception(self._what, error, setup.redact)
+            self._scope.record_exception(self._what, error, setup.redact)
         except asyncio.CancelledError:
             if is_cancelled():
                 raise
@@ -125,7 +125,7 @@ class ConnectorRun(Bridge):
         self._recover()
 
     def _worked(self) -> None:
-        """Note that the peer has given or taken something."""
+        """Record that the peer has given or taken something."""
         self._worked_ms = SystemClock.wall_ns() // 1_000_000
         self._pauses = BACKOFF.pauses()
         self._scope.clear("connection")

@@ -17,7 +17,7 @@ from meshfold_mesh.connectors.source_run import SourceRun
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.log.routes import DurableRoutes
-from meshfold_mesh.log.writing.outgoing import DurableShare
+from meshfold_mesh.log.writing.outgoing import DurablePublisher
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.report import ConnectorRow
@@ -69,7 +69,7 @@ class ConnectorRuns:
         """Start a source. Raises as `Node.source`."""
         if self._me.context.temporary_state:
             raise WiringError(
-                f"the source {options.name} would lose its position and acknowledged readings with the"
+                f"the source {options.name} would lose its offset and acknowledged readings with the"
                 f" temporary folder of {self._me.name}",
                 fix="give the node a persistent folder",
                 item=options.name,
@@ -98,9 +98,9 @@ class ConnectorRuns:
         run.start()
         return run
 
-    def _durable_share(self, route: Route[Any]) -> DurableShare:
+    def _durable_share(self, route: Route[Any]) -> DurablePublisher:
         share = self._share(route)
-        assert isinstance(share, DurableShare)
+        assert isinstance(share, DurablePublisher)
         return share
 
     def _serve(self, scope: Scope, requests: Route[Any]) -> WriteServer:

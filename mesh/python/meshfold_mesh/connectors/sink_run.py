@@ -34,13 +34,13 @@ from meshfold_core.ports.connectors import Setup, Sink
 from meshfold_mesh.connectors.options import SinkOptions
 from meshfold_mesh.connectors.run import BACKOFF, CLOSE_S, OPEN_S, client_name, is_cancelled
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
-from meshfold_mesh.consumers.dead_letters import Letter
+from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.handlers.handler_inputs import StoredTicket
 from meshfold_mesh.consumers.handlers.handler_runner import HandlerDefinition, HandlerRunner, Ticket
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.live.handler_calls import HandlerCalls
 from meshfold_mesh.live.handler_spec import HandlerSpec
-from meshfold_mesh.log import Position
+from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand
 from meshfold_mesh.protocol.report import ConnectorRow
 
@@ -55,8 +55,8 @@ _END_OF_TIME_NS: Final = 2**63 - 1
 class _PeerOffset(msgspec.Struct, array_like=True):
     """What a peer stores with the events of a call."""
 
-    position: Position
-    #: the ids of those that were dead letters. The position had passed them before
+    offset: ReaderOffset
+    #: the ids of those that were dead letters. The offset had passed them before
     redriven: list[str]
 
     @classmethod
@@ -64,7 +64,7 @@ class _PeerOffset(msgspec.Struct, array_like=True):
         try:
             return msgspec.msgpack.decode(stored, type=cls)
         except msgspec.MsgspecError as error:
-            raise DecodeError(f"not a position: {error}", reason="decode", schema="position") from None
+            raise DecodeError(f"not an offset: {error}", reason="decode", schema="offset") from None
 
 
 def _digest(stored: bytes) -> bytes:
@@ -174,7 +174,7 @@ class _SinkConnection:
             if may_reject and isinstance(error, Rejected):
                 raise
             reason = self._setup.describe(error)
-            self._scope.note_exception(what, error, self._setup.redact)
+            self._scope.record_exception(what, error, self._setup.redact)
         except asyncio.CancelledError:
             if is_cancelled():
                 raise
@@ -219,8 +219,8 @@ class SinkRunner(HandlerRunner):
         head = self._state.head
         if stored is not None:
             peer = _PeerOffset.decode(stored) if stored else None
-            offset = None if peer is None else peer.position
-            is_overruled = (0 if offset is None else offset.anchor.time_ns) < head.overrules_until_ns
+            offset = None if peer is None else peer.offset
+            is_overruled = (0 if offset is None else offset.stream_offset.time_ns) < head.overrules_until_ns
             if _digest(stored) != head.peer_digest and not is_overruled:
                 self._inputs.move_to(offset, exact=True)
                 self._remove_letters(self.dead.find(() if peer is None else peer.redriven))
@@ -236,7 +236,9 @@ class SinkRunner(HandlerRunner):
         state = self._state
         if state.has_unsaved_letters or self._has_redriven:
             await state.commit()
-        redriven = [waiting.ticket.id for waiting in self._calls.taken if isinstance(waiting.ticket, Letter)]
+        redriven = [
+            waiting.ticket.id for waiting in self._calls.taken if isinstance(waiting.ticket, DeadLetterRecord)
+        ]
         self._has_redriven = bool(redriven)
         offset = self._offset_after_call(redriven)
         while True:
@@ -271,7 +273,7 @@ class SinkRunner(HandlerRunner):
         ]
         for pending, seq in taken:
             pending.remove(seq)
-        encoded = msgspec.msgpack.encode(_PeerOffset(self.position(), redriven))
+        encoded = msgspec.msgpack.encode(_PeerOffset(self.offset(), redriven))
         for pending, seq in taken:
             pending.add(seq)
         return encoded

@@ -17,7 +17,7 @@ from meshfold_mesh.connectors.setpoints import ServeRequests, Setpoints
 from meshfold_mesh.connectors.side_routes import quality_route, refused_route
 from meshfold_mesh.connectors.source_store import SourceStore
 from meshfold_mesh.log.disk.committer import Committer
-from meshfold_mesh.log.writing.outgoing import DurableShare
+from meshfold_mesh.log.writing.outgoing import DurablePublisher
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.rpc.election import Election
 
@@ -43,7 +43,7 @@ class SourceRun(ConnectorRun):
         me: ThisNode,
         parent: Scope,
         committer: Committer,
-        shares: Sequence[DurableShare],
+        shares: Sequence[DurablePublisher],
         serve: ServeRequests,
         source: Source,
         options: SourceOptions,
@@ -72,17 +72,17 @@ class SourceRun(ConnectorRun):
                 await self._pause()
             scope.defer(partial(self._problems.clear, "tags"))
             if store.read_ns:
-                await self._note_gap("the source did not run")
+                await self._mark_gap("the source did not run")
             setpoints = None
             if options.setpoints is not None and isinstance(source, TakesSetpoints):
                 setpoints = Setpoints(self._graph, scope, self._serve, options.setpoints, source, self._tally)
             while True:
                 setup = Setup(self.name, self._client, self.route, store.offset)
                 await self._connection(setup, partial(self._use, setup, setpoints), source.close)
-                await self._note_gap(self._last_error)
+                await self._mark_gap(self._last_error)
                 await self._pause()
 
-    async def _note_gap(self, reason: str) -> None:
+    async def _mark_gap(self, reason: str) -> None:
         if not self._source.replays:
             since_ns = self._store.read_ns + 1 if self._store.read_ns else SystemClock.wall_ns()
             await self._store.save_changes(self._store.qualities.lose_all(reason, since_ns))

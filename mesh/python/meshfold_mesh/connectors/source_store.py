@@ -26,7 +26,7 @@ from meshfold_mesh.connectors.qualities import Qualities, QualityChange
 from meshfold_mesh.connectors.recent_ids import RecentIds
 from meshfold_mesh.connectors.side_routes import Quality, RefusedRecord, quality_route, refused_route
 from meshfold_mesh.log.disk.committer import Committer
-from meshfold_mesh.log.writing.outgoing import DurableShare
+from meshfold_mesh.log.writing.outgoing import DurablePublisher
 
 __all__ = ("SourceStore",)
 
@@ -53,7 +53,7 @@ class SourceStore:
         self,
         graph: Graph,
         committer: Committer,
-        shares: Sequence[DurableShare],
+        shares: Sequence[DurablePublisher],
         options: SourceOptions,
         tally: Counter[str],
     ) -> None:
@@ -89,11 +89,11 @@ class SourceStore:
             pass
         await self._committer.wait_for_writes()
         self._saved = _SavedSource()
-        if note := await store.note(self._key):
-            self._saved = msgspec.msgpack.decode(note, type=_SavedSource)
+        if value := await store.get(self._key):
+            self._saved = msgspec.msgpack.decode(value, type=_SavedSource)
         prefix = f"{self._key}/ids/"
-        self._ids = RecentIds(prefix, self._options.ids_max, await store.notes(prefix))
-        good = await store.note(f"{self._key}/good") if follows_good else None
+        self._ids = RecentIds(prefix, self._options.ids_max, await store.scan(prefix))
+        good = await store.get(f"{self._key}/good") if follows_good else None
         tags = msgspec.msgpack.decode(good, type=list[str | None]) if good else []
         self.qualities = Qualities(follows_good=follows_good, good=tags)
 
@@ -132,10 +132,10 @@ class SourceStore:
                 await self._publish(self._quality, quality, change.key, change.time_ns)
             await self._seal()
             self._require_open()
-            notes = self._ids.take_notes() | {self._key: msgspec.msgpack.encode(self._saved)}
+            values = self._ids.take_values() | {self._key: msgspec.msgpack.encode(self._saved)}
             if changes:
-                notes[f"{self._key}/good"] = msgspec.msgpack.encode(self.qualities.good)
-            return self._committer.write((), notes)
+                values[f"{self._key}/good"] = msgspec.msgpack.encode(self.qualities.good)
+            return self._committer.write((), values)
 
     @contextlib.asynccontextmanager
     async def _holding(self) -> AsyncGenerator[None]:
@@ -147,7 +147,7 @@ class SourceStore:
     async def _seal(self) -> None:
         await poll_until(lambda: all(share.state == "closed" or share.seal_held() for share in self._shares))
 
-    def _closed_share(self) -> DurableShare | None:
+    def _closed_share(self) -> DurablePublisher | None:
         return next((share for share in self._shares if share.state == "closed"), None)
 
     def _require_open(self) -> None:

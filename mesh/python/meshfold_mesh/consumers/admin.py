@@ -12,7 +12,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.commands import AppliedCommands
-from meshfold_mesh.consumers.dead_letters import Letter
+from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.runner import TaskRunner
 from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
 from meshfold_mesh.member.authorization import administers, holds_action, require_action
@@ -21,10 +21,10 @@ from meshfold_mesh.protocol.consumers import (
     CONSUMER_LETTERS,
     CONSUMER_SHOW,
     CONSUMER_SYNC,
-    ChangedLetters,
-    ChangeLetters,
+    ChangedDeadLetters,
+    ChangeDeadLetters,
     CommandResult,
-    LetterRow,
+    DeadLetterRow,
     RunningTask,
     RunningTasks,
     ShowTasks,
@@ -109,7 +109,7 @@ class ConsumerAdmin:
         ):
             for route in task.inputs:
                 self._book.require(sender.tag, Action.META_READ, route.addr)
-        letters: list[Letter] = []
+        letters: list[DeadLetterRecord] = []
         if is_first and (asked.letters or asked.event):
             # The workers of a queue see its jobs anyway.
             if task.kind != "queue" or asked.event:
@@ -123,13 +123,15 @@ class ConsumerAdmin:
             task=task.name.task,
             node=self._node,
             failover=not runner.checkpoints.is_local,
-            progress=runner.progress(runner.position()),
+            progress=runner.progress(runner.offset()),
             counters=runner.totals.counters(runner.counters),
             letters=[self._row(sender, runner, letter, with_value=bool(asked.event)) for letter in letters],
             queue=runner.queue_details(),
         )
 
-    def _row(self, sender: Identity, runner: TaskRunner, letter: Letter, *, with_value: bool) -> LetterRow:
+    def _row(
+        self, sender: Identity, runner: TaskRunner, letter: DeadLetterRecord, *, with_value: bool
+    ) -> DeadLetterRow:
         """The message of an exception often has parts of the value, so both need the same grant."""
         book = self._book
         address = Address.parse(letter.address)
@@ -139,7 +141,7 @@ class ConsumerAdmin:
             not book.opens_since(sender.tag, Action.PAYLOAD_OPEN, address)
             or administers(book, sender, (address.text,))
         )
-        return LetterRow(
+        return DeadLetterRow(
             event=letter.id,
             route=address.short,
             events=letter.events,
@@ -169,7 +171,7 @@ class ConsumerAdmin:
                     await registration.report()
         return last_result()
 
-    async def _change_letters(self, sender: Identity, asked: ChangeLetters) -> ChangedLetters:
+    async def _change_letters(self, sender: Identity, asked: ChangeDeadLetters) -> ChangedDeadLetters:
         (runner,) = await self._wait_for([(asked.name, asked.task)])
         self._require_control(sender, runner, f"{asked.action} the dead letters of")
         async with runner.changing():
@@ -181,15 +183,17 @@ class ConsumerAdmin:
                 commands.request = asked.request
                 commands.letters = _changed_letters(letters, changed)
                 route = next((source.addr.short for source in runner.definition.inputs), "")
-                self._audit.note(sender.name, asked.action, route, True, f"{events} events of {asked.name}")
+                self._audit.record(sender.name, asked.action, route, True, f"{events} events of {asked.name}")
             answer = commands.letters
         return answer
 
 
-def _changed_letters(selected: Sequence[Letter], changed: Sequence[Letter]) -> ChangedLetters:
+def _changed_letters(
+    selected: Sequence[DeadLetterRecord], changed: Sequence[DeadLetterRecord]
+) -> ChangedDeadLetters:
     def count(*, is_shared: bool) -> tuple[int, int, int]:
         done = [letter for letter in changed if letter.is_shared == is_shared]
         unusable = sum(letter.is_shared == is_shared for letter in selected) - len(done)
         return len(done), sum(letter.events for letter in done), unusable
 
-    return ChangedLetters(*count(is_shared=False), shared=count(is_shared=True))
+    return ChangedDeadLetters(*count(is_shared=False), shared=count(is_shared=True))

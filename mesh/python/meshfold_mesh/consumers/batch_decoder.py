@@ -11,8 +11,8 @@ from meshfold_core.errors import DecodeError, SchemaMismatch, WiringError
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
-from meshfold_mesh.consumers.packed import converted_pieces
-from meshfold_mesh.consumers.work_item import Piece
+from meshfold_mesh.consumers.packed import converted_items
+from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.intake import Intake
 from meshfold_mesh.log import DurableLog
@@ -24,10 +24,10 @@ __all__ = ("BatchDecoder", "DecodedBatch", "incomplete_input")
 class DecodedBatch(NamedTuple):
     """The new events of a batch.
 
-    Those that cannot be converted are as they were stored, in pieces of their own.
+    Those that cannot be converted are as they were stored, in work items of their own.
     """
 
-    pieces: list[Piece]
+    items: list[WorkItem]
     #: why it has none, if it cannot be decoded
     error: str = ""
     #: whether it has none because its route keeps only the latest values
@@ -66,7 +66,7 @@ class BatchDecoder:
             self._reject("batch", batch.route.text)
             return DecodedBatch([], error.what)
 
-    async def _converted(self, batch: Batch, intake: Intake) -> list[Piece]:
+    async def _converted(self, batch: Batch, intake: Intake) -> list[WorkItem]:
         route = batch.route
         events: list[Event[Any]] = intake.events(structs.replace(batch, schema_id=route.schema.id))
         if [event.seq for event in events] != list(range(batch.first_seq + batch.seen, batch.last_seq + 1)):
@@ -76,14 +76,14 @@ class BatchDecoder:
         if not events:
             return []
         if batch.schema_id == route.schema.id:
-            return [Piece(events)]
+            return [WorkItem(events)]
         try:
             convert = intake.converters.find(batch.schema_id, batch.description)
         except SchemaMismatch as error:
             if not intake.route.placeholders and await self._log.awaits_newer_program(batch):
                 raise _waiting_for_program(route.text, error.what) from None
-            return [Piece(events, error.what, batch.description)]
-        return converted_pieces(events, batch.description, convert)
+            return [WorkItem(events, error.what, batch.description)]
+        return converted_items(events, batch.description, convert)
 
 
 def _waiting_for_program(route: str, why: str) -> SchemaMismatch:

@@ -8,8 +8,8 @@ from typing import Any, Final
 import msgspec
 
 from meshfold_core.model.route import Route
-from meshfold_mesh.log import Position
-from meshfold_mesh.protocol.consumers import ChangedLetters, CommandResult, ConsumerCommand, InputCount
+from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.protocol.consumers import ChangedDeadLetters, CommandResult, ConsumerCommand, InputCount
 
 __all__ = ("AppliedCommands", "input_counts", "moved", "skipped_events")
 
@@ -22,9 +22,9 @@ class AppliedCommands(msgspec.Struct, array_like=True):
     seek: CommandResult = CommandResult()
     #: the last request about dead letters, and its answer
     request: str = ""
-    letters: ChangedLetters = ChangedLetters()
+    letters: ChangedDeadLetters = ChangedDeadLetters()
     #: of a pipeline: how far it had read before a backward seek, by the broker's clock
-    rewound_from_ns: int = 0
+    moved_back_from_ns: int = 0
 
     @classmethod
     def of(cls, saved: Mapping[str, bytes]) -> AppliedCommands:
@@ -37,34 +37,36 @@ class AppliedCommands(msgspec.Struct, array_like=True):
         return {_PART: msgspec.msgpack.encode(self)} if self.seek.id or self.request else {}
 
 
-def input_counts(position: Position, routes: Sequence[Route[Any]]) -> list[InputCount]:
-    """Return how many events of each route a position has passed."""
-    counts = ((route.address, position.finished(route)) for route in routes)
+def input_counts(offset: ReaderOffset, routes: Sequence[Route[Any]]) -> list[InputCount]:
+    """Return how many events of each route an offset has passed."""
+    counts = ((route.address, offset.finished(route)) for route in routes)
     return [
         InputCount(address) if passed is None else InputCount(address, passed.generation, passed.events)
         for address, passed in counts
     ]
 
 
-def moved(position: Position, command: ConsumerCommand) -> Position | None:
-    """Return the position after a command.
+def moved(offset: ReaderOffset, command: ConsumerCommand) -> ReaderOffset | None:
+    """Return the offset after a command.
 
     None is that of a new consumer. A backward seek never moves forward, and a forward seek never back.
     """
     if command.action == "reset":
         return None
     if command.action == "seek_backward":
-        return position.rewound(command.since_ns)
-    if command.since_ns <= max(position.anchor.time_ns, position.since_ns or 0):
-        return position
-    return position.skipped_to(command.since_ns)
+        return offset.moved_back(command.since_ns)
+    if command.since_ns <= max(offset.stream_offset.time_ns, offset.since_ns or 0):
+        return offset
+    return offset.skipped_to(command.since_ns)
 
 
-def skipped_events(position: Position, routes: Sequence[Route[Any]], command: ConsumerCommand) -> int | None:
+def skipped_events(
+    offset: ReaderOffset, routes: Sequence[Route[Any]], command: ConsumerCommand
+) -> int | None:
     """Return how many events a command leaves out. None if that is not known."""
-    if not command.is_forward or moved(position, command) is position:
+    if not command.is_forward or moved(offset, command) is offset:
         return 0
-    passed = {count.route: count for count in input_counts(position, routes)}
+    passed = {count.route: count for count in input_counts(offset, routes)}
     skipped = 0
     for stored in command.stored:
         own = passed.get(stored.route)

@@ -32,7 +32,7 @@ from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.protocol.queues import REASON_CHARS_MAX
 from meshfold_native import pack_events, redact, unpack_events
 
-__all__ = ("DEAD_BYTES_MAX", "DeadLetters", "Letter")
+__all__ = ("DEAD_BYTES_MAX", "DeadLetterRecord", "DeadLetters")
 
 #: A store with so many letters, or so many bytes, is full.
 DEAD_MAX: Final = 10_000
@@ -45,7 +45,7 @@ _PART: Final = "dead letters"
 _PAYLOAD_SIZE: Final = attrgetter("payload_size")
 
 
-class Letter(msgspec.Struct, array_like=True, frozen=True):
+class DeadLetterRecord(msgspec.Struct, array_like=True, frozen=True):
     """A dead letter."""
 
     #: in the order of their creation
@@ -78,7 +78,7 @@ class _Changes(msgspec.Struct, array_like=True):
     """They are applied in this order."""
 
     schemas: dict[bytes, bytes] = {}
-    added: list[Letter] = []
+    added: list[DeadLetterRecord] = []
     redriven: list[int] = []
     removed: list[int] = []
 
@@ -107,9 +107,9 @@ class DeadLetters:
         self._bytes_max = DEAD_BYTES_MAX if limit_bytes is None else min(DEAD_BYTES_MAX, limit_bytes // 4)
         self._keeps_large_payloads = limit_bytes is None
         self._now_ms = now_ms
-        self._letters: dict[int, Letter] = {}
+        self._letters: dict[int, DeadLetterRecord] = {}
         #: by the id of an event, and then by group
-        self._by_id: dict[str, dict[str, Letter]] = {}
+        self._by_id: dict[str, dict[str, DeadLetterRecord]] = {}
         self._schemas: dict[bytes, bytes] = {}
         self._uses = Counter[bytes]()
         #: an ordered set of the letters that the task is to take again
@@ -231,7 +231,7 @@ class DeadLetters:
         letter = self._new_letter(first, "", batch.route.address, batch.count - batch.seen, 0, reason)
         self._keep(msgspec.structs.replace(letter, is_shared=is_shared), b"")
 
-    def copy(self, other: DeadLetters, letter: Letter) -> None:
+    def copy(self, other: DeadLetters, letter: DeadLetterRecord) -> None:
         """Keep a letter of another store, unless this one has one for its event."""
         if letter.id not in self._by_id:
             self._keep(msgspec.structs.replace(letter, number=self._number + 1), other.description_of(letter))
@@ -240,16 +240,16 @@ class DeadLetters:
 
     def _new_letter(
         self, letter_id: str, group: str, address: str, events: int, attempts: int, reason: str
-    ) -> Letter:
+    ) -> DeadLetterRecord:
         if (earlier := self._by_id.get(letter_id, {}).get(group)) is not None:
             attempts += earlier.attempts
             self.remove([earlier])
         printable = reason[: 2 * REASON_CHARS_MAX].encode(errors="replace").decode()
-        return Letter(
+        return DeadLetterRecord(
             self._number + 1, letter_id, group, address, events, self._now_ms(), attempts, printable
         )
 
-    def _keep(self, letter: Letter, description: bytes) -> None:
+    def _keep(self, letter: DeadLetterRecord, description: bytes) -> None:
         self._number = letter.number
         self._letters[letter.number] = letter
         self._by_id.setdefault(letter.id, {})[letter.group] = letter
@@ -268,29 +268,29 @@ class DeadLetters:
 
     # Reading
 
-    def find(self, ids: Collection[str] | None = None) -> list[Letter]:
+    def find(self, ids: Collection[str] | None = None) -> list[DeadLetterRecord]:
         """Return the letters with these ids, or with None all; the oldest first."""
         if ids is None:
             return list(self._letters.values())
         letters = (letter for event in set(ids) for letter in self._by_id.get(event, {}).values())
         return sorted(letters, key=attrgetter("number"))
 
-    def has(self, letter: Letter) -> bool:
+    def has(self, letter: DeadLetterRecord) -> bool:
         """Return whether a letter was neither removed nor replaced."""
         return letter.number in self._letters
 
-    def event_of(self, letter: Letter) -> Event[Any] | None:
+    def event_of(self, letter: DeadLetterRecord) -> Event[Any] | None:
         """Return the event of a letter, in the schema that it had. None if it has none."""
         if not letter.packed:
             return None
         route = self._routes.get(letter.address) or Route.parse(letter.address, schema=Schema.bytes())
         return unpack_events(route, letter.packed)[0]
 
-    def description_of(self, letter: Letter) -> bytes:
+    def description_of(self, letter: DeadLetterRecord) -> bytes:
         """Return the description of that schema."""
         return self._schemas.get(letter.schema, b"")
 
-    def value_text(self, letter: Letter) -> str:
+    def value_text(self, letter: DeadLetterRecord) -> str:
         """Return the value of its event for people, or else the beginning of its bytes."""
         if (event := self.event_of(letter)) is None:
             return "(it has no event that could be delivered again)"
@@ -305,7 +305,7 @@ class DeadLetters:
 
     # Redriving and removing
 
-    def redrive(self, letters: Iterable[Letter]) -> None:
+    def redrive(self, letters: Iterable[DeadLetterRecord]) -> None:
         """Mark letters that the task is to take again. It removes each when its event is done."""
         numbers = [letter.number for letter in letters if letter.number not in self._redriven]
         self._redriven |= dict.fromkeys(numbers)
@@ -317,11 +317,11 @@ class DeadLetters:
         # No change can say that.
         self._saved_bytes = 0
 
-    def redriven(self) -> Iterator[Letter]:
+    def redriven(self) -> Iterator[DeadLetterRecord]:
         """Yield the marked letters. Do not change the store meanwhile."""
         return map(self._letters.__getitem__, self._redriven)
 
-    def remove(self, letters: Iterable[Letter]) -> None:
+    def remove(self, letters: Iterable[DeadLetterRecord]) -> None:
         """Remove letters, unless they are gone."""
         for letter in letters:
             if self._letters.pop(letter.number, None) is not None:
@@ -335,7 +335,7 @@ class DeadLetters:
         if events and events[0].seq <= self._highest.get((events[0].producer, events[0].incarnation), -1):
             self.remove(self.find([event.id for event in events]))
 
-    def _forget(self, letter: Letter) -> None:
+    def _forget(self, letter: DeadLetterRecord) -> None:
         self._unsaved.removed.append(letter.number)
         self._redriven.pop(letter.number, None)
         # While the store is loaded, its replacement may be there already, or be gone again.

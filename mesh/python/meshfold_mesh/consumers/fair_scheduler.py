@@ -1,4 +1,6 @@
-"""`Turns`: lets the tasks of a node use its event loop one after the other, and leaves time for all else."""
+"""`FairScheduler`: lets the tasks of a node use its event loop one after the other,
+and leaves time for all else.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +8,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-__all__ = ("STEP_S", "Turns")
+__all__ = ("STEP_S", "FairScheduler")
 
 #: Seconds that a step should take.
 STEP_S: Final = 0.02
@@ -15,7 +17,7 @@ STEP_S: Final = 0.02
 REST_S: Final = 0.001
 
 
-class Turns:
+class FairScheduler:
     """Shared by all tasks of a node."""
 
     def __init__(self) -> None:

@@ -10,10 +10,10 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_core.schema import rewrite_payloads
 from meshfold_core.schema.compatibility import Convert
-from meshfold_mesh.consumers.work_item import Piece
+from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_native import with_payload
 
-__all__ = ("convert_event", "converted_pieces", "described", "split_described")
+__all__ = ("convert_event", "converted_items", "described", "split_described")
 
 _LENGTH: Final = struct.Struct(">I")
 #: A packed event begins with its route, producer and incarnation, and the length of its metadata.
@@ -43,30 +43,30 @@ def convert_event(packed: bytes, convert: Convert) -> bytes:
     return packed[:payload_at] + rewrite_payloads(packed[payload_at:], convert)
 
 
-def converted_pieces(
+def converted_items(
     events: list[Event[Any]], description: bytes, convert: Convert | None = None
-) -> list[Piece]:
+) -> list[WorkItem]:
     """Return events in the schema of their route.
 
-    Those that cannot be converted stay as they are, in pieces of their own.
+    Those that cannot be converted stay as they are, in work items of their own.
 
     :param description: of the schema that their values have
     :param convert: converts from that schema, if the caller has found it already
     """
     route = events[0].route
     if description == route.schema.description:
-        return [Piece(events)]
+        return [WorkItem(events)]
     try:
         convert = convert or route.schema.converter(description)
     except SchemaMismatch as error:
-        return [Piece(events, error.what, description)]
-    pieces = [Piece([])]
+        return [WorkItem(events, error.what, description)]
+    items = [WorkItem([])]
     for event in events:
         try:
             payload = event.payload
-            pieces[-1].events.append(
+            items[-1].events.append(
                 event if payload is None else with_payload(event, route, convert(payload))
             )
         except DecodeError as error:
-            pieces += [Piece([event], error.what, description), Piece([])]
-    return [piece for piece in pieces if piece.events]
+            items += [WorkItem([event], error.what, description), WorkItem([])]
+    return [item for item in items if item.events]

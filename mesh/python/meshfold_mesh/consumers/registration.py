@@ -84,7 +84,7 @@ class Registration:
             return self._final
         task = runner.definition
         progress = msgspec.structs.replace(
-            runner.progress(runner.saved_position()),
+            runner.progress(runner.saved_offset()),
             caught_up=False,
             outputs=sorted({route.addr.tag for route in task.outputs})[:OUTPUTS_MAX],
             command=AppliedCommands.of(runner.checkpoints.state.parts).seek,

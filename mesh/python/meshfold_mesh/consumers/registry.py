@@ -110,7 +110,7 @@ def _row(runner: TaskRunner) -> TaskRow:
     task = runner.definition
     counters = runner.totals.counters(runner.counters)
     return TaskRow(
-        route=(task.inputs[0] if task.inputs and runner.checkpoints.is_local else task.name.journal).text,
+        route=(task.inputs[0] if task.inputs and runner.checkpoints.is_local else task.name.changelog).text,
         consumer=task.name.consumer,
         task=task.name.task,
         kind=task.kind,

@@ -20,12 +20,12 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.commands import AppliedCommands
-from meshfold_mesh.consumers.dead_letters import DeadLetters, Letter
-from meshfold_mesh.consumers.fair_scheduler import Turns
+from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
+from meshfold_mesh.consumers.fair_scheduler import FairScheduler
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
-from meshfold_mesh.consumers.partitions.totals import Totals
-from meshfold_mesh.log import DurableLog, Position
+from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
+from meshfold_mesh.log import DurableLog, ReaderOffset
 from meshfold_mesh.log.routes import DurableRoutes
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.diagnostics import Diagnostics
@@ -48,7 +48,7 @@ class RunContext(NamedTuple):
     log: DurableLog
     durable: DurableRoutes
     voters: VoterClient
-    turns: Turns
+    scheduler: FairScheduler
     #: asks the node with a name how far it has read. None if there is no answer
     ask_reader: AskReader
     #: for their problems
@@ -63,7 +63,7 @@ class NewOffset(NamedTuple):
     """Where a task continues with other keys."""
 
     #: None is the beginning of a new consumer
-    position: Position | None
+    offset: ReaderOffset | None
 
 
 class TaskDefinition(ABC):
@@ -108,7 +108,7 @@ class TaskDefinition(ABC):
         return other
 
     @abstractmethod
-    def offset(self, saved: Mapping[str, bytes]) -> Position | None:
+    def offset(self, saved: Mapping[str, bytes]) -> ReaderOffset | None:
         """Return the offset in the parts of a checkpoint, with their increments.
 
         None if it has none. Raises as `open`.
@@ -134,7 +134,7 @@ class TaskRunner(ABC):
     #: as of the last checkpoint
     counters: dict[str, int]
     #: its part in the counts of its consumer
-    totals: Totals
+    totals: ConsumerTotals
     #: seconds that a closing consumer waits for `flush`
     flush_s = 2.0
     #: whether events have effects before their checkpoint.
@@ -150,7 +150,7 @@ class TaskRunner(ABC):
     async def run(self) -> None:
         """Process events. Return if the task has to be restored from its last checkpoint.
 
-        :raises MeshfoldError: as `Checkpoints.commit` and `Follower.poll`
+        :raises MeshfoldError: as `Checkpoints.commit` and `LogReader.poll`
         """
 
     @abstractmethod
@@ -188,14 +188,14 @@ class TaskRunner(ABC):
         """
 
     @abstractmethod
-    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+    def redrive(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """Deliver dead letters again. Return those that it can use.
 
         :raises WiringError: while a pipeline reads events again after a backward seek
         """
 
     @abstractmethod
-    def discard(self, letters: Sequence[Letter]) -> list[Letter]:
+    def discard(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """Remove dead letters, and return them."""
 
     @abstractmethod
@@ -210,15 +210,15 @@ class TaskRunner(ABC):
     # Reports
 
     @abstractmethod
-    def position(self) -> Position:
+    def offset(self) -> ReaderOffset:
         """Return its offset, as of now. Do not change it."""
 
     @abstractmethod
-    def saved_position(self) -> Position:
+    def saved_offset(self) -> ReaderOffset:
         """Return the offset in its last checkpoint. Do not change it."""
 
     @abstractmethod
-    def progress(self, position: Position) -> TaskProgress:
+    def progress(self, offset: ReaderOffset) -> TaskProgress:
         """Return how far it has come, with one of those offsets."""
 
     def queue_details(self) -> QueueDetails | None:

@@ -15,7 +15,7 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.registration import Registration
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner
 
-__all__ = ("TaskSupervisor", "may_pass")
+__all__ = ("TaskSupervisor", "is_transient")
 
 _log = get_logger("meshfold.mesh")
 
@@ -29,7 +29,7 @@ RESTART_S: Final = 0.25
 RECOVERED_S: Final = 3.0
 
 
-def may_pass(error: MeshfoldError) -> bool:
+def is_transient(error: MeshfoldError) -> bool:
     """Whether an error can end without a change of the program."""
     return error.retryable or isinstance(error, GrantDenied | StoreDamaged)
 
@@ -111,14 +111,14 @@ class TaskSupervisor(ABC):
                     _log.info("%s", error)
                     await asyncio.sleep(RESTART_S)
                 except MeshfoldError as error:
-                    pause_s = self._pause_after(error)
+                    pause_s = self._backoff_after(error)
                     self._problem_until = self._scope.loop.time() + pause_s + RECOVERED_S
                     self._scope.report(name.election, f"the consumer {name.text} cannot run: {error}")
                     await asyncio.sleep(pause_s)
         finally:
             self._scope.clear(name.election)
 
-    def _pause_after(self, error: MeshfoldError) -> float:
+    def _backoff_after(self, error: MeshfoldError) -> float:
         """Return the seconds until the next attempt.
 
         Raise the error if the consumer is to fail on this node.
@@ -126,11 +126,13 @@ class TaskSupervisor(ABC):
         if isinstance(error, TooLarge) and error.fields.get("because") == "step":
             # The next run takes smaller steps, and gives up an event that is too much alone.
             return RESTART_S
-        if may_pass(error):
+        if is_transient(error):
             return RETRY_S
         if error.fields.get("because") == "start":
             # An actor may need a database or a device that comes back.
-            self._scope.note_exception(f"the start of {self.definition.name.text}", error.__cause__ or error)
+            self._scope.record_exception(
+                f"the start of {self.definition.name.text}", error.__cause__ or error
+            )
             self._start_failed(error)
             return WAIT_S
         if error.fields.get("waits"):

@@ -14,7 +14,7 @@ from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
-from meshfold_mesh.protocol.consumers import CONSUMER_LETTERS, ChangedLetters, ChangeLetters
+from meshfold_mesh.protocol.consumers import CONSUMER_LETTERS, ChangedDeadLetters, ChangeDeadLetters
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import Identity
@@ -87,10 +87,10 @@ class TaskClient:
 
     async def change_letters(
         self, action: Literal["redrive", "discard"], events: Iterable[str] | None, timeout_s: float
-    ) -> ChangedLetters:
+    ) -> ChangedDeadLetters:
         """Redrive or discard the dead letters with some ids, or with None all. Raises as `ask`."""
         ids = None if events is None else [events] if isinstance(events, str) else list(events)
-        request = ChangeLetters(*self._name, secrets.token_hex(8), action, ids)
+        request = ChangeDeadLetters(*self._name, secrets.token_hex(8), action, ids)
         return await self.ask(CONSUMER_LETTERS, request, timeout_s)
 
     async def _ask_once(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:

@@ -15,7 +15,7 @@ from meshfold_mesh.base.reply import Reply
 from meshfold_mesh.base.supervised import Supervised
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
 from meshfold_mesh.consumers.consumer import Consumer
-from meshfold_mesh.consumers.fair_scheduler import Turns
+from meshfold_mesh.consumers.fair_scheduler import FairScheduler
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.local_partitions import LocalPartitions
 from meshfold_mesh.consumers.registration import Registration
@@ -42,7 +42,7 @@ class ConsumerHost(NamedTuple):
     durable: DurableRoutes
     voters: VoterClient
     electorate: MeshElectorate
-    turns: Turns
+    scheduler: FairScheduler
     ask_reader: AskReader
 
 
@@ -65,7 +65,7 @@ class TaskConsumer(Supervised, Consumer):
         self._inputs = tasks[0].inputs
         self._outputs = tasks[0].outputs
         self._require_grants()
-        host.durable.require_folder((*self._inputs, *self._outputs, tasks[0].name.journal)[0])
+        host.durable.require_folder((*self._inputs, *self._outputs, tasks[0].name.changelog)[0])
         super().__init__(scope, f"the consumer {self.name}")
         self._outboxes = Outputs(
             host.me.graph, host.durable, self._scope, self.name, self._outputs, send_early=options.failover
@@ -82,7 +82,7 @@ class TaskConsumer(Supervised, Consumer):
             host.durable.log,
             host.durable,
             host.voters,
-            host.turns,
+            host.scheduler,
             host.ask_reader,
             running,
             self._counters_of,

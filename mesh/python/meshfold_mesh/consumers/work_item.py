@@ -1,4 +1,4 @@
-"""`Piece`: the unit in which a task gets its inputs."""
+"""`WorkItem`: the unit in which a task gets its inputs."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Any
 
 from meshfold_core.model.event import Event
 
-__all__ = ("Piece",)
+__all__ = ("WorkItem",)
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class WorkItem:
     """The next thing for a task to do: take some events, make dead letters of them, or call `action`."""
 
     events: list[Event[Any]]

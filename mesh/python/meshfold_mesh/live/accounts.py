@@ -92,7 +92,7 @@ class LiveAccounts:
         return +dropped
 
     def crashed(self, producer: Producer) -> None:
-        """Note that an incarnation may have sent more than its last tally says."""
+        """Record that an incarnation may have sent more than its last tally says."""
         if producer in self._tallies:
             self._unknown_tails.setdefault(producer, TAP_EVENTS_MAX)
 

@@ -40,7 +40,7 @@ class Audience:
         self._metadata_asked_ns: dict[str, int] = {}
 
     def metadata_asked(self, address: str) -> None:
-        """Note that a node that sends no heartbeats reads the metadata of a route."""
+        """Record that a node that sends no heartbeats reads the metadata of a route."""
         self._metadata_asked_ns[address] = self._clock.mono_ns()
 
     def is_read(self, address: str) -> bool:

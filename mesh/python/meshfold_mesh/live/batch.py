@@ -60,7 +60,7 @@ class Batch(msgspec.Struct, frozen=True):
 
     @property
     def source(self) -> bytes:
-        """Its key in `Position.sources`."""
+        """Its key in `ReaderOffset.sources`."""
         return self.route.addr.tag + self.producer + self.incarnation
 
     def part(self, start: int, stop: int) -> Batch:

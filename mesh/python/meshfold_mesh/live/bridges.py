@@ -18,7 +18,7 @@ from meshfold_mesh.live.rate import RateMeter
 from meshfold_mesh.live.sent_frames import SentFrames
 from meshfold_mesh.member.route_claims import RouteUse
 from meshfold_mesh.protocol.paging import ROUTES_MAX, WRITTEN_MAX
-from meshfold_mesh.protocol.records import Difference, Tally
+from meshfold_mesh.protocol.records import HeartbeatDelta, Tally
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_mesh.rpc.write_server import WriteServer
 from meshfold_security.capability import pattern_overlap
@@ -78,7 +78,7 @@ class _Heard(NamedTuple):
     revision: int
     beats: int
 
-    def due(self, tallies: list[Tally], difference: Difference | None) -> list[Tally]:
+    def due(self, tallies: list[Tally], difference: HeartbeatDelta | None) -> list[Tally]:
         """Those tallies of the next heartbeat that may have changed, or whose routes are not quiet."""
         if tallies is self.tallies:
             return self.active
@@ -155,7 +155,7 @@ class Bridges:
         self.uses_changed()
 
     def matching_changed(self) -> None:
-        """Note that a bridge of a route with placeholders has begun or ended.
+        """Record that a bridge of a route with placeholders has begun or ended.
 
         It is offered all routes that are known.
         """
@@ -192,7 +192,7 @@ class Bridges:
                 )
 
     def uses_changed(self) -> None:
-        """Note that this node uses other routes than before."""
+        """Record that this node uses other routes than before."""
         self._uses_changed = True
 
     def shared(self, address: str) -> Route[Any] | None:
@@ -212,7 +212,7 @@ class Bridges:
         return list({**self.incoming, **self.stored}.values())
 
     def add_written(self, address: Address) -> bool:
-        """Note that this node writes to a route of another node. Return whether that is new."""
+        """Record that this node writes to a route of another node. Return whether that is new."""
         known = self._written.pop(address.text, None)
         self._written[address.text] = address
         if len(self._written) > WRITTEN_MAX:
@@ -268,13 +268,13 @@ class Bridges:
         return self._tally_list
 
     def heartbeat_sent(self) -> None:
-        """Note that we sent a heartbeat, which readers have to answer with their credit."""
+        """Record that we sent a heartbeat, which readers have to answer with their credit."""
         for address in sorted(self.activity.credited):
             if (bridge := self.outgoing.get(address)) is not None:
                 bridge.heartbeat_sent()
 
     def on_tallies(
-        self, producer: Producer, tallies: list[Tally], difference: Difference | None = None
+        self, producer: Producer, tallies: list[Tally], difference: HeartbeatDelta | None = None
     ) -> None:
         """Pass the tallies of a heartbeat to their bridges.
 
@@ -311,7 +311,7 @@ class Bridges:
             bridge.wake()
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
-        """Note that an incarnation of a producer has ended.
+        """Record that an incarnation of a producer has ended.
 
         If it was not a clean stop, its last events may be unknown.
         """

@@ -90,7 +90,7 @@ class CatchUp:
         self.unanswered = 0
 
     def subscribed(self) -> None:
-        """Note that the server has the subscription.
+        """Record that the server has the subscription.
 
         Frames published from now on arrive, so producers may be asked.
         """
@@ -132,7 +132,7 @@ class CatchUp:
         )
 
     def lost(self, producer: Producer, after: int) -> None:
-        """Note that events after this number were lost. One of them may have been the newest of its key."""
+        """Record that events after this number were lost. One of them may have been the newest of its key."""
         state = self._producers.get(producer)
         if state is not None:
             known = state.missing_after

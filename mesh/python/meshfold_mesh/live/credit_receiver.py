@@ -88,7 +88,7 @@ class RemoteCredit:
         return True
 
     def heartbeat_sent(self) -> bool:
-        """Note that we sent a heartbeat. Return whether a silent reader was removed."""
+        """Record that we sent a heartbeat. Return whether a silent reader was removed."""
         before = len(self._readers)
         for tag, reader in list(self._readers.items()):
             reader.missed += 1
@@ -103,7 +103,7 @@ class RemoteCredit:
             self.revoked += self._left(gone)[0]
 
     def sent(self, last_seq: int, size: int) -> None:
-        """Note that a frame was sent, with its last event number and its bytes."""
+        """Record that a frame was sent, with its last event number and its bytes."""
         self._last = _Sent(last_seq, self._last.size + size)
         self._sent.append(self._last)
 
@@ -117,8 +117,8 @@ class RemoteCredit:
             (size for _, size in lefts), default=NO_LIMIT
         )
 
-    def note_wait(self) -> None:
-        """Note that events wait, for each reader that causes it."""
+    def record_wait(self) -> None:
+        """Record that events wait, for each reader that causes it."""
         for reader in self._readers.values():
             if 0 in self._left(reader):
                 reader.waits += 1
@@ -211,7 +211,7 @@ class CreditReceiver:
             self._changed()
 
     def heartbeat_sent(self) -> None:
-        """Note that we sent a heartbeat, which readers have to answer with their credit."""
+        """Record that we sent a heartbeat, which readers have to answer with their credit."""
         if self.credit.heartbeat_sent():
             self._changed()
 

@@ -82,7 +82,7 @@ class CreditSender:
         scope.defer(self._release)
 
     def received(self, producer: bytes, incarnation: bytes, payload_bytes: int) -> None:
-        """Note that events of a producer were received."""
+        """Record that events of a producer were received."""
         key = producer, incarnation
         granted = self._granted.get(key)
         if granted is not None:

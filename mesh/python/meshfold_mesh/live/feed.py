@@ -93,7 +93,7 @@ class Feed:
             latency_ns = (
                 wall_ns(self._graph) - newest.time if newest is not None and taken.delivered else None
             )
-            self._accounts.rate.note(self._clock.mono_ns(), taken.delivered, latency_ns)
+            self._accounts.rate.record(self._clock.mono_ns(), taken.delivered, latency_ns)
             return taken
         return None
 

@@ -25,7 +25,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.failure_policy import Retry
 from meshfold_mesh.live.call_threads import CallThreads
 from meshfold_mesh.live.handler_spec import HandlerSpec
-from meshfold_mesh.live.keyed_queue import Lanes, WaitingEvent
+from meshfold_mesh.live.keyed_queue import KeyedQueue, WaitingEvent
 from meshfold_mesh.telemetry import Recorder
 from meshfold_mesh.telemetry.app_spans import handler_span
 from meshfold_native import note_failure, with_payload
@@ -50,11 +50,11 @@ class EventSource(Protocol[T]):
     """Where the events of a handler come from."""
 
     def handled(self, events: Sequence[WaitingEvent[T]]) -> None:
-        """Note that the handler has returned for these events."""
+        """Record that the handler has returned for these events."""
         ...
 
     def given_up(self, waiting: WaitingEvent[T], reason: str) -> None:
-        """Note that an event is not tried again."""
+        """Record that an event is not tried again."""
         ...
 
     def guard(self, event: Event[Any]) -> AbstractAsyncContextManager[None] | None:
@@ -94,7 +94,7 @@ class HandlerCalls(Generic[T]):
         self._source = source
         self._what = what
         self._counters = counters
-        self._lanes = Lanes[T](keyless_in_order=spec.concurrency == 1, most=spec.batch or 1)
+        self._keyed_queue = KeyedQueue[T](keyless_in_order=spec.concurrency == 1, most=spec.batch or 1)
         self._threads = CallThreads(spec.name, spec.function)
         scope.defer(self._threads.close)
         self._scope = scope.child("calls")
@@ -129,7 +129,7 @@ class HandlerCalls(Generic[T]):
         :param key: None is that of the event
         """
         self.waiting += 1
-        self._lanes.add(event, ticket, self._scope.loop.time(), key)
+        self._keyed_queue.add(event, ticket, self._scope.loop.time(), key)
         self._changed.set()
         self._add_worker()
 
@@ -144,7 +144,10 @@ class HandlerCalls(Generic[T]):
                     await self._changed.wait()
 
     def _add_worker(self) -> None:
-        if len(self._running) == self._workers < self._spec.concurrency and self._lanes.first is not None:
+        if (
+            len(self._running) == self._workers < self._spec.concurrency
+            and self._keyed_queue.first is not None
+        ):
             self._workers += 1
             self._scope.spawn("calling", self._work())
 
@@ -152,14 +155,14 @@ class HandlerCalls(Generic[T]):
         loop = self._scope.loop
         turn_ends_s = loop.time() + TURN_S
         try:
-            while not self._is_stopping and (first := self._lanes.first) is not None:
+            while not self._is_stopping and (first := self._keyed_queue.first) is not None:
                 left_s = first.arrived_s + self._spec.linger_s - loop.time()
-                if left_s > 0 and not first.attempts and self._lanes.free_events < first.most:
+                if left_s > 0 and not first.attempts and self._keyed_queue.free_events < first.most:
                     self._changed.clear()
                     await wait_for_event(self._changed, max(left_s, 0.001))
                     continue
                 guard = self._source.guard(first.event)
-                await self._attempt(self._lanes.take(alone=guard is not None), guard)
+                await self._attempt(self._keyed_queue.take(alone=guard is not None), guard)
                 if loop.time() >= turn_ends_s:
                     await asyncio.sleep(0)
                     turn_ends_s = loop.time() + TURN_S
@@ -219,7 +222,7 @@ class HandlerCalls(Generic[T]):
             self._counters["failed"] += 1
             if self.is_observed:
                 note_failure(self._graph, 0, f"{self._what}: {reason}")
-                self._scope.note_exception(self._what, error)
+                self._scope.record_exception(self._what, error)
             self._failing += sum(not waiting.attempts for waiting in taken)
         for waiting in taken:
             waiting.attempts += not is_rejected
@@ -244,12 +247,12 @@ class HandlerCalls(Generic[T]):
             # An event keeps its decoded value, which the failed call may have changed.
             if (payload := waiting.event.payload) is not None:
                 waiting.event = with_payload(waiting.event, waiting.event.route, payload)
-        self._lanes.release(taken, again=True)
+        self._keyed_queue.release(taken, again=True)
         self._changed.set()
         self._add_worker()
 
     def _end(self, taken: list[WaitingEvent[T]]) -> None:
-        self._lanes.release(taken, again=False)
+        self._keyed_queue.release(taken, again=False)
         self.waiting -= len(taken)
         if self._failing:
             self._failing -= sum(bool(waiting.attempts) for waiting in taken)

@@ -325,7 +325,7 @@ class IncomingBridge(Bridge):
         self._on_end()
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
-        """Note that an incarnation has ended.
+        """Record that an incarnation has ended.
 
         After an unclean stop it may have sent more than its last tally says.
         """

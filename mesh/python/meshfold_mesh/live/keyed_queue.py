@@ -1,4 +1,4 @@
-"""`Lanes`: the events that wait for a handler, and the order in which it gets them.
+"""`KeyedQueue`: the events that wait for a handler, and the order in which it gets them.
 
 It has no clock, and calls nothing.
 
@@ -22,7 +22,7 @@ from typing import Any, Generic, TypeVar
 
 from meshfold_core.model.event import Event
 
-__all__ = ("Lanes", "WaitingEvent")
+__all__ = ("KeyedQueue", "WaitingEvent")
 
 T = TypeVar("T")
 
@@ -42,7 +42,7 @@ class WaitingEvent(Generic[T]):
     attempts: int = 0
 
 
-class Lanes(Generic[T]):
+class KeyedQueue(Generic[T]):
     """The lanes of one handler.
 
     :param keyless_in_order: whether the events without a key share a lane
@@ -52,7 +52,7 @@ class Lanes(Generic[T]):
     def __init__(self, *, keyless_in_order: bool, most: int) -> None:
         self._keyless_in_order = keyless_in_order
         self._most = most
-        self._lanes: dict[str | int | None, deque[WaitingEvent[T]]] = {}
+        self._keyed_queue: dict[str | int | None, deque[WaitingEvent[T]]] = {}
         #: the number of the first event and the lane, for each lane that is not held; a heap
         self._free: list[tuple[int, deque[WaitingEvent[T]]]] = []
         self._added = 0
@@ -70,9 +70,9 @@ class Lanes(Generic[T]):
         self._added += 1
         given = event.key if by is None else by
         key = self._added if given is None and not self._keyless_in_order else given
-        lane = self._lanes.get(key)
+        lane = self._keyed_queue.get(key)
         if lane is None:
-            lane = self._lanes[key] = deque()
+            lane = self._keyed_queue[key] = deque()
             heapq.heappush(self._free, (self._added, lane))
         lane.append(WaitingEvent(event, ticket, self._added, key, now_s, self._most))
         self.free_events += key not in self._held
@@ -104,12 +104,12 @@ class Lanes(Generic[T]):
         :param again: put the events back at the front
         """
         for waiting in reversed(taken) if again else ():
-            self._lanes[waiting.lane].appendleft(waiting)
+            self._keyed_queue[waiting.lane].appendleft(waiting)
         for key in dict.fromkeys(waiting.lane for waiting in taken):
             self._held.remove(key)
-            lane = self._lanes[key]
+            lane = self._keyed_queue[key]
             if lane:
                 heapq.heappush(self._free, (lane[0].number, lane))
                 self.free_events += len(lane)
             else:
-                del self._lanes[key]
+                del self._keyed_queue[key]

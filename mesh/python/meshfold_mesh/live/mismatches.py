@@ -28,19 +28,19 @@ class Mismatches:
         return known is not None and known[0] == producer.incarnation
 
     def add(self, producer: Producer, error: SchemaMismatch) -> None:
-        """Note that the events of a producer are dropped."""
+        """Record that the events of a producer are dropped."""
         problem = producer.incarnation, str(error)
         if self._producers.get(producer.tag) != problem:
             self._producers[producer.tag] = problem
             self._report()
 
     def ended(self, producer: Producer) -> None:
-        """Note that an incarnation has ended, or can be read after all."""
+        """Record that an incarnation has ended, or can be read after all."""
         if producer in self:
             self.replaced(producer.tag)
 
     def replaced(self, tag: bytes) -> None:
-        """Note that a producer no longer has such a schema."""
+        """Record that a producer no longer has such a schema."""
         if self._producers.pop(tag, None) is not None:
             self._report()
 

@@ -31,7 +31,7 @@ from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.live import Beginning
+from meshfold_mesh.protocol.live import LiveStart
 from meshfold_mesh.protocol.records import Tally
 from meshfold_mesh.rpc.write_server import WriteServer
 
@@ -246,7 +246,7 @@ class OutgoingBridge(Publisher):
         batch = self._queue.take(*self._limits())
         if batch is None:
             if self._queue.limited and self._credit is not None and self._queue.tap.pending:
-                self._credit.credit.note_wait()
+                self._credit.credit.record_wait()
             return False
         self._pacer.alone = False
         if self._on_demand:
@@ -294,7 +294,7 @@ class OutgoingBridge(Publisher):
         """The first event that is still to be sent. A new reader has to fetch those before it."""
         return self._queue.next_seq
 
-    def beginning(self) -> Beginning | None:
+    def beginning(self) -> LiveStart | None:
         """See `SendQueue.beginning`."""
         return self._queue.beginning()
 
@@ -303,7 +303,7 @@ class OutgoingBridge(Publisher):
         return self._queue.stalled_s()
 
     def heartbeat_sent(self) -> None:
-        """Note that we sent a heartbeat, which readers have to answer with their credit."""
+        """Record that we sent a heartbeat, which readers have to answer with their credit."""
         if self._credited and self._credit is not None and not self._held:
             self._credit.heartbeat_sent()
 

@@ -29,7 +29,7 @@ class RateMeter:
         self._buckets = [0] * (len(BOUNDS_S) + 1)
         self._sum_s = 0.0
 
-    def note(self, now_ns: int, events: int, latency_ns: int | None) -> None:
+    def record(self, now_ns: int, events: int, latency_ns: int | None) -> None:
         """Add a frame.
 
         :param now_ns: monotonic time

@@ -17,8 +17,8 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.protocol.live import (
     RETAINED,
-    Beginning,
     EventPart,
+    LiveStart,
     RetainedQuery,
     RetainedRoute,
     WantedRoute,
@@ -68,7 +68,7 @@ class Retained:
     #: in the order of their numbers
     events: list[RetainedEvent] = field(default_factory=list[RetainedEvent])
     #: None if that is unknown
-    began: Beginning | None = None
+    began: LiveStart | None = None
 
 
 @dataclass(slots=True)
@@ -104,7 +104,7 @@ class _Fetch:
         self.retained.description = row.description
         self.retained.next_seq = max(1, row.next_seq)
         if row.began is not None:
-            self.retained.began = Beginning(max(1, row.began.first_seq), row.began.age_ms)
+            self.retained.began = LiveStart(max(1, row.began.first_seq), row.began.age_ms)
         return not row.more
 
     def _add(self, part: EventPart) -> None:

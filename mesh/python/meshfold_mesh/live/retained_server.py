@@ -17,8 +17,8 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.live import (
     RETAINED,
     EventPart,
-    RetainedAnswer,
     RetainedQuery,
+    RetainedResponse,
     RetainedRoute,
     WantedRoute,
 )
@@ -50,7 +50,7 @@ class RetainedServer:
         self._bridges = bridges
         responder.serve(RETAINED, self.retained)
 
-    async def retained(self, sender: Identity, query: RetainedQuery) -> RetainedAnswer:
+    async def retained(self, sender: Identity, query: RetainedQuery) -> RetainedResponse:
         """Answer `retained`: for each route the events after a number, as far as they fit.
 
         :raises FrameRejected: with reason `decode` if it names something else than a route, `limit` for too
@@ -62,7 +62,7 @@ class RetainedServer:
             row, size = self._row(sender, wanted, left)
             rows.append(row)
             left -= size
-        return RetainedAnswer(self._me.graph.incarnation, rows)
+        return RetainedResponse(self._me.graph.incarnation, rows)
 
     def _row(self, sender: Identity, query: WantedRoute, left: int) -> tuple[RetainedRoute, int]:
         action = USES[query.form]

@@ -12,7 +12,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.model.policy import FlowPolicy
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.protocol.live import Beginning
+from meshfold_mesh.protocol.live import LiveStart
 from meshfold_mesh.protocol.records import SHORT_TEXT_MAX, Tally
 from meshfold_native import EdgeCounters
 
@@ -68,17 +68,17 @@ class SendQueue:
         return batch
 
     def done(self, last_seq: int, *, sent: bool) -> None:
-        """Note that the batch from `take` was sent, or given up."""
+        """Record that the batch from `take` was sent, or given up."""
         self._sent_seq = last_seq
         self.next_seq = last_seq + 1
         if sent:
             self._progress_ns = self._clock.mono_ns()
 
-    def beginning(self) -> Beginning | None:
+    def beginning(self) -> LiveStart | None:
         """The first number that was offered to readers, and how many ms ago."""
         if self._first_ms is None:
             return None
-        return Beginning(self._first_seq, self._clock.mono_ms() - self._first_ms)
+        return LiveStart(self._first_seq, self._clock.mono_ms() - self._first_ms)
 
     def stalled_s(self) -> float:
         """Seconds since the last event was sent, while events wait;

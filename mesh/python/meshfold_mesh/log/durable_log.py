@@ -31,19 +31,19 @@ from meshfold_mesh.log.client.jetstream import JetStream
 from meshfold_mesh.log.client.last_entries import LastEntries
 from meshfold_mesh.log.client.proofs import Proofs
 from meshfold_mesh.log.client.puller import Downlink
-from meshfold_mesh.log.client.quota_tracker import Allowance
-from meshfold_mesh.log.client.schemas import StoredSchemas
+from meshfold_mesh.log.client.quota_tracker import QuotaTracker
+from meshfold_mesh.log.client.schemas import SchemaCache
 from meshfold_mesh.log.client.vouchers import Vouchers
 from meshfold_mesh.log.disk.local_rows import LocalOutboxes
-from meshfold_mesh.log.disk.resealer import CurrentKeys
+from meshfold_mesh.log.disk.resealer import Resealer
 from meshfold_mesh.log.entry import EntryHeader, Origin, Sealable, events_in, fill_entries, pack
-from meshfold_mesh.log.offset import Position
-from meshfold_mesh.log.reading.broker_batches import MeshBatches
-from meshfold_mesh.log.reading.frame_opener import StoredOpener
-from meshfold_mesh.log.reading.log_reader import Follower, MergedBatches
+from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.log.reading.broker_batches import BrokerBatches
+from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
+from meshfold_mesh.log.reading.log_reader import LogReader, MergedBatches
 from meshfold_mesh.log.reading.site_frames import SiteFrames
 from meshfold_mesh.member.connection import BrokerConnection
-from meshfold_mesh.member.consumer_names import JOURNALS
+from meshfold_mesh.member.consumer_names import CHANGELOGS
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.route_claims import parse_address
@@ -61,19 +61,19 @@ from meshfold_mesh.protocol.store import (
     DURABLE_ROUTES,
     DURABLE_STATE,
     DURABLE_TRIM,
-    Acknowledge,
+    AcknowledgeRequest,
     AcknowledgingPartitions,
-    Anchor,
-    AskGeneration,
-    AskState,
-    Declare,
-    Declared,
-    Following,
+    DeclareResponse,
+    DeclareRoute,
+    FollowResponse,
     FollowRoutes,
+    GenerationQuery,
     ListedRoute,
     Retention,
     RouteState,
-    Trim,
+    RouteStateQuery,
+    StreamOffset,
+    TrimRequest,
     WantedRetention,
     list_routes,
 )
@@ -110,11 +110,11 @@ class _KnownGeneration:
 class _LocalParts:
     """What a log has on its own node."""
 
-    #: for the tasks of followers
+    #: for the tasks of log readers
     scope: Scope
     outboxes: LocalOutboxes
     #: takes the acknowledgements of this node's consumers
-    on_acknowledged: Callable[[Acknowledge], bool] | None = None
+    on_acknowledged: Callable[[AcknowledgeRequest], bool] | None = None
     declaring: asyncio.Semaphore = field(default_factory=partial(asyncio.Semaphore, DECLARING_MAX))
 
 
@@ -145,44 +145,44 @@ class DurableLog:
         self.policy_sync = policy_sync
         self._rule = rule
         earlier_keys = EarlierKeys(me, trust, sealing.keyring, voters)
-        self.current_keys = CurrentKeys(me, sealing, earlier_keys)
+        self.current_keys = Resealer(me, sealing, earlier_keys)
         self.jetstream = JetStream(me, connection)
         self.downlink = Downlink(connection.transport, partial(voters.ask_once, DURABLE_PULL))
         self.proofs = Proofs(me.clock, trust.directory, trust.book, trust.starts, voters)
         #: of `append`
         self.last_entries = LastEntries(self.jetstream, self.proofs, me.identity.tag)
-        self.opener = StoredOpener(
+        self.opener = StoredFrameOpener(
             me=me,
             trust=trust,
             sealing=sealing,
             policy_sync=policy_sync,
             proofs=self.proofs,
             problems=diagnostics.problems,
-            schemas=StoredSchemas(voters),
+            schemas=SchemaCache(voters),
             earlier_keys=earlier_keys,
         )
         self._sites = SiteFrames(trust.directory, sealing, Vouchers(voters))
         #: the last query `durable_declare` of each route, and its answer
-        self._declared: dict[str, tuple[Declare, Declared]] = {}
+        self._declared: dict[str, tuple[DeclareRoute, DeclareResponse]] = {}
         self._generation = _KnownGeneration()
         self._local = _LocalParts(scope, LocalOutboxes(me, sealing))
         #: that of this node, and in a link's node one for each site
-        self._allowances: dict[str, Allowance] = {}
+        self._quota_trackers: dict[str, QuotaTracker] = {}
 
-    def _allowance(self, address: str) -> Allowance:
+    def _quota_tracker(self, address: str) -> QuotaTracker:
         account = account_of(address, self._me.name)
-        if account not in self._allowances:
-            self._allowances[account] = Allowance(
-                account, lambda address: self._voters.ask(DURABLE_QUOTA, AskGeneration(address))
+        if account not in self._quota_trackers:
+            self._quota_trackers[account] = QuotaTracker(
+                account, lambda address: self._voters.ask(DURABLE_QUOTA, GenerationQuery(address))
             )
-        return self._allowances[account]
+        return self._quota_trackers[account]
 
     @property
     def outboxes(self) -> LocalOutboxes:
-        """The outboxes of this node, which its followers read."""
+        """The outboxes of this node, which its log readers read."""
         return self._local.outboxes
 
-    def on_acknowledged(self, take: Callable[[Acknowledge], bool]) -> None:
+    def on_acknowledged(self, take: Callable[[AcknowledgeRequest], bool]) -> None:
         """Let a function take what `acknowledge` has for this node itself."""
         self._local.on_acknowledged = take
 
@@ -197,7 +197,7 @@ class DurableLog:
         delivery: str,
         retention: Retention,
         token: Token | None = None,
-    ) -> Declared:
+    ) -> DeclareResponse:
         """Tell the voters that this node stores a route, and how long it should be kept.
 
         That never shortens its retention.
@@ -214,7 +214,7 @@ class DurableLog:
         await self._connection.wait_for_login()
         await self._rule.declare_keys(route)
         description = sent_description(route.schema)
-        query = Declare(
+        query = DeclareRoute(
             route.address,
             delivery,
             WantedRetention(*structs.astuple(retention)),
@@ -226,11 +226,11 @@ class DurableLog:
         )
         return await self._declare(query)
 
-    async def _declare(self, query: Declare) -> Declared:
+    async def _declare(self, query: DeclareRoute) -> DeclareResponse:
         async with self._local.declaring:
             declared = await self._voters.ask(DURABLE_DECLARE, query)
         if declared.quota is not None:
-            self._allowance(query.route).learn(declared.quota)
+            self._quota_tracker(query.route).learn(declared.quota)
         if query.route not in self._declared:
             _warn_of_other_retention(query, declared)
         self._declared[query.route] = query, declared
@@ -242,7 +242,7 @@ class DurableLog:
         declaration = self._declared.get(route.address)
         return declaration is not None and declaration[1].schema_id == route.schema.id
 
-    def _declaration(self, route: Route[Any]) -> tuple[Declare, Declared]:
+    def _declaration(self, route: Route[Any]) -> tuple[DeclareRoute, DeclareResponse]:
         if route.address not in self._declared:
             raise WiringError(f"{route.text} is not declared", fix="call declare first", item=route.text)
         return self._declared[route.address]
@@ -320,37 +320,37 @@ class DurableLog:
     async def require_room(self, route: Route[Any], sizes: Sequence[int]) -> None:
         """Return if entries of these sizes fit into this node's quota together.
 
-        Raises as `Allowance.require`.
+        Raises as `QuotaTracker.require`.
         """
-        await self._allowance(route.address).require(
+        await self._quota_tracker(route.address).require(
             route.address, sum(_stored_bytes(route, size) for size in sizes)
         )
 
     async def store(
-        self, route: Route[Any], data: bytes, events: int, declared: Declared, subject: str = ""
+        self, route: Route[Any], data: bytes, events: int, declared: DeclareResponse, subject: str = ""
     ) -> tuple[int, bytes]:
         """Try once to store an entry with so many events. Return its number and digest.
 
         :raises GrantDenied: if this node does not own the route any more
-        :raises MeshfoldError: as `JetStream.request` and `Allowance.require`
+        :raises MeshfoldError: as `JetStream.request` and `QuotaTracker.require`
         """
         self.require_ownership(route)
         size_bytes = _stored_bytes(route, len(data))
-        allowance = self._allowance(route.address)
-        await allowance.require(route.address, size_bytes)
+        quota_tracker = self._quota_tracker(route.address)
+        await quota_tracker.require(route.address, size_bytes)
         subject = subject or self._connection.subjects.route("s", route.addr)
         seq = 0
-        allowance.begin(size_bytes)
+        quota_tracker.begin(size_bytes)
         try:
             seq, digest = await self.jetstream.uplink.send(
                 len(data), partial(self.jetstream.store, subject, data, events, declared)
             )
         finally:
-            allowance.end(size_bytes, seq)
+            quota_tracker.end(size_bytes, seq)
         return seq, digest
 
     async def store_patiently(
-        self, route: Route[Any], frames: Sequence[bytes], declared: Declared, subject: str = ""
+        self, route: Route[Any], frames: Sequence[bytes], declared: DeclareResponse, subject: str = ""
     ) -> tuple[int, bytes]:
         """Try until the broker takes frames as one entry, or refuses them. Returns and raises as `store`."""
         while True:
@@ -398,11 +398,11 @@ class DurableLog:
             raise
         return numbers[0]
 
-    def entries(self, routes: Sequence[Route[Any]], position: Position | None = None) -> EntryReader:
+    def entries(self, routes: Sequence[Route[Any]], offset: ReaderOffset | None = None) -> EntryReader:
         """Return a reader of the entries of routes as they are stored: sealed, and not verified."""
-        start = position or Position()
+        start = offset or ReaderOffset()
 
-        async def create(inbox: str, after: Anchor) -> Following:
+        async def create(inbox: str, after: StreamOffset) -> FollowResponse:
             matches = await self._states_of_matches(routes)
             addresses = [route.address for route in routes]
             query = FollowRoutes(addresses, inbox, after, start.since_ns, pushed_max=0)
@@ -420,7 +420,7 @@ class DurableLog:
             self._diagnostics.problems,
             self.jetstream,
             create,
-            start.anchor,
+            start.stream_offset,
             downlink=self.downlink,
         )
         return reader
@@ -437,32 +437,32 @@ class DurableLog:
         return states
 
     def follow(
-        self, routes: Sequence[Route[Any]], position: Position | None = None, *, own: bool = True
-    ) -> Follower:
+        self, routes: Sequence[Route[Any]], offset: ReaderOffset | None = None, *, own: bool = True
+    ) -> LogReader:
         """Return a reader of the batches of up to 64 routes, which may have placeholders.
 
-        It changes `position` as it reads.
+        It changes `offset` as it reads.
 
-        :param position: None reads from the first entry at the broker, for a caller that saves no position
+        :param offset: None reads from the first entry at the broker, for a caller that saves no offset
             and counts no missing events
         :param own: whether this node's events are read from its outboxes, which needs neither broker nor
             voter. Each producer's events keep their order. False reads all in the order of the stream, which
             is the same for every reader
         """
-        start = position or Position()
-        broker = MeshBatches(
+        start = offset or ReaderOffset()
+        broker = BrokerBatches(
             opener=self.opener,
             sites=self._sites,
             proofs=self.proofs,
             refusals=self._diagnostics.refusals,
             entries=self.entries(routes, start),
             routes=routes,
-            position=start,
-            lasting=position is not None,
+            offset=start,
+            lasting=offset is not None,
             reads_outboxes=own,
         )
-        if position is None or not own:
-            return Follower(broker)
+        if offset is None or not own:
+            return LogReader(broker)
         merged = MergedBatches(
             scope=self._local.scope,
             outboxes=self.outboxes,
@@ -472,11 +472,11 @@ class DurableLog:
             hears_voters=lambda: self.policy_sync.hears_voters,
             now_ms=self._me.clock.now_ms,
         )
-        return Follower(broker, merged)
+        return LogReader(broker, merged)
 
     async def state(self, route: Route[Any]) -> RouteState | None:
         """Return what the voters know of a route; None if it is not durable. Raises as `VoterClient.ask`."""
-        return (await self._voters.ask(DURABLE_STATE, AskState(route.address))).state
+        return (await self._voters.ask(DURABLE_STATE, RouteStateQuery(route.address))).state
 
     async def awaits_newer_program(self, batch: Batch) -> bool:
         """Return whether a reader should wait before a batch whose schema it cannot read,
@@ -513,17 +513,17 @@ class DurableLog:
         async with known.asking:
             now_ms = self._me.clock.mono_ms()
             if now_ms - known.asked_ms >= GENERATION_MS:
-                answer = await self._voters.ask(DURABLE_GENERATION, AskGeneration(route.address))
+                answer = await self._voters.ask(DURABLE_GENERATION, GenerationQuery(route.address))
                 known.text = answer.generation
                 known.asked_ms = now_ms
                 if answer.quota is not None:
-                    self._allowance(route.address).learn(answer.quota)
+                    self._quota_tracker(route.address).learn(answer.quota)
             return known.text
 
     async def trim(
         self, route: Route[Any], before_seq: int, generation: str | None = None, mark: int = 0
     ) -> bool:
-        """Remove the entries of a `latest` route or a journal before a number.
+        """Remove the entries of a `latest` route or a changelog before a number.
 
         Return False, and remove none, if the broker has lost data.
 
@@ -532,7 +532,7 @@ class DurableLog:
         :raises MeshfoldError: as `declare`
         """
         query, declared = self._declaration(route)
-        trim = Trim(route.address, before_seq, generation or declared.generation, mark)
+        trim = TrimRequest(route.address, before_seq, generation or declared.generation, mark)
         done = (await self._voters.ask(DURABLE_TRIM, trim)).done
         if not done:
             await self._declare(query)
@@ -552,12 +552,12 @@ class DurableLog:
 
         Nothing happens if it is not a node.
 
-        :param snapshot, partitions: see `Acknowledge`
-        :returns: `Acknowledged.is_awaited`
+        :param snapshot, partitions: see `AcknowledgeRequest`
+        :returns: `AcknowledgeResponse.is_awaited`
         :raises TransportTimeout: if it does not answer
         """
         identity = self._trust.directory.lookup(producer)
-        query = Acknowledge(route.address, incarnation, seq, level, snapshot, partitions)
+        query = AcknowledgeRequest(route.address, incarnation, seq, level, snapshot, partitions)
         take = self._local.on_acknowledged
         if producer == self._me.identity.tag and level != "replicated" and take is not None:
             return take(query)
@@ -571,10 +571,10 @@ def _stored_bytes(route: Route[Any], size_bytes: int) -> int:
     return ENTRY_OVERHEAD_BYTES + len(route.address) + size_bytes
 
 
-def _warn_of_other_retention(query: Declare, declared: Declared) -> None:
+def _warn_of_other_retention(query: DeclareRoute, declared: DeclareResponse) -> None:
     kept = declared.retention
     differs = kept is not None and structs.astuple(kept) != structs.astuple(query.retention)
-    if kept is not None and differs and not query.route.startswith(JOURNALS):
+    if kept is not None and differs and not query.route.startswith(CHANGELOGS):
         _log.warning(
             "%s is kept %s, and not %s; `meshfold route retention` changes that",
             Address.parse(query.route).short,

@@ -27,7 +27,7 @@ __all__ = (
     "LABEL_HEADER",
     "SNAPSHOT_SCHEMA",
     "EntryHeader",
-    "Label",
+    "EntryLabel",
     "Origin",
     "Sealable",
     "Sections",
@@ -207,7 +207,7 @@ def ticket_for(secret: bytes, writer: bytes) -> bytes:
     return hmac.digest(secret, b"MF1 ticket" + writer, "sha256")
 
 
-class Label(NamedTuple):
+class EntryLabel(NamedTuple):
     """Says who stored a message.
 
     Its MAC keeps others from using up the space of a route; readers do not rely on it.
@@ -230,7 +230,7 @@ class Label(NamedTuple):
         return base64.b64encode(fields + mac.digest()[:MAC_BYTES]).decode()
 
     @classmethod
-    def check(cls, text: str, secret: bytes, subject: str, size_bytes: int) -> Label | None:
+    def check(cls, text: str, secret: bytes, subject: str, size_bytes: int) -> EntryLabel | None:
         """Return the label in a header, or None if no writer of the route made it for such a message."""
         try:
             label = cls(*_LABEL.unpack(base64.b64decode(text)[:-MAC_BYTES]))

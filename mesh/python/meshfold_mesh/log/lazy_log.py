@@ -1,4 +1,4 @@
-"""`LazyStore`: assembles the durable routes of a node when they are first used.
+"""`LazyLog`: assembles the durable routes of a node when they are first used.
 
 A node that uses none starts faster.
 """
@@ -28,12 +28,12 @@ from meshfold_mesh.rpc.voter_client import VoterClient
 if TYPE_CHECKING:
     from meshfold_mesh.log.routes import DurableRoutes
     from meshfold_mesh.log.writing.attribution import RouteAttribution
-    from meshfold_mesh.log.writing.outgoing import DurableShare
+    from meshfold_mesh.log.writing.outgoing import DurablePublisher
 
-__all__ = ("LazyStore",)
+__all__ = ("LazyLog",)
 
 
-class LazyStore:
+class LazyLog:
     """The store as one node uses it. Only `routes`, `resume` and `fetch_chunk` load it."""
 
     def __init__(
@@ -93,7 +93,7 @@ class LazyStore:
             voters=self._voter_client,
             policy_sync=self._policy_sync,
             rule=self._live.rule,
-            scope=self._scope.child("followers"),
+            scope=self._scope.child("log_readers"),
         )
         payloads = StoredPayloads(
             self._me.graph, self._connection.subjects, self._diagnostics.refusals, self._voter_client, log
@@ -119,7 +119,7 @@ class LazyStore:
         if self._me.store.restart_state.outboxes_path.exists():
             self.routes.earlier.start()
 
-    def shared(self, address: str) -> DurableShare | None:
+    def shared(self, address: str) -> DurablePublisher | None:
         """See `DurableRoutes.shared`."""
         return None if self._routes is None else self._routes.shared(address)
 
@@ -127,8 +127,8 @@ class LazyStore:
         """See `StoredPayloads.fetch`."""
         return await self.routes.payloads.fetch(event, query, timeout_s)
 
-    async def wait_for_earlier_outboxes(self) -> None:
-        """See `EarlierOutboxes.wait_until_sent`."""
+    async def wait_for_recovered_outboxes(self) -> None:
+        """See `OutboxRecovery.wait_until_sent`."""
         if self._routes is not None:
             await self._routes.earlier.wait_until_sent()
 

@@ -1,4 +1,4 @@
-"""`Position`: how far a reader has come.
+"""`ReaderOffset`: how far a reader has come.
 
 The event numbers decide what is new; the place in the stream only saves time.
 """
@@ -15,11 +15,19 @@ import msgspec
 from meshfold_core.errors import DecodeError
 from meshfold_core.model.route import Route
 from meshfold_mesh.member.route_claims import parse_address
-from meshfold_mesh.protocol.store import Anchor, RouteState
+from meshfold_mesh.protocol.store import RouteState, StreamOffset
 
-__all__ = ("EARLIER_RUNS", "SOURCES_MAX", "TIMES", "Passed", "Position", "Seen", "Unfinished")
+__all__ = (
+    "EARLIER_RUNS",
+    "SOURCES_MAX",
+    "TIMES",
+    "PassedCount",
+    "ReaderOffset",
+    "SequenceRanges",
+    "UnfinishedRange",
+)
 
-#: Incarnations that a position remembers. Beyond that it forgets the one that has been silent longest.
+#: Incarnations that an offset remembers. Beyond that it forgets the one that has been silent longest.
 SOURCES_MAX: Final = 4096
 #: Gaps of one incarnation that can still be filled. Beyond that the oldest is given up.
 GAPS_MAX: Final = 256
@@ -29,13 +37,13 @@ TIMES: Final = b"times of"
 #: The source route tag + this + producer has the times of that producer's earlier runs,
 #: whose numbers are forgotten.
 EARLIER_RUNS: Final = b"runs of "
-#: The newest runs of one producer whose numbers a position keeps.
+#: The newest runs of one producer whose numbers an offset keeps.
 RUNS_MAX: Final = 4
-#: Entries whose unfinished events a position counts one by one. Further ones are added to the last.
+#: Entries whose unfinished events an offset counts one by one. Further ones are added to the last.
 UNFINISHED_ENTRIES_MAX: Final = 64
 
 
-class Seen(msgspec.Struct, array_like=True):
+class SequenceRanges(msgspec.Struct, array_like=True):
     """The event numbers of one incarnation that a reader has: a high-water mark and the gaps below it."""
 
     #: (first, last), sorted, with a gap between any two
@@ -83,7 +91,7 @@ class Seen(msgspec.Struct, array_like=True):
         if is_new_gap and len(ranges) > GAPS_MAX + 1:
             ranges[:2] = [(ranges[0][0], ranges[1][1])]
 
-    def without(self, spans: Sequence[tuple[int, int]]) -> Seen:
+    def without(self, spans: Sequence[tuple[int, int]]) -> SequenceRanges:
         """Return a copy that lacks these (first, last), which are sorted."""
         kept: list[tuple[int, int]] = []
         at = 0
@@ -102,7 +110,7 @@ class Seen(msgspec.Struct, array_like=True):
         return msgspec.structs.replace(self, ranges=kept, unfinished=spans[0][0])
 
 
-class Passed(msgspec.Struct, array_like=True, frozen=True):
+class PassedCount(msgspec.Struct, array_like=True, frozen=True):
     """How many events of a route are behind a reader, counted as the voters count them.
 
     So it learns how many it has never seen.
@@ -119,16 +127,16 @@ class Passed(msgspec.Struct, array_like=True, frozen=True):
     time_ns: int = 0
 
 
-def _sum_of(counts: Sequence[Passed]) -> Passed | None:
+def _sum_of(counts: Sequence[PassedCount]) -> PassedCount | None:
     """Return the count of several routes together. None if they were counted in different generations."""
     generations = {count.generation for count in counts} - {""}
     if len(generations) > 1:
         return None
     newest_seq = max((count.seq for count in counts), default=0)
-    return Passed(min(generations, default=""), newest_seq, sum(count.events for count in counts))
+    return PassedCount(min(generations, default=""), newest_seq, sum(count.events for count in counts))
 
 
-class Unfinished(NamedTuple):
+class UnfinishedRange(NamedTuple):
     """Consecutive events that were read, and must come again."""
 
     source: bytes
@@ -138,18 +146,18 @@ class Unfinished(NamedTuple):
     entry_seq: int
 
 
-class Position(msgspec.Struct, array_like=True):
+class ReaderOffset(msgspec.Struct, array_like=True):
     """Where a reader continues. It stays valid when the broker loses data and is refilled."""
 
     #: the last entry that was read completely
-    anchor: Anchor = Anchor()
+    stream_offset: StreamOffset = StreamOffset()
     #: where the reader began, by the broker's clock: 0 at the first entry;
     #: None at the newest, until the voters have named it
     since_ns: int | None = 0
     #: by route tag + producer + incarnation, the one that was heard last at the end
-    sources: dict[bytes, Seen] = {}
+    sources: dict[bytes, SequenceRanges] = {}
     #: by address. A route is missing until the reader has come to an entry whose count it knows
-    passed: dict[str, Passed] = {}
+    passed: dict[str, PassedCount] = {}
     #: all events that were missing since the reader began: expired, lost, or without a key
     missed: int = 0
     #: (route tag, entry, events) of what is counted in `passed`, and has to be read again
@@ -167,9 +175,9 @@ class Position(msgspec.Struct, array_like=True):
         seen = self.sources.get(source)
         return seen is not None and seen.leading(first, last) > last - first
 
-    def touch(self, source: bytes) -> Seen:
+    def touch(self, source: bytes) -> SequenceRanges:
         """Return the numbers of a source, to add to them."""
-        seen = self.sources[source] = self.sources.pop(source, Seen())
+        seen = self.sources[source] = self.sources.pop(source, SequenceRanges())
         if len(self.sources) > SOURCES_MAX:
             del self.sources[next(iter(self.sources))]
         return seen
@@ -190,11 +198,13 @@ class Position(msgspec.Struct, array_like=True):
                 times = self.touch(source[:8] + EARLIER_RUNS + source[8:16])
                 times.add(min(times.last or seen.first_hlc, seen.first_hlc), seen.last_hlc)
 
-    def before(self, anchor: Anchor, source: bytes, first: int, last: int) -> Position:
+    def before(self, stream_offset: StreamOffset, source: bytes, first: int, last: int) -> ReaderOffset:
         """Return a copy that continues at an earlier entry, and lacks these numbers of a source."""
-        return self.without(anchor, [Unfinished(source, first, last, self.sources[source].entry_seq)])
+        return self.without(
+            stream_offset, [UnfinishedRange(source, first, last, self.sources[source].entry_seq)]
+        )
 
-    def without(self, anchor: Anchor, unfinished: Sequence[Unfinished]) -> Position:
+    def without(self, stream_offset: StreamOffset, unfinished: Sequence[UnfinishedRange]) -> ReaderOffset:
         """Return a copy that continues at an earlier entry, and lacks some events.
 
         They are in the order of their entries.
@@ -211,11 +221,11 @@ class Position(msgspec.Struct, array_like=True):
         sources = dict(self.sources)
         for source, lacking in spans.items():
             lacking.sort()
-            sources[source] = sources.get(source, Seen([(1, lacking[-1][1])])).without(lacking)
+            sources[source] = sources.get(source, SequenceRanges([(1, lacking[-1][1])])).without(lacking)
         again = [(tag, seq, count) for (tag, seq), count in entries.items()] + self.again
         return msgspec.structs.replace(
             self,
-            anchor=anchor,
+            stream_offset=stream_offset,
             sources=sources,
             passed=dict(self.passed),
             again=again,
@@ -223,7 +233,7 @@ class Position(msgspec.Struct, array_like=True):
             ahead=dict(self.ahead),
         )
 
-    def finished(self, route: Route[Any]) -> Passed | None:
+    def finished(self, route: Route[Any]) -> PassedCount | None:
         """Return the count of a route without the events that have to be read again.
 
         None if it is not known.
@@ -239,20 +249,20 @@ class Position(msgspec.Struct, array_like=True):
         return passed and msgspec.structs.replace(passed, events=max(0, passed.events + ahead - again))
 
     def behind(self, route: Route[Any], state: RouteState) -> int | None:
-        """Return how many events of a route were stored behind this position, also expired ones.
+        """Return how many events of a route were stored behind this offset, also expired ones.
 
         None if that is not known.
         """
         passed = self.finished(route)
         return None if passed is None else state.events_after(passed.events, passed.generation)
 
-    def rewound(self, since_ns: int) -> Position:
-        """Return the position after a backward seek to a time. It is never ahead of this one."""
-        next_ns = self.anchor.time_ns + 1 if self.anchor.seq else self.since_ns or 0
-        return Position(since_ns=min(since_ns, next_ns), missed=self.missed)
+    def moved_back(self, since_ns: int) -> ReaderOffset:
+        """Return the offset after a backward seek to a time. It is never ahead of this one."""
+        next_ns = self.stream_offset.time_ns + 1 if self.stream_offset.seq else self.since_ns or 0
+        return ReaderOffset(since_ns=min(since_ns, next_ns), missed=self.missed)
 
-    def skipped_to(self, since_ns: int) -> Position:
-        """Return the position after a skip to a later time.
+    def skipped_to(self, since_ns: int) -> ReaderOffset:
+        """Return the offset after a skip to a later time.
 
         It keeps the numbers that came from the outboxes of its node, because the broker may store their
         events after that time.
@@ -265,28 +275,28 @@ class Position(msgspec.Struct, array_like=True):
             for source, seen in self.sources.items()
             if self.ahead and not seen.entry_seq
         }
-        return Position(
+        return ReaderOffset(
             since_ns=since_ns, sources=own, missed=self.missed, ahead=dict.fromkeys(self.ahead, 0)
         )
 
-    def merge(self, other: Position) -> None:
-        """Add the event numbers of another position."""
+    def merge(self, other: ReaderOffset) -> None:
+        """Add the event numbers of another offset."""
         for source, theirs in other.sources.items():
             seen = self.touch(source)
             for first, last in theirs.ranges:
                 seen.add(first, last)
 
     def encode(self) -> bytes:
-        """Return the position as bytes."""
+        """Return the offset as bytes."""
         return msgspec.msgpack.encode(self)
 
     @classmethod
-    def decode(cls, data: bytes) -> Position:
-        """Return the position that `encode` wrote.
+    def decode(cls, data: bytes) -> ReaderOffset:
+        """Return the offset that `encode` wrote.
 
         :raises DecodeError: if it is something else
         """
         try:
             return msgspec.msgpack.decode(data, type=cls)
         except msgspec.MsgspecError as error:
-            raise DecodeError(f"not a position: {error}", reason="decode", schema="position") from None
+            raise DecodeError(f"not an offset: {error}", reason="decode", schema="offset") from None

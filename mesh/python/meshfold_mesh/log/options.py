@@ -102,7 +102,7 @@ class ReadOptions:
 
     @property
     def since_ns(self) -> int | None:
-        """As in `Position`."""
+        """As in `ReaderOffset`."""
         if isinstance(self.since, datetime):
             return int(self.since.timestamp() * 10**6) * 1000
         return None if self.since == "last" else 0

@@ -31,7 +31,7 @@ from meshfold_mesh.log.entry import EntryHeader, Sections, unpack
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.live import ChunkPart, ChunkQuery
-from meshfold_mesh.protocol.store import DURABLE_CHUNK, Declared, FetchChunk, chunk_id
+from meshfold_mesh.protocol.store import DURABLE_CHUNK, DeclareResponse, FetchChunk, chunk_id
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_security import Identity, Opened
@@ -102,7 +102,7 @@ class StoredPayloads:
         return graph.payloads.chunks(event.route, reference)
 
     async def _store(
-        self, route: Route[Any], name: bytes, part: ChunkPart, declared: Declared, timeout_s: float
+        self, route: Route[Any], name: bytes, part: ChunkPart, declared: DeclareResponse, timeout_s: float
     ) -> None:
         log = self._log
         subject = self._subjects.chunk(name, route.addr)

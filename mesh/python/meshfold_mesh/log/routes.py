@@ -29,18 +29,18 @@ from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.options import ReadOptions, ShareOptions
 from meshfold_mesh.log.payloads import StoredPayloads
 from meshfold_mesh.log.subscriptions.graph_reader import GraphReader, StreamReader
-from meshfold_mesh.log.subscriptions.incoming import DurableRead
-from meshfold_mesh.log.subscriptions.latest import LatestRead
+from meshfold_mesh.log.subscriptions.incoming import DurableReader
+from meshfold_mesh.log.subscriptions.latest import LatestReader
 from meshfold_mesh.log.writing.attribution import RouteAttribution
-from meshfold_mesh.log.writing.outbox_recovery import EarlierOutboxes
-from meshfold_mesh.log.writing.outgoing import DurableShare
+from meshfold_mesh.log.writing.outbox_recovery import OutboxRecovery
+from meshfold_mesh.log.writing.outgoing import DurablePublisher
 from meshfold_mesh.log.writing.writer import RouteWriter
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.enrolment.link_grants import carries
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.route_rows import OutboxRow
-from meshfold_mesh.protocol.store import DURABLE_ACKNOWLEDGE, Acknowledge, Acknowledged
+from meshfold_mesh.protocol.store import DURABLE_ACKNOWLEDGE, AcknowledgeRequest, AcknowledgeResponse
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_security import Identity, Keyring
 
@@ -81,16 +81,16 @@ class DurableRoutes:
         self.log = log
         self.payloads = payloads
         self.committer = Committer(scope, LocalStore(me.store.restart_state.database_path))
-        self.earlier = EarlierOutboxes(me, scope.child("earlier outboxes"), log, self.committer)
-        self._shares: dict[str, DurableShare] = {}
-        self._reads: dict[str, DurableRead] = {}
+        self.earlier = OutboxRecovery(me, scope.child("earlier outboxes"), log, self.committer)
+        self._shares: dict[str, DurablePublisher] = {}
+        self._reads: dict[str, DurableReader] = {}
         self._merges: dict[str, Bridge] = {}
         self._replays = itertools.count()
         self._scope = scope.child("bridges")
         # The readers close first, and then what they have caused is stored.
         for table in (self._shares, self._reads, self._merges):
             scope.defer(partial(_close_together, table))
-        log.on_acknowledged(self._note_acknowledged)
+        log.on_acknowledged(self._on_acknowledged)
         handlers.serve(DURABLE_ACKNOWLEDGE, self._acknowledge)
 
     def share(
@@ -119,7 +119,7 @@ class DurableRoutes:
         is_first = route.address not in self._bridges.outgoing
         # This also checks the grant.
         beside = self._live.share(route, express, fence, LIVE_FLOW, on_demand=is_first, stored=True)
-        bridge = DurableShare(
+        bridge = DurablePublisher(
             me=self._me,
             keyring=self._keyring,
             refusals=self._diagnostics.refusals,
@@ -135,7 +135,7 @@ class DurableRoutes:
         self._shares[route.address] = bridge
         return bridge
 
-    def shared(self, address: str) -> DurableShare | None:
+    def shared(self, address: str) -> DurablePublisher | None:
         """Return the open bridge of a route that is shared durably."""
         known = self._shares.get(address)
         return None if known is None or known.state == "closed" else known
@@ -186,7 +186,7 @@ class DurableRoutes:
         """Read the latest values of a route into a graph of one pipeline, until the scope closes."""
         options = ReadOptions("latest", None)
         options.check_fit(route)
-        bridge = LatestRead(
+        bridge = LatestReader(
             graph=graph,
             clock=self._me.clock,
             refusals=self._diagnostics.refusals,
@@ -214,7 +214,7 @@ class DurableRoutes:
         self._bridges.require_apart(route, from_store=True)
         self._trust.require(Action.META_READ, route)
         bridge = self._bridges.stored[key] = self._reads[key] = (
-            LatestRead(
+            LatestReader(
                 graph=me.graph,
                 clock=me.clock,
                 refusals=self._diagnostics.refusals,
@@ -243,7 +243,7 @@ class DurableRoutes:
         self, route: Route[Any], span: TimeSpan, take: TakeEvents, timeout_s: float
     ) -> list[Gap]:
         """Give a function the stored events of a span of time, and return the gaps. See `Node.history`."""
-        from meshfold_mesh.log.subscriptions.history_reader import PastRead
+        from meshfold_mesh.log.subscriptions.history_reader import HistoryReader
 
         if not self._trust.allows(Action.OWN, route):
             self._trust.require(Action.PAYLOAD_OPEN, route)
@@ -251,7 +251,9 @@ class DurableRoutes:
             if share.state != "closed" and route.addr.covers(share.route.addr):
                 # So a node finds what it has just published.
                 await share.reached("broker", timeout_s)
-        return await PastRead(self.log, self._diagnostics.refusals.reject, route, span).run(take, timeout_s)
+        return await HistoryReader(self.log, self._diagnostics.refusals.reject, route, span).run(
+            take, timeout_s
+        )
 
     def attributions(self) -> list[RouteAttribution]:
         """Return those of the shared routes. Any thread may call it."""
@@ -308,7 +310,7 @@ class DurableRoutes:
         """Return the counters of the open outboxes, with one row for each route."""
         sums: dict[str, Counter[str]] = {}
         for output in self.committer.outputs:
-            writer = output.writer if isinstance(output, DurableShare) else output
+            writer = output.writer if isinstance(output, DurablePublisher) else output
             if isinstance(writer, RouteWriter):
                 backlog = writer.outbox.backlog(self._me.clock.now_ms())
                 sums.setdefault(writer.route.text, Counter()).update(
@@ -332,17 +334,17 @@ class DurableRoutes:
                 item=route.text,
             )
 
-    async def _acknowledge(self, sender: Identity, query: Acknowledge) -> Acknowledged:
+    async def _acknowledge(self, sender: Identity, query: AcknowledgeRequest) -> AcknowledgeResponse:
         # A reader of metadata does not have the events, and only a link knows what another site has.
         book = self._trust.book
         address = Address.parse(query.route)
         allowed = carries(book.grants_of(sender.tag), address.text) or (
             query.level != "replicated" and book.probe(sender.tag, Action.PAYLOAD_OPEN, address).allowed
         )
-        return Acknowledged(allowed and self._note_acknowledged(query))
+        return AcknowledgeResponse(allowed and self._on_acknowledged(query))
 
-    def _note_acknowledged(self, query: Acknowledge) -> bool:
-        """Return `Acknowledged.is_awaited`."""
+    def _on_acknowledged(self, query: AcknowledgeRequest) -> bool:
+        """Return `AcknowledgeResponse.is_awaited`."""
         share = self._shares.get(query.route)
         if share is None or query.incarnation != self._me.graph.incarnation:
             return False

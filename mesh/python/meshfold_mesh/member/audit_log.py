@@ -86,7 +86,7 @@ class AuditLog:
         if report.broken:
             self._path.rename(self._path.with_name(f"audit.broken-{self._clock.now_ms()}"))
             self._chain = AuditChain()
-            self.note("", "audit", "", False, f"the log of earlier runs does not hold: {report.broken}")
+            self.record("", "audit", "", False, f"the log of earlier runs does not hold: {report.broken}")
         else:
             self._chain = AuditChain(report.seq, report.prev)
 
@@ -96,7 +96,7 @@ class AuditLog:
         lines = [line for line in self._path.read_bytes().split(b"\n") if line]
         return read_audit(lines, self._keys.node_pub, first=first)
 
-    def note(
+    def record(
         self, who: str, action: str, route: str, allowed: bool, because: str, grant: str = "", count: int = 1
     ) -> None:
         """Add an entry. It is written within `WRITE_S`."""

@@ -21,7 +21,7 @@ from meshfold_security import GrantStore, Identity
 from meshfold_security.capability import Capability, pattern_covers
 
 __all__ = (
-    "JOURNALS",
+    "CHANGELOGS",
     "TaskName",
     "allow_running",
     "consumer_pattern",
@@ -33,9 +33,9 @@ __all__ = (
     "require_consumer_grant",
 )
 
-#: The addresses of all journals begin with this.
-JOURNALS: Final = "state.internal.work."
-_PREFIX: Final = "work/"
+#: The addresses of all changelogs begin with this.
+CHANGELOGS: Final = "state.internal.consumers."
+_PREFIX: Final = "consumers/"
 
 
 class TaskName(NamedTuple):
@@ -51,10 +51,10 @@ class TaskName(NamedTuple):
         return cls(consumer, task) if election.startswith(_PREFIX) and consumer else None
 
     @classmethod
-    def of_journal(cls, address: str) -> TaskName | None:
-        """Return the task whose journal has an address. None for other routes."""
+    def of_changelog(cls, address: str) -> TaskName | None:
+        """Return the task whose changelog has an address. None for other routes."""
         match address.split("."):
-            case ["state", "internal", "work", consumer, task, "state"]:
+            case ["state", "internal", "consumers", consumer, task, "state"]:
                 return cls(unescape_token(consumer), unescape_token(task))
             case _:
                 return None
@@ -76,13 +76,15 @@ class TaskName(NamedTuple):
         return f"{node.hex()}/{self.text}".encode()
 
     @property
-    def journal(self) -> Route[bytes]:
+    def changelog(self) -> Route[bytes]:
         """The route with the state of the task."""
-        return Route.parse(_address(self.consumer, self.task, "state").text, schema=Schema.bytes("journal"))
+        return Route.parse(_address(self.consumer, self.task, "state").text, schema=Schema.bytes("changelog"))
 
 
 def _address(consumer: str, task: str, variant: str) -> Address:
-    return Address.of("work", check_name(consumer), task, plane="state", layer="internal", variant=variant)
+    return Address.of(
+        "consumers", check_name(consumer), task, plane="state", layer="internal", variant=variant
+    )
 
 
 def consumer_pattern(consumer: str) -> str:
@@ -130,9 +132,9 @@ def may_run(book: GrantStore, member: Identity, name: str) -> bool:
 
 def allow_running(capabilities: Iterable[Capability], name: str) -> bool:
     """Return whether a grant with these capabilities would make `may_run` true."""
-    journal = _address(name, "main", "state").text
+    changelog = _address(name, "main", "state").text
     return any(
-        permission.actions & Action.OWN and pattern_covers(permission.pattern, journal)
+        permission.actions & Action.OWN and pattern_covers(permission.pattern, changelog)
         for permission in capabilities
     )
 

@@ -18,7 +18,7 @@ from meshfold_core.errors import FrameRejected
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.pattern_uses import PatternUses
 from meshfold_mesh.member.route_claims import RouteUse
-from meshfold_mesh.protocol.records import Difference, Heartbeat
+from meshfold_mesh.protocol.records import Heartbeat, HeartbeatDelta
 from meshfold_security import Identity, IssuerCertificate, Trust, WrapRecord
 from meshfold_security.identity import SKEW_MS
 
@@ -198,7 +198,7 @@ class Directory:
         """Return the identity with this tag, if it is known."""
         return self._identities.get(tag)
 
-    def note_foreign(self, producer: Identity, site: str) -> None:
+    def record_foreign(self, producer: Identity, site: str) -> None:
         """Remember the name of a producer of another site. It does not become a member."""
         self._foreign[producer.tag] = f"{producer.name}@{site}"
         if len(self._foreign) > FOREIGN_MAX:
@@ -222,7 +222,7 @@ class Directory:
         return max(named, key=lambda identity: identity.not_before_ms, default=None)
 
     def heard(
-        self, tag: bytes, incarnation: bytes, heartbeat: Heartbeat, difference: Difference | None = None
+        self, tag: bytes, incarnation: bytes, heartbeat: Heartbeat, difference: HeartbeatDelta | None = None
     ) -> bool:
         """Store a heartbeat.
 

@@ -55,7 +55,7 @@ class SavedKeys:
         self.save()
 
     def confirmed(self) -> None:
-        """Note that a voter confirmed the policy."""
+        """Record that a voter confirmed the policy."""
         if self._me.clock.mono_ms() - self._saved_ms >= self._policy.record.grace_ms // SAVES:
             self.save()
 

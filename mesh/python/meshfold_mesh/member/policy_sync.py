@@ -292,7 +292,7 @@ class PolicySync:
         fresh = names - state.shredded()
         if fresh:
             self._replace_wrap()
-            state.note_shredded(fresh)
+            state.record_shredded(fresh)
         self._scope.call_soon_threadsafe(partial(self._on_erased, names))
 
     def replace_lost_wrap(self) -> None:

@@ -15,7 +15,7 @@ from meshfold_core.ports.access import Decision
 from meshfold_core.ports.transport import TransportEvent
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.directory import Directory
-from meshfold_mesh.protocol.node_queries import Refusal
+from meshfold_mesh.protocol.node_queries import Denial
 from meshfold_mesh.telemetry import Recorder
 from meshfold_security import Identity
 
@@ -63,17 +63,17 @@ class Refusals:
         #: actions denied for lack of a grant: to this node, or by it
         self.denials = 0
         #: the last actions that this node was denied
-        self.recent: deque[Refusal] = deque(maxlen=RECENT_MAX)
+        self.recent: deque[Denial] = deque(maxlen=RECENT_MAX)
 
     def reject(self, reason: str, where: str) -> None:
         """Record that a frame was refused."""
         self.rejected[reason] += 1
-        self._audit.note("", "frame", where, False, reason)
+        self._audit.record("", "frame", where, False, reason)
         self._recorder.rejected(reason, where)
 
     def denied_to_us(self, route: str, action: str, error: str) -> None:
         """Record that this node was denied an action."""
-        self.recent.append(Refusal(self._node, route, action, error))
+        self.recent.append(Denial(self._node, route, action, error))
         self.denials += 1
         self._recorder.denied(action, route, self._node)
 
@@ -86,7 +86,7 @@ class Refusals:
     def on_decision(self, principal: bytes, action: Action, address: Address, decision: Decision) -> None:
         """Write a decision of the grant book to the audit log."""
         identity = self._directory.lookup(principal)
-        self._audit.note(
+        self._audit.record(
             identity.name if identity is not None else principal.hex(),
             action.name or str(int(action)),
             address.short,
@@ -105,7 +105,7 @@ class Refusals:
         if isinstance(error, NotLeader) or (not refused and command in FREQUENT_QUERIES):
             return
         because = "" if error is None else str(error) if refused else f"it failed: {error}"
-        self._audit.note(sender.name, f"ask {command}", "", not refused, because[:200])
+        self._audit.record(sender.name, f"ask {command}", "", not refused, because[:200])
 
     def on_transport_event(self, event: TransportEvent) -> None:
         """Count what the connection refused."""

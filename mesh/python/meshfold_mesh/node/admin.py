@@ -15,7 +15,7 @@ from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.node.lifecycle import NodeLifecycle
 from meshfold_mesh.node.session import Session
-from meshfold_mesh.protocol.call import NOTHING, Answers, AnswerT, Call, RequestT
+from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, RequestT, Responses
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.protocol.store import DURABLE_STORE, StoreSummary
 from meshfold_mesh.protocol.subjects import GROUP
@@ -108,7 +108,7 @@ class NodeAdmin:
 
     def query_all(
         self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: Duration | None = None
-    ) -> Reply[Answers[AnswerT]]:
+    ) -> Reply[Responses[AnswerT]]:
         """Send a control request to all live members and all voters, and collect their responses.
 
         Nodes that return an error or do not respond are listed in `silent` of the result.
@@ -156,11 +156,11 @@ class NodeAdmin:
         """Return the current time of this node, in milliseconds since the Unix epoch."""
         return self._session.me.clock.now_ms()
 
-    def note_unsigned_pack(self, pack: str) -> None:
+    def record_unsigned_pack(self, pack: str) -> None:
         """Record in the audit log that this node uses an unsigned pack. This method is thread-safe."""
         session = self._session
         session.scope.call_soon_threadsafe(
-            lambda: session.diagnostics.audit.note(session.me.name, "pack_use", pack, True, "unsigned")
+            lambda: session.diagnostics.audit.record(session.me.name, "pack_use", pack, True, "unsigned")
         )
 
     def require_any_grant(self) -> None:

@@ -53,7 +53,9 @@ class CancelScope:
         return self._error is not None
 
     def continue_in_main_thread(self) -> None:
-        """Note that the block does not run as a task, because the node has its own event loop in a thread."""
+        """Record that the block does not run as a task,
+        because the node has its own event loop in a thread.
+        """
         self._task = None
 
     def cancel(self, error: BaseException) -> None:
@@ -73,7 +75,7 @@ class CancelScope:
             self._cancelled = self._task.cancel()
 
     def leave(self) -> None:
-        """Note that the block has ended.
+        """Record that the block has ended.
 
         An error no longer interrupts anything, and `exit` still raises it.
         """

@@ -19,7 +19,7 @@ from meshfold_core.concurrency.tasks import wait_for_event
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.route import Route
 from meshfold_mesh.protocol.discovery import FIND_ROUTE, FindRoute
-from meshfold_mesh.protocol.store import DURABLE_STATE, AskState
+from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 from meshfold_mesh.rpc.voter_client import VoterClient
 
 __all__ = ("DurabilityCheck",)
@@ -92,7 +92,7 @@ class DurabilityCheck:
         if pending.is_closed():
             self._scope.clear(subject)
             return True
-        state = (await self._voters.ask_once(DURABLE_STATE, AskState(route.address))).state
+        state = (await self._voters.ask_once(DURABLE_STATE, RouteStateQuery(route.address))).state
         seemed_live = pending.seemed_live
         pending.seemed_live = state is None and (
             use == "publishes"

@@ -24,7 +24,7 @@ from meshfold_mesh.live.bridges import Bridges
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.discovery import FIND_ROUTE, FindRoute, FoundRoute
-from meshfold_mesh.protocol.store import DURABLE_ROUTES, DURABLE_STATE, AskState, ListRoutes
+from meshfold_mesh.protocol.store import DURABLE_ROUTES, DURABLE_STATE, ListRoutes, RouteStateQuery
 from meshfold_mesh.rpc.voter_client import VoterClient
 
 __all__ = ("Hints",)
@@ -154,7 +154,9 @@ class Hints:
         answer = await self._find(route)
         similar = answer.similar
         if not is_live:
-            if (await self._voters.ask_once(DURABLE_STATE, AskState(route.address, None))).state is not None:
+            if (
+                await self._voters.ask_once(DURABLE_STATE, RouteStateQuery(route.address, None))
+            ).state is not None:
                 return ""
             stored = await self._voters.ask_once(DURABLE_ROUTES, ListRoutes())
             similar = [*similar, *(listed.address for listed in stored.routes)]

@@ -134,9 +134,9 @@ class ReplicaProcess:
                 scope.clear(folder.name)
         # A member that runs the handlers sends its outbox by itself.
         if self._member_is_unvisited and not self.handlers.are_declared and _is_free(self._member_folder):
-            await self._visit(self.member, self._member_context, self._note_member_visited)
+            await self._visit(self.member, self._member_context, self._record_member_visited)
 
-    def _note_member_visited(self) -> None:
+    def _record_member_visited(self) -> None:
         self._member_is_unvisited = False
 
     async def _visit(self, name: str, context: Context, on_sent: Callable[[], Any]) -> None:
@@ -147,7 +147,7 @@ class ReplicaProcess:
         async with self._run_node(name, context, stays=False) as (session, _):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(VISIT_S):
-                    await session.store.wait_for_earlier_outboxes()
+                    await session.store.wait_for_recovered_outboxes()
                 on_sent()
 
 

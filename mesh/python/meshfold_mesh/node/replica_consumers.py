@@ -1,7 +1,7 @@
 """`ReplicaConsumers`: runs the handlers of a member, and its pipelines that publish,
 in one of its replicas at a time.
 
-The replica that gets the lock also runs the member itself as a node, and gives it the handlers. So positions
+The replica that gets the lock also runs the member itself as a node, and gives it the handlers. So offsets
 and dead letters stay in the member's folder and under its name, whichever process has them, and also if the
 member runs without replicas.
 """
@@ -31,7 +31,7 @@ from meshfold_mesh.base.supervised import State, Supervised
 from meshfold_mesh.consumers.consumer import Consumer, TaskStatus
 from meshfold_mesh.consumers.options import ConsumerOptions, name_in_use
 from meshfold_mesh.live.handler_spec import HandlerSpec
-from meshfold_mesh.log.lazy_log import LazyStore
+from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.log.writing.attribution import HandlerOutputs
 from meshfold_mesh.member.enrolment.replica_folder import replica_lock, try_lock
 from meshfold_mesh.node.processing.handler import Handler
@@ -64,7 +64,7 @@ class _Finishing:
     """
 
     def __init__(
-        self, function: Callable[[Any], object], store: LazyStore, argument: object, *, failover: bool
+        self, function: Callable[[Any], object], store: LazyLog, argument: object, *, failover: bool
     ) -> None:
         self._store = store
         self._failover = failover

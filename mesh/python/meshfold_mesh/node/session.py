@@ -29,7 +29,7 @@ from meshfold_mesh.live.resumption import Resumption
 from meshfold_mesh.live.retained_client import RetainedClient
 from meshfold_mesh.live.retained_server import RetainedServer
 from meshfold_mesh.live.sealing_rule import SealingRule
-from meshfold_mesh.log.lazy_log import LazyStore
+from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.diagnostics import Diagnostics
@@ -360,8 +360,8 @@ class Session:
         )
         return writes
 
-    def _create_store(self) -> LazyStore:
-        return LazyStore(
+    def _create_store(self) -> LazyLog:
+        return LazyLog(
             me=self.me,
             trust=self.trust,
             sealing=self.sealing,
@@ -583,7 +583,7 @@ class Session:
         await self.policy_sync.restore(persistent=persistent)
         if persistent:
             await asyncio.to_thread(diagnostics.audit.open, me.store.restart_state.folder)
-            diagnostics.audit.note(me.name, "start", "", True, f"life {me.graph.incarnation.hex()}")
+            diagnostics.audit.record(me.name, "start", "", True, f"life {me.graph.incarnation.hex()}")
             diagnostics.audit.start(stages.state.child("audit log"))
         diagnostics.recorder.start()
         if not me.quiet:

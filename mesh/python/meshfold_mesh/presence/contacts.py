@@ -191,7 +191,7 @@ class Contacts:
                 yield tag, sorted(use for use in uses if use.form)
 
     def follow(self, uses: list[RouteUse], heartbeat: Heartbeat) -> Heartbeat:
-        """Note that a node uses our routes without sending heartbeats.
+        """Record that a node uses our routes without sending heartbeats.
 
         Return the part of ours that concerns it.
         """

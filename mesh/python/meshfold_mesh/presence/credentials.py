@@ -36,15 +36,15 @@ from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.credentials import (
     GRANTED,
     KEYS,
     SHREDDED,
-    Erased,
+    ErasureStatus,
     FetchKeys,
     MemberKeys,
-    Possession,
+    ProofOfPossession,
     ShreddedEpoch,
 )
 from meshfold_mesh.protocol.subjects import GROUP
@@ -259,7 +259,7 @@ class Credentials:
             challenge=challenge,
             incarnation=incarnation,
         )
-        return structs.replace(request, possession=Possession(challenge, proof, incarnation))
+        return structs.replace(request, possession=ProofOfPossession(challenge, proof, incarnation))
 
     async def _install(self, answer: MemberKeys) -> bool:
         """Apply a voter's answer: keys, policy, grants, issuers, login.
@@ -480,13 +480,13 @@ class Credentials:
             me.store.disable(revoked)
             self.renew_login_soon()
 
-    async def answer_granted(self, sender: Identity, request: Nothing) -> Nothing:
+    async def answer_granted(self, sender: Identity, request: Empty) -> Empty:
         """Answer `granted`: a voter has a new grant for this node, or one of its grants has expired."""
         self._trust.require_voter(sender)
         self.renew_login_soon()
         return NOTHING
 
-    async def answer_shredded(self, sender: Identity, request: ShreddedEpoch) -> Erased:
+    async def answer_shredded(self, sender: Identity, request: ShreddedEpoch) -> ErasureStatus:
         """Answer `shredded`: whether an epoch is erased here."""
         self._trust.require_voter(sender)
-        return Erased(await self._policy_sync.has_shredded(request.name))
+        return ErasureStatus(await self._policy_sync.has_shredded(request.name))

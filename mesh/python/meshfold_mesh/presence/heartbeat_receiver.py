@@ -31,7 +31,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.presence.heartbeat_stream import PULSE, RESYNC, HeartbeatReader
 from meshfold_mesh.presence.heartbeats import Heartbeats
-from meshfold_mesh.protocol.records import CONTROL_BYTES_MAX, Difference, Heartbeat, Tally, decode
+from meshfold_mesh.protocol.records import CONTROL_BYTES_MAX, Heartbeat, HeartbeatDelta, Tally, decode
 from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_security import Header, Identity, Opener, StartRecord
 from meshfold_security.rate_limiter import RateLimiter
@@ -233,7 +233,7 @@ class HeartbeatReceiver:
             followed.standing = self._trust.book.standing_of(sender.tag)
             followed.until_ms = mono_ms + RECHECK_MS
 
-    def _is_still_entitled(self, followed: _Followed, difference: Difference, mono_ms: int) -> bool:
+    def _is_still_entitled(self, followed: _Followed, difference: HeartbeatDelta, mono_ms: int) -> bool:
         """Whether the sender was entitled to all of its last heartbeat, and is to what this one adds."""
         trust = self._trust
         sender = followed.sender
@@ -308,7 +308,11 @@ class HeartbeatReceiver:
         return any(uses_among(list(map(RouteUse.parse, uses)), self._bridges.outgoing))
 
     def _take(
-        self, sender: Identity, incarnation: bytes, heartbeat: Heartbeat, difference: Difference | None = None
+        self,
+        sender: Identity,
+        incarnation: bytes,
+        heartbeat: Heartbeat,
+        difference: HeartbeatDelta | None = None,
     ) -> None:
         """Pass a checked heartbeat to the directory and the bridges."""
         directory = self._trust.directory
@@ -346,7 +350,7 @@ class HeartbeatReceiver:
         me = self._me
         opener = self._opener
         if heartbeat.start:
-            self._note_start(sender, incarnation, heartbeat.start)
+            self._record_start(sender, incarnation, heartbeat.start)
             is_twin = me.is_ours(sender) and me.start_record is not None
             if is_twin and not opener.starts.is_refused(sender.tag, incarnation):
                 alarm = f"ALARM: another process is this node, in its life {incarnation.hex()}"
@@ -363,7 +367,7 @@ class HeartbeatReceiver:
                 sender.tag, incarnation, {address.digest: floor for address, floor in floors.items()}
             )
 
-    def _note_start(self, sender: Identity, incarnation: bytes, raw: bytes) -> None:
+    def _record_start(self, sender: Identity, incarnation: bytes, raw: bytes) -> None:
         starts = self._opener.starts
         newest = starts.newest(sender.tag)
         if newest is not None and newest.raw == raw:
@@ -375,8 +379,8 @@ class HeartbeatReceiver:
         may_restore = sender.tag not in self._trust.known_voters.replicas
         starts.add_start(record, clock.mono_ms(), wall_ms=clock.now_ms(), may_restore=may_restore)
 
-    def note_silent(self) -> None:
-        """Note that producers which fell silent have ended without a clean stop."""
+    def mark_silent(self) -> None:
+        """Record that producers which fell silent have ended without a clean stop."""
         directory = self._trust.directory
         for tag in directory.tags():
             heartbeat = directory.last(tag)

@@ -21,7 +21,7 @@ from msgspec import structs
 
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.protocol.paging import ROUTES_MAX, WRITTEN_MAX, pages
-from meshfold_mesh.protocol.records import Difference, Heartbeat, Tally
+from meshfold_mesh.protocol.records import Heartbeat, HeartbeatDelta, Tally
 from meshfold_security import CLOCK_MS_MAX
 from meshfold_security.hash_chain import HashChain, steps_between
 
@@ -161,7 +161,7 @@ class HeartbeatReader:
         #: A list that has not changed stays the same object.
         self.heartbeat = structs.replace(first, routes=[], reads=[], gone=[], more=False)
         #: how it differs from the one before; None while messages of the next one are missing
-        self.difference: Difference | None = None
+        self.difference: HeartbeatDelta | None = None
         self._routes: dict[str, Tally] = {}
         self._reads: dict[str, None] = {}
         self._collected = _Collected()
@@ -218,7 +218,7 @@ class HeartbeatReader:
             groups=last.groups,
             anchor=last.anchor,
         )
-        self.difference = Difference(
+        self.difference = HeartbeatDelta(
             before,
             routes=list(collected.routes.values()),
             shared=list(collected.shared),
@@ -238,6 +238,6 @@ class HeartbeatReader:
         if steps is None or self.difference is None or abs(now_ms - self._signed_ms) > CLOCK_MS_MAX:
             return False
         self._link = link
-        self.difference = Difference(self.heartbeat, [], [], [], [])
+        self.difference = HeartbeatDelta(self.heartbeat, [], [], [], [])
         self.heartbeat = structs.replace(self.heartbeat, counter=self.heartbeat.counter + steps)
         return True

@@ -29,7 +29,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.presence.contacts import Contacts
 from meshfold_mesh.presence.heartbeat_stream import NAMES_MAX, HeartbeatWriter
-from meshfold_mesh.protocol.contacts import HEARTBEAT, Followed, FollowOwner
+from meshfold_mesh.protocol.contacts import HEARTBEAT, FollowOwner, FollowOwnerResponse
 from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.records import FAILURE_CHARS_MAX, Heartbeat, encode
 from meshfold_mesh.rpc.responder import Responder
@@ -194,7 +194,7 @@ class Heartbeats:
         )
         return introduce(self._me.identity, frame)
 
-    async def answer(self, sender: Identity, request: FollowOwner) -> Followed:
+    async def answer(self, sender: Identity, request: FollowOwner) -> FollowOwnerResponse:
         """Answer `heartbeat`: our last one, as far as it concerns a node that uses our routes and
         sends none itself.
 
@@ -203,7 +203,7 @@ class Heartbeats:
         uses = self._trust.claims.used(sender, request.uses)
         part = self._contacts.follow(uses, self._last or self._compose(0, False))
         heard = {sender.tag.hex(): request.incarnation}
-        return Followed(structs.replace(part, heard=heard), self._me.graph.incarnation)
+        return FollowOwnerResponse(structs.replace(part, heard=heard), self._me.graph.incarnation)
 
     def _send_last(self) -> None:
         """Send the final counters, if the transport still works."""

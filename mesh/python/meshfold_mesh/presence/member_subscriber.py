@@ -14,7 +14,7 @@ from meshfold_core.errors import MeshfoldError, TransportTimeout
 from meshfold_mesh.member.directory import HEARTBEAT_S, MEMBERS_MAX, Directory
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.member.member_list import PAGE_MAX, WAIT_S, Changes, MemberList
-from meshfold_mesh.protocol.discovery import ALIVE, ListPosition, MemberChanges
+from meshfold_mesh.protocol.discovery import ALIVE, MemberChanges, MemberListVersion
 from meshfold_security import Identity
 
 __all__ = ("Everyone", "MemberSubscriber")
@@ -46,7 +46,7 @@ class MemberSubscriber:
         known_voters: KnownVoters,
         directory: Directory,
         scope: Scope,
-        ask: Callable[[ListPosition, float], Awaitable[MemberChanges]],
+        ask: Callable[[MemberListVersion, float], Awaitable[MemberChanges]],
     ) -> None:
         self._known_voters = known_voters
         self._directory = directory
@@ -82,8 +82,8 @@ class MemberSubscriber:
                     self._awaited = ""
         self._awaited = ""
 
-    def _position(self, *, wait: bool = False) -> ListPosition:
-        return ListPosition(self._list.id, self._list.version, wait)
+    def _position(self, *, wait: bool = False) -> MemberListVersion:
+        return MemberListVersion(self._list.id, self._list.version, wait)
 
     def _take(self, answer: MemberChanges) -> bool:
         """Apply an answer. Return whether the copy has caught up."""

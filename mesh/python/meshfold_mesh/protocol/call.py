@@ -17,13 +17,13 @@ from meshfold_core.errors import FrameRejected
 __all__ = (
     "NOTHING",
     "AnswerT",
-    "Answers",
     "Call",
     "ChangeRequest",
     "Count",
-    "Nothing",
+    "Empty",
     "Record",
     "RequestT",
+    "Responses",
 )
 
 RequestT = TypeVar("RequestT")
@@ -47,11 +47,11 @@ class ChangeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """
 
 
-class Nothing(Record, frozen=True):
+class Empty(Record, frozen=True):
     """A request or an answer without fields."""
 
 
-NOTHING: Final = Nothing()
+NOTHING: Final = Empty()
 
 
 @dataclass(frozen=True, eq=False)
@@ -103,7 +103,7 @@ class Call(Generic[RequestT, AnswerT]):
         except (ValueError, RecursionError) as error:
             raise FrameRejected("format", f"invalid request `{self.name}`: {error!s:.200}") from None
 
-    def decode_answer(self, data: bytes | msgspec.Raw, sender: str) -> AnswerT:
+    def decode_response(self, data: bytes | msgspec.Raw, sender: str) -> AnswerT:
         """Decode an answer of the node named `sender` from JSON.
 
         :raises FrameRejected: with reason `format` if it is malformed
@@ -117,7 +117,7 @@ class Call(Generic[RequestT, AnswerT]):
 
 
 @dataclass(frozen=True, slots=True)
-class Answers(Generic[AnswerT]):
+class Responses(Generic[AnswerT]):
     """What all nodes answered to one call."""
 
     #: by name of the node, in alphabetical order

@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 
 from meshfold_core.flow.mailbox import GroupSnapshot
-from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.field_types import Counts, ElectionName, Name, Text
 from meshfold_mesh.protocol.paging import Page
 
@@ -31,15 +31,15 @@ __all__ = (
     "LETTERS_SHOWN_MAX",
     "OUTPUTS_MAX",
     "TASKS_SHOWN_MAX",
-    "ChangeLetters",
-    "ChangedLetters",
+    "ChangeDeadLetters",
+    "ChangedDeadLetters",
     "CommandResult",
     "ConsumerCommand",
     "ConsumerKind",
     "ConsumerName",
+    "DeadLetterRow",
     "FindProducer",
     "InputCount",
-    "LetterRow",
     "ListTasks",
     "ListedTask",
     "MoveTask",
@@ -266,7 +266,7 @@ class ShowTasks(Record, frozen=True):
     event: _Id = ""
 
 
-class LetterRow(Record, frozen=True):
+class DeadLetterRow(Record, frozen=True):
     """A dead letter. Reason and value are empty for a member that may not open its route.
 
     :param event: the id of its event, or of the first one
@@ -305,7 +305,7 @@ class RunningTask(Record, frozen=True):
     failover: bool
     progress: TaskProgress
     counters: Counts
-    letters: Annotated[list[LetterRow], msgspec.Meta(max_length=LETTERS_SHOWN_MAX)] = []
+    letters: Annotated[list[DeadLetterRow], msgspec.Meta(max_length=LETTERS_SHOWN_MAX)] = []
     queue: QueueDetails | None = None
 
 
@@ -325,7 +325,7 @@ class SyncTask(ChangeRequest, frozen=True):
     task: _Task
 
 
-class ChangeLetters(ChangeRequest, frozen=True):
+class ChangeDeadLetters(ChangeRequest, frozen=True):
     """The query `consumer_letters`, to the node of a task."""
 
     name: ElectionName
@@ -333,11 +333,11 @@ class ChangeLetters(ChangeRequest, frozen=True):
     #: identifies the request, so that it happens once although it is sent again
     request: Annotated[str, msgspec.Meta(min_length=1, max_length=32)]
     action: Literal["redrive", "discard"]
-    #: the ids of `LetterRow`; None is all
+    #: the ids of `DeadLetterRow`; None is all
     events: Annotated[list[_Id], msgspec.Meta(max_length=LETTERS_NAMED_MAX)] | None = None
 
 
-class ChangedLetters(Record, frozen=True):
+class ChangedDeadLetters(Record, frozen=True):
     """How many dead letters were changed, with their events,
     and how many stay because they cannot be redriven.
     """
@@ -361,7 +361,7 @@ CONSUMER_REGISTER: Final = Call(
 CONSUMER_TASKS: Final = Call(
     "consumer_tasks",
     SetTasks,
-    Nothing,
+    Empty,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,
@@ -370,7 +370,7 @@ CONSUMER_TASKS: Final = Call(
 CONSUMER_MOVE: Final = Call(
     "consumer_move",
     MoveTask,
-    Nothing,
+    Empty,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,
@@ -388,7 +388,7 @@ CONSUMER_LIST: Final = Call(
 CONSUMER_COMMAND: Final = Call(
     "consumer_command",
     SubmitCommand,
-    Nothing,
+    Empty,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=False,
@@ -397,7 +397,7 @@ CONSUMER_COMMAND: Final = Call(
 CONSUMER_CANCEL: Final = Call(
     "consumer_cancel",
     ConsumerName,
-    Nothing,
+    Empty,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,
@@ -406,7 +406,7 @@ CONSUMER_CANCEL: Final = Call(
 CONSUMER_UNREGISTER: Final = Call(
     "consumer_unregister",
     ConsumerName,
-    Nothing,
+    Empty,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,
@@ -441,8 +441,8 @@ CONSUMER_SYNC: Final = Call(
 )
 CONSUMER_LETTERS: Final = Call(
     "consumer_letters",
-    ChangeLetters,
-    ChangedLetters,
+    ChangeDeadLetters,
+    ChangedDeadLetters,
     answered_by="node",
     timeout_s=5.0,
     repeatable=True,

@@ -8,7 +8,15 @@ from meshfold_mesh.protocol.call import Call, Record
 from meshfold_mesh.protocol.paging import Page, RouteName
 from meshfold_mesh.protocol.records import Heartbeat
 
-__all__ = ("CONTACTS", "HEARTBEAT", "Contact", "ContactPage", "FindContacts", "FollowOwner", "Followed")
+__all__ = (
+    "CONTACTS",
+    "HEARTBEAT",
+    "Contact",
+    "ContactPage",
+    "FindContacts",
+    "FollowOwner",
+    "FollowOwnerResponse",
+)
 
 
 class FindContacts(Record, frozen=True):
@@ -52,7 +60,7 @@ class FollowOwner(Record, frozen=True):
     incarnation: bytes
 
 
-class Followed(Record, frozen=True):
+class FollowOwnerResponse(Record, frozen=True):
     """The last heartbeat of an owner, as far as it concerns the routes that were named."""
 
     heartbeat: Heartbeat
@@ -69,5 +77,11 @@ CONTACTS: Final = Call(
     changes_mesh=False,
 )
 HEARTBEAT: Final = Call(
-    "heartbeat", FollowOwner, Followed, answered_by="node", timeout_s=1.0, repeatable=True, changes_mesh=False
+    "heartbeat",
+    FollowOwner,
+    FollowOwnerResponse,
+    answered_by="node",
+    timeout_s=1.0,
+    repeatable=True,
+    changes_mesh=False,
 )

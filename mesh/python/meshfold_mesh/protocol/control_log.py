@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 
 __all__ = (
     "LOG_GET",
@@ -15,7 +15,7 @@ __all__ = (
     "LOG_USAGE",
     "LOG_WATCH",
     "ChangePage",
-    "Committed",
+    "CommitResult",
     "LogChange",
     "LogCommand",
     "LogItem",
@@ -55,7 +55,7 @@ class LogCommand(ChangeRequest, frozen=True):
     version: Count = 0
 
 
-class Committed(Record, frozen=True):
+class CommitResult(Record, frozen=True):
     """The index of a change; None if the key had another version."""
 
     index: Count | None
@@ -126,7 +126,7 @@ LOG_GET: Final = Call(
 LOG_SUBMIT: Final = Call(
     "log_submit",
     LogCommand,
-    Committed,
+    CommitResult,
     answered_by="leader",
     timeout_s=2.0,
     repeatable=True,
@@ -145,5 +145,5 @@ LOG_SNAPSHOT: Final = Call(
     changes_mesh=False,
 )
 LOG_USAGE: Final = Call(
-    "log_usage", Nothing, LogUsage, answered_by="voter", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "log_usage", Empty, LogUsage, answered_by="voter", timeout_s=5.0, repeatable=True, changes_mesh=False
 )

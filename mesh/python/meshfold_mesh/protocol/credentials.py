@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold_mesh.protocol.call import Call, ChangeRequest, Nothing, Record
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.paging import RouteName
 
 __all__ = (
@@ -18,12 +18,12 @@ __all__ = (
     "RELAY_KEYS",
     "SHREDDED",
     "Challenge",
-    "Erased",
+    "ErasureStatus",
     "FetchKeys",
     "KeyDelivery",
     "KeysOf",
     "MemberKeys",
-    "Possession",
+    "ProofOfPossession",
     "RelayKeys",
     "ShreddedEpoch",
 )
@@ -38,7 +38,7 @@ class Challenge(Record, frozen=True):
     challenge: bytes
 
 
-class Possession(ChangeRequest, frozen=True):
+class ProofOfPossession(ChangeRequest, frozen=True):
     """Proves to one voter that the sender holds the key of its grants."""
 
     challenge: bytes
@@ -55,7 +55,7 @@ class FetchKeys(ChangeRequest, frozen=True):
     #: whether the sender also wants a new login at the broker
     login: bool = False
     #: None only if a voter asks itself
-    possession: Possession | None = None
+    possession: ProofOfPossession | None = None
     #: addresses that the sender uses under a pattern with `*`
     routes: Annotated[list[RouteName], msgspec.Meta(max_length=NAMED_ROUTES_MAX)] = []
 
@@ -107,14 +107,14 @@ class ShreddedEpoch(Record, frozen=True):
     name: str
 
 
-class Erased(Record, frozen=True):
+class ErasureStatus(Record, frozen=True):
     """Whether a node has erased an epoch."""
 
     done: bool
 
 
 CHALLENGE: Final = Call(
-    "challenge", Nothing, Challenge, answered_by="voter", timeout_s=1.0, repeatable=True, changes_mesh=False
+    "challenge", Empty, Challenge, answered_by="voter", timeout_s=1.0, repeatable=True, changes_mesh=False
 )
 KEYS: Final = Call(
     "keys", FetchKeys, MemberKeys, answered_by="leader", timeout_s=1.0, repeatable=True, changes_mesh=True
@@ -133,8 +133,14 @@ RELAY_KEYS: Final = Call(
 )
 #: A voter tells a node that its grants have changed. A node that does not answer finds out later.
 GRANTED: Final = Call(
-    "granted", Nothing, Nothing, answered_by="node", timeout_s=1.0, repeatable=True, changes_mesh=False
+    "granted", Empty, Empty, answered_by="node", timeout_s=1.0, repeatable=True, changes_mesh=False
 )
 SHREDDED: Final = Call(
-    "shredded", ShreddedEpoch, Erased, answered_by="node", timeout_s=2.0, repeatable=True, changes_mesh=False
+    "shredded",
+    ShreddedEpoch,
+    ErasureStatus,
+    answered_by="node",
+    timeout_s=2.0,
+    repeatable=True,
+    changes_mesh=False,
 )

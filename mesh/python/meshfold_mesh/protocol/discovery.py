@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from meshfold_mesh.protocol.call import Call, Count, Nothing, Record
+from meshfold_mesh.protocol.call import Call, Count, Empty, Record
 
 __all__ = (
     "ALIVE",
@@ -19,8 +19,8 @@ __all__ = (
     "FindRoute",
     "FoundMember",
     "FoundRoute",
-    "ListPosition",
     "MemberChanges",
+    "MemberListVersion",
 )
 
 
@@ -30,7 +30,7 @@ SIMILAR_MAX: Final = 64
 _Ms = Annotated[int, msgspec.Meta(ge=-(2**62), le=2**62)]
 
 
-class ListPosition(Record, frozen=True):
+class MemberListVersion(Record, frozen=True):
     """The version of a member list that the sender has."""
 
     list_id: str
@@ -91,7 +91,7 @@ class ClockReading(Record, frozen=True):
 #: A voter that has just started first waits for heartbeats.
 ALIVE: Final = Call(
     "alive",
-    ListPosition,
+    MemberListVersion,
     MemberChanges,
     answered_by="voter",
     timeout_s=3.0,
@@ -117,5 +117,5 @@ FIND_ROUTE: Final = Call(
     changes_mesh=False,
 )
 CLOCK: Final = Call(
-    "clock", Nothing, ClockReading, answered_by="node", timeout_s=2.0, repeatable=True, changes_mesh=False
+    "clock", Empty, ClockReading, answered_by="node", timeout_s=2.0, repeatable=True, changes_mesh=False
 )

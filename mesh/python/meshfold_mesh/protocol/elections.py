@@ -6,7 +6,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 
 __all__ = (
     "CONSUMER_ROSTER",
@@ -25,7 +25,7 @@ __all__ = (
     "GroupRow",
     "HeldLease",
     "Leader",
-    "Resigned",
+    "ResignResponse",
     "StepDown",
     "WonLease",
 )
@@ -74,7 +74,7 @@ class HeldLease(ChangeRequest, frozen=True):
     signer: bytes = b""
 
 
-class Resigned(Record, frozen=True):
+class ResignResponse(Record, frozen=True):
     """Whether the lease was still held."""
 
     held: bool
@@ -139,7 +139,7 @@ ELECTION_CAMPAIGN: Final = Call(
 ELECTION_KEEP: Final = Call(
     "election_keep",
     HeldLease,
-    Nothing,
+    Empty,
     answered_by="leader",
     timeout_s=1.0,
     repeatable=True,
@@ -149,7 +149,7 @@ ELECTION_KEEP: Final = Call(
 ELECTION_RESIGN: Final = Call(
     "election_resign",
     HeldLease,
-    Resigned,
+    ResignResponse,
     answered_by="leader",
     timeout_s=1.0,
     repeatable=True,

@@ -319,7 +319,7 @@ def _idle_task(saved: SavedTask, reports: Mapping[str, Report], *, all_answered:
     )
     fix = (
         "only if the consumer has ended for good, remove its state:"
-        f" `meshfold route purge {saved.journal} --yes`"
+        f" `meshfold route purge {saved.changelog} --yes`"
     )
     return Problem(ProblemKind.IDLE_TASK, "", saved.task, text, fix if all_answered else "")
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from meshfold_mesh.base.durations import duration_text
-from meshfold_mesh.protocol.call import Answers, Record
+from meshfold_mesh.protocol.call import Record, Responses
 from meshfold_mesh.protocol.field_types import Int64, Measure, Name, clamp
 from meshfold_mesh.protocol.route_rows import FlowRow, QueueRow, Rows
 
@@ -16,7 +16,7 @@ __all__ = (
     "FlowAudit",
     "FlowTotals",
     "OutboxBacklog",
-    "Reading",
+    "ReaderTotals",
     "Traffic",
     "audit_of",
     "backlogs_of",
@@ -55,7 +55,7 @@ class FlowTotals(Traffic, frozen=True, kw_only=True):
     producers: dict[Name, Traffic] = {}
 
 
-class Reading(Record, frozen=True, kw_only=True):
+class ReaderTotals(Record, frozen=True, kw_only=True):
     """What one reader has got of one route, from all its producers. See `FlowRow`."""
 
     route: str
@@ -111,7 +111,7 @@ class FlowAudit(Record, frozen=True):
     silent: list[str]
 
 
-def audit_of(everyone: Answers[Rows]) -> FlowAudit:
+def audit_of(everyone: Responses[Rows]) -> FlowAudit:
     """Return the audit of the `ACCOUNTING` rows of all nodes."""
     answers = everyone.answers.values()
     flow = [row for rows in answers for row in rows.flow]
@@ -140,7 +140,7 @@ def reader_of(row: FlowRow | QueueRow) -> str:
     return row.reader if row.task is None else f"{row.reader} ({row.task})"
 
 
-def lag_text(row: FlowRow | Reading | Traffic) -> str:
+def lag_text(row: FlowRow | ReaderTotals | Traffic) -> str:
     """Return how far a reader of the store is behind, such as `19 min behind`.
 
     The text is empty if it is up to date.
@@ -150,7 +150,7 @@ def lag_text(row: FlowRow | Reading | Traffic) -> str:
     return f"{duration_text(int(row.lag_s * 1000))} behind" if row.lag_s >= LAG_S_MIN else ""
 
 
-def refetched_text(row: FlowRow | Reading) -> str:
+def refetched_text(row: FlowRow | ReaderTotals) -> str:
     """Return a text such as `, of which 2 came later`.
 
     It counts dropped events that were then fetched as latest values.
@@ -160,7 +160,7 @@ def refetched_text(row: FlowRow | Reading) -> str:
 
 def readings_of(
     flow: Iterable[FlowRow], queues: Iterable[QueueRow], *, by_task: bool = True
-) -> list[Reading]:
+) -> list[ReaderTotals]:
     """Add up the rows of each route and reader.
 
     :param queues: they count for a reader that has rows in `flow`
@@ -179,10 +179,10 @@ def readings_of(
     return [_reading(reader, *rows) for (_, reader), rows in groups.items()]
 
 
-def _reading(reader: str, flow: Sequence[FlowRow], queues: Sequence[QueueRow]) -> Reading:
+def _reading(reader: str, flow: Sequence[FlowRow], queues: Sequence[QueueRow]) -> ReaderTotals:
     losses = _losses(flow, queues)
     credits = [row.credit for row in flow if row.credit is not None]
-    return Reading(
+    return ReaderTotals(
         route=flow[0].route,
         reader=reader,
         published=sum(row.published for row in flow),

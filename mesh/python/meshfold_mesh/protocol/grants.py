@@ -6,7 +6,7 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-from meshfold_mesh.protocol.call import Call, ChangeRequest, Nothing, Record
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.policy import SignedChange
 
 __all__ = (
@@ -23,8 +23,8 @@ __all__ = (
     "GrantRow",
     "GrantSource",
     "IssueGrant",
+    "KeyAccess",
     "LinkCapability",
-    "Opens",
     "RevokeGrant",
     "ShowGrant",
 )
@@ -103,7 +103,7 @@ class IssueGrant(ChangeRequest, frozen=True):
     fresh: bool = False
 
 
-class Opens(Record, frozen=True):
+class KeyAccess(Record, frozen=True):
     """Since when the keys of a pattern open events; 0 is from the beginning."""
 
     pattern: str
@@ -116,7 +116,7 @@ class GrantIssued(Record, frozen=True):
 
     id: str
     policy_epoch: int
-    opens: list[Opens]
+    opens: list[KeyAccess]
     not_after_ms: int
 
 
@@ -134,7 +134,7 @@ class GrantRevocation(Record, frozen=True):
 
 
 GRANT_LIST: Final = Call(
-    "grants", Nothing, GrantList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
+    "grants", Empty, GrantList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
 )
 GRANT_SHOW: Final = Call(
     "grant_show",

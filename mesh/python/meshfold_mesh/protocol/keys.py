@@ -6,7 +6,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from meshfold_mesh.protocol.call import Call, ChangeRequest, Nothing, Record
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.policy import SignedChange
 
 __all__ = (
@@ -122,7 +122,7 @@ EARLIER_KEY: Final = Call(
     changes_mesh=False,
 )
 KEY_LIST: Final = Call(
-    "key_ls", Nothing, EpochList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
+    "key_ls", Empty, EpochList, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=False
 )
 #: A repetition begins one more epoch, which loses nothing.
 KEY_ROTATE: Final = Call(
@@ -137,7 +137,7 @@ KEY_ROTATE: Final = Call(
 KEY_DECLARE: Final = Call(
     "key_declare",
     DeclareShreddable,
-    Nothing,
+    Empty,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,

@@ -16,8 +16,8 @@ __all__ = (
     "EVENTS_MAX",
     "SITE_WHY",
     "WHY",
-    "AskWhy",
     "Cause",
+    "LineageQuery",
     "check_depth",
     "filter_causes",
     "unknown_event",
@@ -55,7 +55,7 @@ class Cause(Record, frozen=True, kw_only=True, omit_defaults=True):
     silent: list[str] = []
 
 
-class AskWhy(Record, frozen=True):
+class LineageQuery(Record, frozen=True):
     """Asks for the causes of an event, without those on routes whose metadata the sender may not read."""
 
     event: str
@@ -64,7 +64,7 @@ class AskWhy(Record, frozen=True):
 
 WHY: Final = Call(
     "why",
-    AskWhy,
+    LineageQuery,
     Cause,
     answered_by="node",
     timeout_s=5.0,
@@ -75,7 +75,7 @@ WHY: Final = Call(
 #: Answered by the end of a link, with what the other site knows.
 SITE_WHY: Final = Call(
     "site_why",
-    AskWhy,
+    LineageQuery,
     Cause,
     answered_by="node",
     timeout_s=10.0,

@@ -8,7 +8,7 @@ from typing import Annotated, Final, Literal, TypeVar
 
 import msgspec
 
-from meshfold_mesh.protocol.call import Call, ChangeRequest, Nothing, Record
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.field_types import Name
 from meshfold_mesh.protocol.invocations import TIMEOUT_S_MAX, TypedValue
 from meshfold_mesh.protocol.link_report import LinkReport
@@ -34,22 +34,22 @@ __all__ = (
     "SITE_PAYLOAD",
     "SITE_WRITE",
     "AdmitSite",
-    "AskLinkPlan",
-    "AskSite",
     "InviteSites",
     "JoinSite",
     "LinkPlan",
+    "LinkPlanQuery",
     "LinkToken",
     "LinkedSite",
     "PlannedLink",
     "RemoveSite",
+    "ReportRevocations",
     "SignedRevocations",
     "SiteChunk",
     "SiteList",
+    "SiteQuery",
     "SiteRow",
     "SiteWrite",
     "SiteWritten",
-    "TellRevocations",
     "WithdrawTokens",
     "WithdrawnTokens",
 )
@@ -167,7 +167,7 @@ class PlannedLink(Record, frozen=True):
         return "PlannedLink(REDACTED)"
 
 
-class AskLinkPlan(Record, frozen=True):
+class LinkPlanQuery(Record, frozen=True):
     """Asks which links are to run."""
 
     #: that of the plan which the asker has
@@ -193,7 +193,7 @@ class AdmitSite(ChangeRequest, frozen=True):
     key_id: int = 0
 
 
-class AskSite(Record, frozen=True):
+class SiteQuery(Record, frozen=True):
     """Names another site."""
 
     site: Name
@@ -205,7 +205,7 @@ class SignedRevocations(Record, frozen=True):
     statement: bytes
 
 
-class TellRevocations(ChangeRequest, frozen=True):
+class ReportRevocations(ChangeRequest, frozen=True):
     """Passes on what another site has revoked. All that its former producers had sent before is stored."""
 
     site: Name
@@ -266,12 +266,12 @@ LINK_INVITE: Final = _call("link_invite", InviteSites, LinkToken)
 LINK_JOIN: Final = _call("link_join", JoinSite, SiteRow)
 LINK_REMOVE: Final = _call("link_remove", RemoveSite, SiteRow)
 LINK_WITHDRAW: Final = _call("link_withdraw", WithdrawTokens, WithdrawnTokens)
-LINK_SITES: Final = _call("link_sites", Nothing, SiteList)
-LINK_PLAN: Final = _call("link_plan", AskLinkPlan, LinkPlan)
+LINK_SITES: Final = _call("link_sites", Empty, SiteList)
+LINK_PLAN: Final = _call("link_plan", LinkPlanQuery, LinkPlan)
 LINK_ADMIT: Final = _call("link_admit", AdmitSite, SiteRow)
-LINK_REVOCATIONS: Final = _call("link_revocations", AskSite, SignedRevocations)
-LINK_REVOKED: Final = _call("link_revoked", TellRevocations, Nothing)
+LINK_REVOCATIONS: Final = _call("link_revocations", SiteQuery, SignedRevocations)
+LINK_REVOKED: Final = _call("link_revoked", ReportRevocations, Empty)
 
-LINK_SHOW: Final = _call("link_show", AskSite, LinkReport, "node")
+LINK_SHOW: Final = _call("link_show", SiteQuery, LinkReport, "node")
 SITE_WRITE: Final = _call("site_write", SiteWrite, SiteWritten, "node", repeatable=False)
 SITE_PAYLOAD: Final = _call("site_payload", SiteChunk, ChunkPart, "node")

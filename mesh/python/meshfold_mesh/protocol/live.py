@@ -15,16 +15,16 @@ __all__ = (
     "OFFSETS",
     "PAYLOAD",
     "RETAINED",
-    "Beginning",
     "ChunkPart",
     "ChunkQuery",
     "EventPart",
     "FramePage",
     "FramesQuery",
+    "LiveStart",
     "Offsets",
     "OffsetsQuery",
-    "RetainedAnswer",
     "RetainedQuery",
+    "RetainedResponse",
     "RetainedRoute",
     "WantedRoute",
 )
@@ -61,7 +61,7 @@ class EventPart(Record, frozen=True):
     data: bytes
 
 
-class Beginning(Record, frozen=True):
+class LiveStart(Record, frozen=True):
     """The first number that an owner sent live on a route, and how long before its answer."""
 
     first_seq: Count
@@ -82,10 +82,10 @@ class RetainedRoute(Record, frozen=True, omit_defaults=True):
     #: whether there are further parts
     more: bool = False
     #: None if nothing was sent yet
-    began: Beginning | None = None
+    began: LiveStart | None = None
 
 
-class RetainedAnswer(Record, frozen=True):
+class RetainedResponse(Record, frozen=True):
     """One entry for each route of the query, in its order."""
 
     #: of the owner
@@ -145,7 +145,7 @@ class ChunkPart(Record, frozen=True):
 RETAINED: Final = Call(
     "retained",
     RetainedQuery,
-    RetainedAnswer,
+    RetainedResponse,
     answered_by="node",
     timeout_s=3.0,
     repeatable=True,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from meshfold_mesh.protocol.call import Call, ChangeRequest, Nothing, Record
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Empty, Record
 from meshfold_mesh.protocol.policy import SignedChange
 
 __all__ = (
@@ -25,12 +25,12 @@ __all__ = (
     "InviteRow",
     "MemberIdentity",
     "MemberName",
+    "MemberSelector",
     "PutInvite",
     "RecordedMember",
     "RecordedMembers",
-    "RefusedCopies",
+    "RejectedCopies",
     "RetiredMember",
-    "WhichMember",
     "WithdrawInvite",
 )
 
@@ -69,7 +69,7 @@ class RecordedMembers(Record, frozen=True):
     nodes: list[RecordedMember]
 
 
-class WhichMember(ChangeRequest, frozen=True):
+class MemberSelector(ChangeRequest, frozen=True):
     """Names a member by its name, its id, or the beginning of its id."""
 
     node: str
@@ -90,7 +90,7 @@ class ChooseCopy(ChangeRequest, frozen=True):
     incarnation: str
 
 
-class RefusedCopies(Record, frozen=True):
+class RejectedCopies(Record, frozen=True):
     """The incarnations that are refused from this policy epoch on."""
 
     refused: list[str]
@@ -144,7 +144,7 @@ MEMBER: Final = Call(
 )
 MEMBER_LIST: Final = Call(
     "members",
-    Nothing,
+    Empty,
     RecordedMembers,
     answered_by="leader",
     timeout_s=10.0,
@@ -153,7 +153,7 @@ MEMBER_LIST: Final = Call(
 )
 MEMBER_APPROVE: Final = Call(
     "member_approve",
-    WhichMember,
+    MemberSelector,
     RecordedMember,
     answered_by="leader",
     timeout_s=10.0,
@@ -162,7 +162,7 @@ MEMBER_APPROVE: Final = Call(
 )
 MEMBER_RETIRE: Final = Call(
     "member_retire",
-    WhichMember,
+    MemberSelector,
     SignedChange[RetiredMember],
     answered_by="leader",
     timeout_s=10.0,
@@ -171,7 +171,7 @@ MEMBER_RETIRE: Final = Call(
 )
 MEMBER_REMOVE: Final = Call(
     "member_rm",
-    WhichMember,
+    MemberSelector,
     RecordedMember,
     answered_by="leader",
     timeout_s=10.0,
@@ -181,18 +181,18 @@ MEMBER_REMOVE: Final = Call(
 NODE_DECIDE: Final = Call(
     "node_decide",
     ChooseCopy,
-    SignedChange[RefusedCopies],
+    SignedChange[RejectedCopies],
     answered_by="leader",
     timeout_s=10.0,
     repeatable=False,
     changes_mesh=True,
 )
 INVITE_PUT: Final = Call(
-    "invite_put", PutInvite, Nothing, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=True
+    "invite_put", PutInvite, Empty, answered_by="leader", timeout_s=10.0, repeatable=True, changes_mesh=True
 )
 INVITE_LIST: Final = Call(
     "invite_ls",
-    Nothing,
+    Empty,
     InviteList,
     answered_by="leader",
     timeout_s=10.0,

@@ -10,14 +10,21 @@ import msgspec
 from meshfold_core.errors import WiringError
 from meshfold_core.query.commands import Audit, Catalog, Latest, Trace, command_of
 from meshfold_mesh.protocol.call import Call
-from meshfold_mesh.protocol.node_queries import AUDIT, GRAPH, LATEST, AskAudit, AskGraph, AskLatest
-from meshfold_mesh.protocol.report import REPORT, AskReport
-from meshfold_mesh.protocol.route_rows import ROWS, AskRows
-from meshfold_mesh.protocol.traces import TRACE, AskTrace
+from meshfold_mesh.protocol.node_queries import (
+    AUDIT,
+    GRAPH,
+    LATEST,
+    AuditQuery,
+    GraphQueryRequest,
+    LatestQuery,
+)
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
+from meshfold_mesh.protocol.route_rows import ROWS, RowsQuery
+from meshfold_mesh.protocol.traces import TRACE, TraceQuery
 
 __all__ = ("named_query",)
 
-#: The fields of `AskGraph` that do not belong to its command.
+#: The fields of `GraphQueryRequest` that do not belong to its command.
 _OPTIONS = ("limit", "after", "deadline_ms", "task")
 
 
@@ -30,22 +37,22 @@ def named_query(name: str, fields: Mapping[str, str | int | None]) -> tuple[Call
     :raises WiringError: for an unknown name or field, or a missing one
     """
     if name == REPORT.name and not fields:
-        return REPORT, AskReport()
+        return REPORT, ReportQuery()
     own = {key: value for key, value in fields.items() if key not in _OPTIONS}
     options = {key: value for key, value in fields.items() if key in _OPTIONS}
     command = command_of(name, own)
     try:
-        asked = msgspec.convert({"command": name, "fields": own, **options}, AskGraph)
+        asked = msgspec.convert({"command": name, "fields": own, **options}, GraphQueryRequest)
     except msgspec.ValidationError as error:
         raise WiringError(f"query {name}: {error}", item="query") from None
     match command:
         case Catalog():
-            return ROWS, AskRows(("routes",), after=asked.after)
+            return ROWS, RowsQuery(("routes",), after=asked.after)
         case Latest():
-            return LATEST, AskLatest(command.route)
+            return LATEST, LatestQuery(command.route)
         case Trace():
-            return TRACE, AskTrace(event=command.event)
+            return TRACE, TraceQuery(event=command.event)
         case Audit():
-            return AUDIT, AskAudit()
+            return AUDIT, AuditQuery()
         case _:
             return GRAPH, asked

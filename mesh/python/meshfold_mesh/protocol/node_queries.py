@@ -8,7 +8,7 @@ import msgspec
 
 from meshfold_core.query.commands import DEADLINE_MS, PAGE_ROWS
 from meshfold_core.query.rows import Answer
-from meshfold_mesh.protocol.call import Call, Nothing, Record
+from meshfold_mesh.protocol.call import Call, Empty, Record
 from meshfold_mesh.protocol.field_types import Int64, Measure, Name, Text
 
 __all__ = (
@@ -21,26 +21,26 @@ __all__ = (
     "LATEST",
     "REFUSALS",
     "WAITS_FOR_MAX",
-    "AskAudit",
-    "AskExplain",
-    "AskGraph",
-    "AskLatest",
+    "AuditQuery",
     "AuditTail",
+    "Denial",
     "ExceptionRow",
+    "ExplainQuery",
     "Explanation",
+    "GraphQueryRequest",
     "LatestEvent",
+    "LatestQuery",
     "OffsetQuery",
     "QueriedEvent",
     "ReadOffset",
+    "RecentDenials",
     "RecentExceptions",
-    "RecentRefusals",
-    "Refusal",
 )
 
 EXCEPTION_ROWS_MAX: Final = 32
 
 
-class AskGraph(Record, frozen=True, omit_defaults=True):
+class GraphQueryRequest(Record, frozen=True, omit_defaults=True):
     """The arguments of `Graph.query`. The sender's grants filter the rows."""
 
     #: a name in `meshfold.core.query.COMMANDS`, and the fields of that command
@@ -53,7 +53,7 @@ class AskGraph(Record, frozen=True, omit_defaults=True):
     task: str | None = None
 
 
-class AskLatest(Record, frozen=True):
+class LatestQuery(Record, frozen=True):
     """Asks for the latest event of a route, in the node's graph and those of its tasks.
 
     It needs PAYLOAD_OPEN.
@@ -92,7 +92,7 @@ class LatestEvent(Record, frozen=True):
     event: QueriedEvent | None
 
 
-class AskExplain(Record, frozen=True):
+class ExplainQuery(Record, frozen=True):
     """Asks which grant allows or denies a member an action.
 
     About another member it needs KEY_ADMIN on the route.
@@ -114,7 +114,7 @@ class Explanation(Record, frozen=True):
     route: Name
 
 
-class Refusal(Record, frozen=True):
+class Denial(Record, frozen=True):
     """An action that a node was denied. The route is empty if the broker has refused."""
 
     node: Name
@@ -123,10 +123,10 @@ class Refusal(Record, frozen=True):
     error: str
 
 
-class RecentRefusals(Record, frozen=True):
+class RecentDenials(Record, frozen=True):
     """The last refusals on routes that the sender may read. KEY_ADMIN on `>` shows all."""
 
-    refused: list[Refusal]
+    refused: list[Denial]
 
 
 class ExceptionRow(Record, frozen=True):
@@ -152,7 +152,7 @@ class RecentExceptions(Record, frozen=True):
     exceptions: Annotated[list[ExceptionRow], msgspec.Meta(max_length=EXCEPTION_ROWS_MAX)]
 
 
-class AskAudit(Record, frozen=True):
+class AuditQuery(Record, frozen=True):
     """Asks for the last lines of the audit log. It needs KEY_ADMIN."""
 
     count: int = 200
@@ -197,11 +197,11 @@ class ReadOffset(Record, frozen=True):
 
 
 GRAPH: Final = Call(
-    "graph", AskGraph, Answer, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "graph", GraphQueryRequest, Answer, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
 )
 LATEST: Final = Call(
     "latest",
-    AskLatest,
+    LatestQuery,
     LatestEvent,
     answered_by="node",
     timeout_s=5.0,
@@ -212,7 +212,7 @@ LATEST: Final = Call(
 #: A node answers it from the grants that it knows. A voter knows all.
 EXPLAIN: Final = Call(
     "explain",
-    AskExplain,
+    ExplainQuery,
     Explanation,
     answered_by="node",
     timeout_s=10.0,
@@ -221,8 +221,8 @@ EXPLAIN: Final = Call(
 )
 REFUSALS: Final = Call(
     "refusals",
-    Nothing,
-    RecentRefusals,
+    Empty,
+    RecentDenials,
     answered_by="node",
     timeout_s=5.0,
     repeatable=True,
@@ -230,7 +230,7 @@ REFUSALS: Final = Call(
 )
 EXCEPTIONS: Final = Call(
     "exceptions",
-    Nothing,
+    Empty,
     RecentExceptions,
     answered_by="node",
     timeout_s=5.0,
@@ -238,7 +238,7 @@ EXCEPTIONS: Final = Call(
     changes_mesh=False,
 )
 AUDIT: Final = Call(
-    "audit", AskAudit, AuditTail, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "audit", AuditQuery, AuditTail, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
 )
 DURABLE_OFFSET: Final = Call(
     "durable_offset",

@@ -10,8 +10,8 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from meshfold_core.flow.mailbox import GroupSnapshot
-from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
-from meshfold_mesh.protocol.consumers import LetterRow
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
+from meshfold_mesh.protocol.consumers import DeadLetterRow
 
 __all__ = (
     "DELAY_S_MAX",
@@ -25,11 +25,11 @@ __all__ = (
     "REASON_CHARS_MAX",
     "SILENT_S",
     "TASK",
-    "Cancel",
-    "Cancelled",
+    "CancelJobs",
+    "CancelResponse",
     "JobLease",
     "LeaseQuery",
-    "Leased",
+    "LeaseResponse",
     "LeaveQuery",
     "MemberQuery",
     "Outcome",
@@ -37,7 +37,7 @@ __all__ = (
     "QueuePurged",
     "QueueSnapshot",
     "SettleQuery",
-    "Settled",
+    "SettleResponse",
 )
 
 #: The name of a queue's only task.
@@ -97,7 +97,7 @@ class JobLease(Record, array_like=True, frozen=True):
     doubtful: bool
 
 
-class Leased(Record, frozen=True):
+class LeaseResponse(Record, frozen=True):
     """The consumer's leases that it did not know."""
 
     incarnation: bytes
@@ -133,7 +133,7 @@ class SettleQuery(MemberQuery, frozen=True):
     results: _Description = b""
 
 
-class Settled(Record, frozen=True):
+class SettleResponse(Record, frozen=True):
     """The tickets whose leases had ended, and those whose results were refused.
 
     All other outcomes are committed.
@@ -169,11 +169,11 @@ class QueueSnapshot(Record, frozen=True):
     oldest_age: float
     groups: tuple[GroupSnapshot, ...]
     dead: int
-    dead_letters: tuple[LetterRow, ...]
+    dead_letters: tuple[DeadLetterRow, ...]
     counters: dict[str, int]
 
 
-class Cancel(ChangeRequest, frozen=True):
+class CancelJobs(ChangeRequest, frozen=True):
     """`queue_cancel`: remove jobs, wherever they are."""
 
     queue: str
@@ -182,7 +182,7 @@ class Cancel(ChangeRequest, frozen=True):
     jobs: Annotated[list[_Name], msgspec.Meta(max_length=JOBS_MAX)]
 
 
-class Cancelled(Record, frozen=True):
+class CancelResponse(Record, frozen=True):
     """How many of the jobs were in the queue, or dead letters."""
 
     cancelled: int
@@ -203,22 +203,34 @@ class QueuePurged(Record, frozen=True):
 
 
 QUEUE_LEASE: Final = Call(
-    "queue_lease", LeaseQuery, Leased, answered_by="node", timeout_s=4.0, repeatable=True, changes_mesh=True
+    "queue_lease",
+    LeaseQuery,
+    LeaseResponse,
+    answered_by="node",
+    timeout_s=4.0,
+    repeatable=True,
+    changes_mesh=True,
 )
 QUEUE_SETTLE: Final = Call(
     "queue_settle",
     SettleQuery,
-    Settled,
+    SettleResponse,
     answered_by="node",
     timeout_s=4.0,
     repeatable=True,
     changes_mesh=True,
 )
 QUEUE_LEAVE: Final = Call(
-    "queue_leave", LeaveQuery, Nothing, answered_by="node", timeout_s=4.0, repeatable=True, changes_mesh=True
+    "queue_leave", LeaveQuery, Empty, answered_by="node", timeout_s=4.0, repeatable=True, changes_mesh=True
 )
 QUEUE_CANCEL: Final = Call(
-    "queue_cancel", Cancel, Cancelled, answered_by="node", timeout_s=4.0, repeatable=True, changes_mesh=True
+    "queue_cancel",
+    CancelJobs,
+    CancelResponse,
+    answered_by="node",
+    timeout_s=4.0,
+    repeatable=True,
+    changes_mesh=True,
 )
 QUEUE_PURGE: Final = Call(
     "queue_purge",

@@ -20,11 +20,11 @@ from meshfold_mesh.protocol.remote_errors import ErrorRecord
 __all__ = (
     "SHORT_TEXT_MAX",
     "VALUE_BYTES_MAX",
-    "AnswerMessage",
     "Credit",
-    "Difference",
     "Heartbeat",
+    "HeartbeatDelta",
     "Query",
+    "ResponseMessage",
     "Tally",
     "Write",
     "convert",
@@ -117,7 +117,7 @@ class Heartbeat(msgspec.Struct, frozen=True, omit_defaults=True):
     failure: Annotated[str, msgspec.Meta(max_length=FAILURE_CHARS_MAX)] = ""
 
 
-class Difference(NamedTuple):
+class HeartbeatDelta(NamedTuple):
     """How a heartbeat differs from the one before. With it, a recipient need not look at the other routes."""
 
     before: Heartbeat
@@ -187,7 +187,7 @@ class Write(msgspec.Struct, forbid_unknown_fields=True, frozen=True, omit_defaul
     share: bytes = b""
 
 
-class AnswerMessage(msgspec.Struct, frozen=True, omit_defaults=True):
+class ResponseMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     """The answer to a request: a document, or an error.
 
     With a `nonce` the request was not executed, and has to be sent again with it.
@@ -202,7 +202,7 @@ class AnswerMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     share: bytes = b""
 
     @classmethod
-    def refusing(cls, error: MeshfoldError) -> AnswerMessage:
+    def refusing(cls, error: MeshfoldError) -> ResponseMessage:
         """The answer for an error."""
         return cls(error=ErrorRecord.of(error))
 
@@ -213,7 +213,7 @@ def encode(record: msgspec.Struct) -> bytes:
 
 
 def embed(record: object) -> msgspec.Raw:
-    """Encode the request of a `Query`, or the document of an `AnswerMessage`."""
+    """Encode the request of a `Query`, or the document of an `ResponseMessage`."""
     return msgspec.Raw(msgspec.json.encode(record))
 
 

@@ -23,11 +23,11 @@ from meshfold_mesh.protocol.route_rows import Rows
 
 __all__ = (
     "REPORT",
-    "AskReport",
     "ConnectorRow",
     "DiskSpace",
     "MemberRow",
     "Report",
+    "ReportQuery",
     "SavedTask",
     "TaskRow",
     "VoterReport",
@@ -52,7 +52,7 @@ class MemberRow(Record, frozen=True):
 class TaskRow(Record, frozen=True):
     """A task that a node runs. Its counters outlast a takeover."""
 
-    #: its journal, or without failover its first input. Only members that may read that see the row
+    #: its changelog, or without failover its first input. Only members that may read that see the row
     route: Name
     consumer: ElectionName
     task: ElectionName
@@ -82,7 +82,7 @@ class SavedTask(Record, frozen=True):
     #: `CONSUMER/TASK`
     task: Name
     election: Name
-    journal: Name
+    changelog: Name
 
 
 class VoterReport(Record, frozen=True):
@@ -168,7 +168,7 @@ class Report(Record, frozen=True, kw_only=True):
     rows: Rows = msgspec.field(default_factory=Rows)
 
 
-class AskReport(Record, frozen=True):
+class ReportQuery(Record, frozen=True):
     """Says which of the costly sections are wanted."""
 
     #: a voter has to ask the others for them
@@ -177,5 +177,5 @@ class AskReport(Record, frozen=True):
 
 
 REPORT: Final = Call(
-    "status", AskReport, Report, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "status", ReportQuery, Report, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
 )

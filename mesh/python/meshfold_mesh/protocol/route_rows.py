@@ -15,7 +15,6 @@ __all__ = (
     "ONLY_MAX",
     "ROWS",
     "SECTIONS",
-    "AskRows",
     "BridgeRow",
     "FlowRow",
     "Latencies",
@@ -23,6 +22,7 @@ __all__ = (
     "QueueRow",
     "RouteRow",
     "Rows",
+    "RowsQuery",
     "Section",
     "join_rows",
 )
@@ -175,7 +175,7 @@ class Rows(Record, frozen=True, omit_defaults=True):
     schemas: dict[Name, dict[str, Any]] = {}
 
 
-class AskRows(Record, frozen=True, omit_defaults=True):
+class RowsQuery(Record, frozen=True, omit_defaults=True):
     """Asks for one page. It has only routes whose metadata the sender may read."""
 
     #: a node ignores those that it does not know
@@ -201,7 +201,7 @@ def join_rows(parts: Iterable[Rows], following: str | None = None) -> Rows:
 
 ROWS: Final = Call(
     "rows",
-    AskRows,
+    RowsQuery,
     Rows,
     answered_by="node",
     timeout_s=5.0,

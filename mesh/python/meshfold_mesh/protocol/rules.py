@@ -12,10 +12,10 @@ __all__ = (
     "RULES_APPLY",
     "RULES_EXPORT",
     "RULES_PLAN",
-    "AskRules",
     "PermissionsChange",
     "Revision",
     "RulesPlan",
+    "RulesQuery",
     "RulesText",
 )
 
@@ -29,7 +29,7 @@ class RulesText(ChangeRequest, frozen=True):
     text: str
 
 
-class AskRules(Record, frozen=True):
+class RulesQuery(Record, frozen=True):
     """Asks for a revision; None is the one in force."""
 
     revision: Count | None = None
@@ -72,7 +72,7 @@ class RulesPlan(Record, frozen=True):
 
 RULES_EXPORT: Final = Call(
     "rules_export",
-    AskRules,
+    RulesQuery,
     Revision,
     answered_by="leader",
     timeout_s=10.0,

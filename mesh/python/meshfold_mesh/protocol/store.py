@@ -11,7 +11,7 @@ import msgspec
 from meshfold_core.model.route import Route
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX
 from meshfold_mesh.base.durations import duration_text
-from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.live import ChunkQuery
 from meshfold_mesh.protocol.paging import ROUTES_MAX, Page, RouteName
 
@@ -43,43 +43,43 @@ __all__ = (
     "SIZE_BYTES",
     "SIZE_BYTES_MIN",
     "WRITERS_TOLD_MAX",
-    "Acknowledge",
-    "Acknowledged",
+    "AcknowledgeRequest",
+    "AcknowledgeResponse",
     "AcknowledgingPartitions",
-    "Anchor",
-    "AskGeneration",
-    "AskSchema",
-    "AskState",
+    "CheckResponse",
     "CheckStream",
-    "Checked",
     "ChunkWriter",
-    "Declare",
-    "Declared",
-    "Described",
+    "DeclareResponse",
+    "DeclareRoute",
+    "ExpectedEntry",
     "FetchChunk",
+    "FollowResponse",
     "FollowRoutes",
-    "Following",
     "Generation",
+    "GenerationQuery",
     "ListRoutes",
     "ListedRoute",
     "NodeUsage",
     "Proof",
-    "Prove",
+    "ProofQuery",
     "PullEntries",
-    "Purge",
-    "Purged",
+    "PurgeRequest",
+    "PurgeResponse",
     "Quota",
     "Retention",
     "RoutePage",
     "RouteState",
+    "RouteStateQuery",
+    "RouteStateResponse",
+    "SchemaQuery",
+    "SchemaResponse",
     "SetQuota",
     "SetRetention",
-    "SoughtEntry",
-    "StateAnswer",
     "StoreSummary",
     "StoreUsage",
-    "Trim",
-    "Trimmed",
+    "StreamOffset",
+    "TrimRequest",
+    "TrimResponse",
     "WantedRetention",
     "Writer",
     "chunk_id",
@@ -137,7 +137,7 @@ class WantedRetention(Retention, frozen=True, forbid_unknown_fields=True):
     """The retention that a writer asks for. A limit that the voters do not know is refused."""
 
 
-class Anchor(Record, frozen=True, array_like=True):
+class StreamOffset(Record, frozen=True, array_like=True):
     """A message of the stream. A broker that lost data uses a number again, but not with the same time."""
 
     seq: Count = 0
@@ -151,7 +151,7 @@ class Writer(Record, frozen=True):
     grants: list[bytes]
 
 
-class Declare(ChangeRequest, frozen=True):
+class DeclareRoute(ChangeRequest, frozen=True):
     """The query `durable_declare`: the sender is going to store a route."""
 
     route: RouteName
@@ -178,7 +178,7 @@ class Quota(Record, frozen=True):
     credit_bytes: Count
 
 
-class Declared(Record, frozen=True):
+class DeclareResponse(Record, frozen=True):
     """What a writer needs to store entries."""
 
     stream: str
@@ -206,7 +206,7 @@ class FollowRoutes(Record, frozen=True):
     routes: Annotated[list[str], msgspec.Meta(min_length=1, max_length=FOLLOWED_MAX)]
     #: the last token of that subject
     inbox: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
-    after: Anchor
+    after: StreamOffset
     #: where to begin if `after` is not in the stream, by the broker's clock;
     #: 0 is the first entry, None the newest
     since_ns: Count | None
@@ -248,7 +248,7 @@ class RouteState(Record, frozen=True):
     #: the events that were removed in this generation of the stream,
     #: and the last entry that `events` includes
     expired_events: Count = 0
-    newest: Anchor = Anchor()
+    newest: StreamOffset = StreamOffset()
     generation: str = ""
 
     def declare(self, route: Route[Any]) -> Route[Any]:
@@ -274,7 +274,7 @@ class RouteState(Record, frozen=True):
         return max(0, self.expired_events + self.events - passed)
 
 
-class AskState(Record, frozen=True):
+class RouteStateQuery(Record, frozen=True):
     """The query `durable_state`."""
 
     route: str
@@ -282,20 +282,20 @@ class AskState(Record, frozen=True):
     gap_after: int | None = None
 
 
-class StateAnswer(Record, frozen=True):
+class RouteStateResponse(Record, frozen=True):
     """Delivery guarantee, retention and usage of a route; None if it is not durable."""
 
     state: RouteState | None
 
 
-class AskSchema(Record, frozen=True):
+class SchemaQuery(Record, frozen=True):
     """The query `durable_schema`."""
 
     route: str
     schema_id: _Tag
 
 
-class Described(Record, frozen=True):
+class SchemaResponse(Record, frozen=True):
     """The description of a schema that a route was declared with; empty if the voters have none."""
 
     description: bytes
@@ -328,7 +328,7 @@ class RoutePage(Record, frozen=True):
     more: bool
 
 
-class AskGeneration(Record, frozen=True):
+class GenerationQuery(Record, frozen=True):
     """The queries `durable_generation` and `durable_quota`.
 
     They name a route that the sender owns, or for the first may read.
@@ -338,13 +338,13 @@ class AskGeneration(Record, frozen=True):
 
 
 class Generation(Record, frozen=True):
-    """As in `Declared`."""
+    """As in `DeclareResponse`."""
 
     generation: str
     quota: Quota | None = None
 
 
-class Following(Record, frozen=True):
+class FollowResponse(Record, frozen=True):
     """A new consumer."""
 
     #: messages that it had to deliver when it was created
@@ -357,7 +357,7 @@ class Following(Record, frozen=True):
     pull_from: str = ""
 
 
-class Prove(Record, frozen=True):
+class ProofQuery(Record, frozen=True):
     """The query `durable_prove`: the attestation of the entry `seq`, searched after the message `after`."""
 
     route: str
@@ -387,7 +387,7 @@ class Proof(Record, frozen=True):
     is_saved: bool = False
 
 
-class SoughtEntry(Record, frozen=True):
+class ExpectedEntry(Record, frozen=True):
     """An entry that should be in the stream."""
 
     route: str
@@ -398,10 +398,10 @@ class SoughtEntry(Record, frozen=True):
 class CheckStream(Record, frozen=True):
     """The query `durable_check`, of a link: check the stream now, and look for entries."""
 
-    entries: Annotated[list[SoughtEntry], msgspec.Meta(max_length=CHECKED_MAX)]
+    entries: Annotated[list[ExpectedEntry], msgspec.Meta(max_length=CHECKED_MAX)]
 
 
-class Checked(Record, frozen=True):
+class CheckResponse(Record, frozen=True):
     """The result of that check."""
 
     generation: str
@@ -412,7 +412,7 @@ class Checked(Record, frozen=True):
     saved_seq: int
 
 
-class Trim(ChangeRequest, frozen=True):
+class TrimRequest(ChangeRequest, frozen=True):
     """The query `durable_trim`: remove the entries of a state before a number,
     unless the generation has changed.
     """
@@ -423,19 +423,19 @@ class Trim(ChangeRequest, frozen=True):
     mark: Count = 0
 
 
-class Trimmed(Record, frozen=True):
+class TrimResponse(Record, frozen=True):
     """Whether the entries were removed."""
 
     done: bool
 
 
-class Purge(ChangeRequest, frozen=True):
+class PurgeRequest(ChangeRequest, frozen=True):
     """The query `durable_purge`: remove everything of a route, and free its space."""
 
     route: str
 
 
-class Purged(Record, frozen=True):
+class PurgeResponse(Record, frozen=True):
     """What the route had in the stream when it was counted last."""
 
     route: str
@@ -498,7 +498,7 @@ class AcknowledgingPartitions(ChangeRequest, frozen=True):
     numbers: Annotated[list[Annotated[int, msgspec.Meta(ge=0, lt=64)]], msgspec.Meta(max_length=64)]
 
 
-class Acknowledge(ChangeRequest, frozen=True):
+class AcknowledgeRequest(ChangeRequest, frozen=True):
     """The query `durable_acknowledge`, to a producer: the sender has its events up to a number."""
 
     route: str
@@ -513,7 +513,7 @@ class Acknowledge(ChangeRequest, frozen=True):
     partitions: AcknowledgingPartitions | None = None
 
 
-class Acknowledged(Record, frozen=True):
+class AcknowledgeResponse(Record, frozen=True):
     """The answer of a producer."""
 
     #: whether it waits until one of these events is `processed`
@@ -559,8 +559,8 @@ def chunk_id(producer: bytes, chunk: ChunkQuery) -> bytes:
 
 DURABLE_DECLARE: Final = Call(
     "durable_declare",
-    Declare,
-    Declared,
+    DeclareRoute,
+    DeclareResponse,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,
@@ -569,7 +569,7 @@ DURABLE_DECLARE: Final = Call(
 DURABLE_FOLLOW: Final = Call(
     "durable_follow",
     FollowRoutes,
-    Following,
+    FollowResponse,
     answered_by="voter",
     timeout_s=5.0,
     repeatable=True,
@@ -578,7 +578,7 @@ DURABLE_FOLLOW: Final = Call(
 DURABLE_PULL: Final = Call(
     "durable_pull",
     PullEntries,
-    Nothing,
+    Empty,
     answered_by="voter",
     timeout_s=5.0,
     repeatable=False,
@@ -595,12 +595,18 @@ DURABLE_CHUNK: Final = Call(
     changes_mesh=False,
 )
 DURABLE_PROVE: Final = Call(
-    "durable_prove", Prove, Proof, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "durable_prove",
+    ProofQuery,
+    Proof,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
 )
 DURABLE_STATE: Final = Call(
     "durable_state",
-    AskState,
-    StateAnswer,
+    RouteStateQuery,
+    RouteStateResponse,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,
@@ -608,8 +614,8 @@ DURABLE_STATE: Final = Call(
 )
 DURABLE_SCHEMA: Final = Call(
     "durable_schema",
-    AskSchema,
-    Described,
+    SchemaQuery,
+    SchemaResponse,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,
@@ -626,7 +632,7 @@ DURABLE_ROUTES: Final = Call(
 )
 DURABLE_GENERATION: Final = Call(
     "durable_generation",
-    AskGeneration,
+    GenerationQuery,
     Generation,
     answered_by="leader",
     timeout_s=5.0,
@@ -636,21 +642,33 @@ DURABLE_GENERATION: Final = Call(
 DURABLE_CHECK: Final = Call(
     "durable_check",
     CheckStream,
-    Checked,
+    CheckResponse,
     answered_by="leader",
     timeout_s=5.0,
     repeatable=True,
     changes_mesh=False,
 )
 DURABLE_TRIM: Final = Call(
-    "durable_trim", Trim, Trimmed, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=True
+    "durable_trim",
+    TrimRequest,
+    TrimResponse,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
 )
 DURABLE_PURGE: Final = Call(
-    "durable_purge", Purge, Purged, answered_by="leader", timeout_s=15.0, repeatable=False, changes_mesh=True
+    "durable_purge",
+    PurgeRequest,
+    PurgeResponse,
+    answered_by="leader",
+    timeout_s=15.0,
+    repeatable=False,
+    changes_mesh=True,
 )
 DURABLE_QUOTA: Final = Call(
     "durable_quota",
-    AskGeneration,
+    GenerationQuery,
     Quota,
     answered_by="leader",
     timeout_s=5.0,
@@ -659,7 +677,7 @@ DURABLE_QUOTA: Final = Call(
 )
 DURABLE_USAGE: Final = Call(
     "durable_usage",
-    Nothing,
+    Empty,
     StoreUsage,
     answered_by="leader",
     timeout_s=15.0,
@@ -686,7 +704,7 @@ DURABLE_RETENTION: Final = Call(
 )
 DURABLE_STORE: Final = Call(
     "durable_store",
-    Nothing,
+    Empty,
     StoreSummary,
     answered_by="voter",
     timeout_s=3.0,
@@ -695,8 +713,8 @@ DURABLE_STORE: Final = Call(
 )
 DURABLE_ACKNOWLEDGE: Final = Call(
     "durable_acknowledge",
-    Acknowledge,
-    Acknowledged,
+    AcknowledgeRequest,
+    AcknowledgeResponse,
     answered_by="node",
     timeout_s=5.0,
     repeatable=True,

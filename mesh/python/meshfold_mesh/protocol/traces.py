@@ -15,13 +15,13 @@ __all__ = (
     "NEW_SPANS",
     "NO_TRACE",
     "TRACE",
-    "AskNewSpans",
-    "AskTrace",
     "NewSpans",
+    "NewSpansQuery",
     "Span",
     "SpanKind",
     "SpanLink",
     "Trace",
+    "TraceQuery",
     "TracedSpan",
     "merge_spans",
 )
@@ -69,7 +69,7 @@ class Trace(Record, frozen=True):
 NO_TRACE: Final = Trace(None, None, [])
 
 
-class AskTrace(Record, frozen=True, omit_defaults=True):
+class TraceQuery(Record, frozen=True, omit_defaults=True):
     """Asks for the newest trace that matches all of the given id, event and route."""
 
     trace: str = ""
@@ -81,7 +81,7 @@ class AskTrace(Record, frozen=True, omit_defaults=True):
 
 TRACE: Final = Call(
     "trace",
-    AskTrace,
+    TraceQuery,
     Trace,
     answered_by="node",
     timeout_s=5.0,
@@ -98,7 +98,7 @@ class TracedSpan(Record, frozen=True):
     span: Span
 
 
-class AskNewSpans(Record, frozen=True):
+class NewSpansQuery(Record, frozen=True):
     """Asks for the spans that a node has recorded since an earlier answer."""
 
     #: by `run`, the last `place` of each node
@@ -119,7 +119,13 @@ class NewSpans(Record, frozen=True):
 
 
 NEW_SPANS: Final = Call(
-    "new_spans", AskNewSpans, NewSpans, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "new_spans",
+    NewSpansQuery,
+    NewSpans,
+    answered_by="node",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
 )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Nothing, Record
+from meshfold_mesh.protocol.call import Call, ChangeRequest, Count, Empty, Record
 from meshfold_mesh.protocol.policy import SignedChange
 
 __all__ = (
@@ -19,20 +19,20 @@ __all__ = (
     "VOTER_READY",
     "VOTER_SIGN",
     "VOTER_STATE",
-    "Appoint",
+    "AppointIssuer",
     "ChangeVoters",
     "GracePeriod",
-    "LeaderPosition",
+    "LeaderIndex",
     "ListSignature",
-    "Replica",
     "SetGrace",
     "VoterListing",
     "VoterProgress",
     "VoterRow",
+    "VoterStatus",
 )
 
 
-class Replica(Record, frozen=True):
+class VoterStatus(Record, frozen=True):
     """What a node says about its part as a voter or learner."""
 
     #: of its issuer; empty if it has none
@@ -69,7 +69,7 @@ class VoterListing(Record, frozen=True):
     voters: list[VoterRow]
 
 
-class Appoint(ChangeRequest, frozen=True):
+class AppointIssuer(ChangeRequest, frozen=True):
     """Gives a member the issuer that a proposed voter list names for it."""
 
     voter_state: bytes
@@ -92,7 +92,7 @@ class VoterProgress(Record, frozen=True):
     voter_state: bytes
 
 
-class LeaderPosition(ChangeRequest, frozen=True):
+class LeaderIndex(ChangeRequest, frozen=True):
     """What a voter must know before it takes part in a change:
     the leader's log up to an index, and its voter lists.
     """
@@ -120,10 +120,16 @@ class GracePeriod(Record, frozen=True):
 
 
 VOTER_STATE: Final = Call(
-    "voter_state", Nothing, Replica, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "voter_state", Empty, VoterStatus, answered_by="node", timeout_s=5.0, repeatable=True, changes_mesh=False
 )
 VOTER_APPOINT: Final = Call(
-    "voter_appoint", Appoint, Nothing, answered_by="node", timeout_s=5.0, repeatable=False, changes_mesh=True
+    "voter_appoint",
+    AppointIssuer,
+    Empty,
+    answered_by="node",
+    timeout_s=5.0,
+    repeatable=False,
+    changes_mesh=True,
 )
 VOTER_CHANGE: Final = Call(
     "voter_change",
@@ -136,8 +142,8 @@ VOTER_CHANGE: Final = Call(
 )
 VOTER_READY: Final = Call(
     "voter_ready",
-    LeaderPosition,
-    Nothing,
+    LeaderIndex,
+    Empty,
     answered_by="voter",
     timeout_s=2.0,
     repeatable=True,
@@ -145,7 +151,7 @@ VOTER_READY: Final = Call(
 )
 VOTER_SIGN: Final = Call(
     "voter_sign",
-    LeaderPosition,
+    LeaderIndex,
     ListSignature,
     answered_by="voter",
     timeout_s=2.0,
@@ -163,5 +169,5 @@ VOTER_GRACE: Final = Call(
 )
 #: The voter accepts Raft messages on the secure channel that this request has set up.
 RAFT_CHANNEL: Final = Call(
-    "raft_channel", Nothing, Nothing, answered_by="voter", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "raft_channel", Empty, Empty, answered_by="voter", timeout_s=5.0, repeatable=True, changes_mesh=False
 )

@@ -11,14 +11,14 @@ from meshfold_mesh.protocol.call import Call, ChangeRequest, Record
 __all__ = (
     "SITE_OPEN",
     "SITE_VOUCH",
-    "Keys",
     "OpenVoucher",
-    "Vouch",
-    "Vouched",
+    "VouchRequest",
+    "VouchResponse",
+    "VoucherKeys",
 )
 
 
-class Vouch(ChangeRequest, frozen=True):
+class VouchRequest(ChangeRequest, frozen=True):
     """The query `site_vouch`. It names a producer of this mesh, or has the voucher of another site."""
 
     #: the name of the site that the voucher is for
@@ -33,7 +33,7 @@ class Vouch(ChangeRequest, frozen=True):
     schema_id: bytes = b""
 
 
-class Vouched(Record, frozen=True):
+class VouchResponse(Record, frozen=True):
     """A voucher, or the reason why there will never be one."""
 
     voucher: bytes = b""
@@ -48,7 +48,7 @@ class OpenVoucher(Record, frozen=True):
     payloads: bool
 
 
-class Keys(Record, frozen=True):
+class VoucherKeys(Record, frozen=True):
     """The keys of a voucher by class, or the reason why it is invalid."""
 
     keys: dict[str, bytes] = msgspec.field(default_factory=dict[str, bytes])
@@ -61,8 +61,20 @@ class Keys(Record, frozen=True):
 
 
 SITE_VOUCH: Final = Call(
-    "site_vouch", Vouch, Vouched, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=True
+    "site_vouch",
+    VouchRequest,
+    VouchResponse,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=True,
 )
 SITE_OPEN: Final = Call(
-    "site_open", OpenVoucher, Keys, answered_by="leader", timeout_s=5.0, repeatable=True, changes_mesh=False
+    "site_open",
+    OpenVoucher,
+    VoucherKeys,
+    answered_by="leader",
+    timeout_s=5.0,
+    repeatable=True,
+    changes_mesh=False,
 )

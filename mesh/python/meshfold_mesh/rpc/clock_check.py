@@ -18,7 +18,7 @@ from meshfold_core.logs import get_logger
 from meshfold_mesh.base.clock_offset import WARN_MS, ahead_ms, offset_text
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.discovery import CLOCK, ClockReading
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.rpc.requester import Requester
@@ -74,7 +74,7 @@ class ClockCheck:
     def _others(self) -> list[Identity]:
         return [voter for voter in self._known_voters.voters if voter.tag != self._tag]
 
-    async def answer(self, sender: Identity, request: Nothing) -> ClockReading:
+    async def answer(self, sender: Identity, request: Empty) -> ClockReading:
         """Answer `clock`: the wall clock, and how far it is ahead of most others.
 
         That offset is None if the clock was set since the last comparison.

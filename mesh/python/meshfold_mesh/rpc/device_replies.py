@@ -64,7 +64,9 @@ class DeviceReplies:
                 self._shadow = shadow
                 for r in (shadow.binding.ack, shadow.binding.reported):
                     if r is not None:
-                        self._observers.enter_context(self._graph.observe(r, self._note, replay_latest=False))
+                        self._observers.enter_context(
+                            self._graph.observe(r, self._on_event, replay_latest=False)
+                        )
                 self._timer = self._scope.call_later(IDLE_S, self._close_if_idle)
 
     def _close_if_idle(self) -> None:
@@ -74,7 +76,7 @@ class DeviceReplies:
         else:
             self.close()
 
-    def _note(self, event: Event[Any]) -> None:
+    def _on_event(self, event: Event[Any]) -> None:
         """Runs in the thread of the device."""
         self._recent.append(event)
         for parent in event.parents if self._waiting else ():

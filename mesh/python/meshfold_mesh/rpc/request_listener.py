@@ -32,7 +32,7 @@ from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.records import AnswerMessage, Query, Write, decode, embed, encode
+from meshfold_mesh.protocol.records import Query, ResponseMessage, Write, decode, embed, encode
 from meshfold_mesh.protocol.writes import WriteOutcome
 from meshfold_mesh.rpc.requester import answer_subject
 from meshfold_security import Identity, OpenedControl
@@ -48,7 +48,7 @@ Request = TypeVar("Request", bound=Query | Write)
 #: What the work on a request returns: at once, or later.
 Outcome = WriteOutcome | Awaitable[WriteOutcome]
 #: Seals the answer to one request.
-_Seal = Callable[[AnswerMessage], bytes]
+_Seal = Callable[[ResponseMessage], bytes]
 
 
 class RequestListener(Generic[Request]):
@@ -65,7 +65,7 @@ class RequestListener(Generic[Request]):
         scope: Scope,
         kind: FrameKind,
         record: type[Request],
-        work: Callable[[Identity, Request], Outcome | Awaitable[AnswerMessage]],
+        work: Callable[[Identity, Request], Outcome | Awaitable[ResponseMessage]],
         jobs_max: int,
         jobs_each_max: int,
         is_exempt: Callable[[Request], bool] = lambda request: False,
@@ -150,7 +150,7 @@ class RequestListener(Generic[Request]):
             raise FrameRejected("kind", f"not a {self._record.__name__.lower()}")
         request = self._decode(opened.sender, opened.body)
 
-        def seal(answer: AnswerMessage) -> bytes:
+        def seal(answer: ResponseMessage) -> bytes:
             body = encode(structs.replace(answer, share=share))
             return sealing.seal_message(FrameKind.ANSWER, opened.sender, body, answer_subject(opened.header))
 
@@ -159,7 +159,7 @@ class RequestListener(Generic[Request]):
             if opened.stale != RESTARTED:
                 self._refusals.reject(opened.stale, message.subject)
             self._reply(
-                AnswerMessage(nonce=sealing.nonce.current(self._me.clock.mono_ms())), message.reply, seal
+                ResponseMessage(nonce=sealing.nonce.current(self._me.clock.mono_ms())), message.reply, seal
             )
             return
         if request.share:
@@ -233,20 +233,20 @@ class RequestListener(Generic[Request]):
         self._open[sender.tag] += places
         self._scope.isolate("answering a request", finish())
 
-    def _answer(self, outcome: WriteOutcome | AnswerMessage) -> AnswerMessage:
-        return outcome if isinstance(outcome, AnswerMessage) else AnswerMessage(embed(outcome))
+    def _answer(self, outcome: WriteOutcome | ResponseMessage) -> ResponseMessage:
+        return outcome if isinstance(outcome, ResponseMessage) else ResponseMessage(embed(outcome))
 
-    def _refusal(self, sender: Identity, error: Exception) -> AnswerMessage:
+    def _refusal(self, sender: Identity, error: Exception) -> ResponseMessage:
         refusals = self._refusals
         if isinstance(error, GrantDenied):
             refusals.denied_by_us(error)
         if isinstance(error, MeshfoldError):
-            return AnswerMessage.refusing(error)
+            return ResponseMessage.refusing(error)
         # Usually a field of the request has the wrong type.
         refusals.reject("format", f"a question of {sender.name}")
         _log.debug("a question of %s could not be worked on", sender.name, exc_info=error)
         # The text of the exception may hold what the sender must not read.
-        return AnswerMessage.refusing(FrameRejected("format", type(error).__name__))
+        return ResponseMessage.refusing(FrameRejected("format", type(error).__name__))
 
     def _check_member(self, sender: Identity) -> None:
         """Return if the sender was not retired.
@@ -262,11 +262,11 @@ class RequestListener(Generic[Request]):
                 route="",
             )
 
-    def _reply(self, answer: AnswerMessage, reply: str, seal: _Seal) -> None:
+    def _reply(self, answer: ResponseMessage, reply: str, seal: _Seal) -> None:
         try:
             self._send(reply, seal(answer))
         except TooLarge as error:
-            self._send(reply, seal(AnswerMessage.refusing(error)))
+            self._send(reply, seal(ResponseMessage.refusing(error)))
 
     def _send(self, reply: str, data: bytes) -> None:
         try:

@@ -28,7 +28,7 @@ from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
-from meshfold_mesh.protocol.records import AnswerMessage, Query, Write, decode, embed, encode
+from meshfold_mesh.protocol.records import Query, ResponseMessage, Write, decode, embed, encode
 from meshfold_mesh.rpc.answer_checks import check_answer
 from meshfold_security import Header, Identity
 from meshfold_security.channel import Channel, KeyShare, Party
@@ -93,7 +93,7 @@ class Requester:
         subject = subjects.voter_queries(tag) if as_voter else subjects.node("q", tag)
         timeout_s = call.timeout_s if timeout_s is None else timeout_s
         document = await self.send(recipient, query, subject, timeout_s, is_frequent=call.is_frequent)
-        return check_answer(call.decode_answer(document, recipient.name), recipient, self._trust.book)
+        return check_answer(call.decode_response(document, recipient.name), recipient, self._trust.book)
 
     async def send(
         self,
@@ -144,7 +144,7 @@ class Requester:
         timeout_s: float,
         sent_ms: int,
         is_frequent: bool,
-    ) -> AnswerMessage | None:
+    ) -> ResponseMessage | None:
         """Send a request on a channel.
 
         Return None if the recipient does not know the channel, and has done nothing.
@@ -172,7 +172,7 @@ class Requester:
                 subject=subject,
             )
         sealing.opener.starts.check(channel.peer, channel.incarnation, None, 0, sent_ms)
-        answer = decode(channel.open_response(data, request), AnswerMessage)
+        answer = decode(channel.open_response(data, request), ResponseMessage)
         self._answered_ms[channel] = self._me.clock.mono_ms()
         if answer.error is not None:
             self._shown.pop(channel, None)
@@ -182,7 +182,7 @@ class Requester:
 
     async def _offering(
         self, recipient: Identity, record: Query | Write, subject: str, end: float
-    ) -> AnswerMessage:
+    ) -> ResponseMessage:
         """Send a request in a box. It asks for a channel, unless another one has just done so."""
         now_ms = self._me.clock.mono_ms()
         offered_ms = self._offered_ms.get(recipient.tag)
@@ -196,7 +196,7 @@ class Requester:
 
     async def _in_box(
         self, recipient: Identity, record: Query | Write, subject: str, end: float, share: KeyShare | None
-    ) -> AnswerMessage:
+    ) -> ResponseMessage:
         public = b"" if share is None else share.public
         for _ in range(ATTEMPTS_MAX):
             nonce = self._nonces.get(recipient.tag, b"")
@@ -230,12 +230,12 @@ class Requester:
 
     def _open_answer(
         self, data: bytes, expected: Identity, request: bytes, share: KeyShare | None
-    ) -> AnswerMessage:
+    ) -> ResponseMessage:
         subject = answer_subject(Header.parse(Introduced.parse(request).sealed))
         opened = self._sealing.open_message(data, subject)
         if opened.sender.tag != expected.tag:
             raise FrameRejected("role", "another node answered")
-        answer = decode(opened.body, AnswerMessage)
+        answer = decode(opened.body, ResponseMessage)
         if share is not None and answer.share and not answer.nonce:
             me = self._me
             header = opened.header

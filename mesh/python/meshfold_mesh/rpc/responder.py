@@ -15,7 +15,7 @@ from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.call import AnswerT, Call, RequestT
-from meshfold_mesh.protocol.records import AnswerMessage, Query, embed
+from meshfold_mesh.protocol.records import Query, ResponseMessage, embed
 from meshfold_mesh.rpc.request_listener import RequestListener
 from meshfold_security import Identity
 
@@ -122,7 +122,7 @@ class Responder:
             self._refusals.reject(error.reason, f"a question of {sender.name}")
             raise
 
-    async def _work(self, sender: Identity, query: Query) -> AnswerMessage:
+    async def _work(self, sender: Identity, query: Query) -> ResponseMessage:
         refusals = self._refusals
         try:
             served = self._find(query.command)
@@ -133,5 +133,5 @@ class Responder:
             raise
         refusals.on_query(sender, query.command, None)
         if served.call.about_routes:
-            return AnswerMessage(embed(answer), grants=[grant.raw for grant in self._me.grants.values()])
-        return AnswerMessage(embed(answer))
+            return ResponseMessage(embed(answer), grants=[grant.raw for grant in self._me.grants.values()])
+        return ResponseMessage(embed(answer))

@@ -126,13 +126,13 @@ class VoterPoll(Generic[AnswerT]):
             try:
                 return voter, request.result()
             except TRANSIENT as error:
-                self._note_transient(voter, error)
+                self._record_transient(voter, error)
             except MeshfoldError as error:
                 self._refusal = error
                 self._due = []
         return None
 
-    def _note_transient(self, voter: Identity, error: MeshfoldError) -> None:
+    def _record_transient(self, voter: Identity, error: MeshfoldError) -> None:
         if isinstance(error, NoQuorum):
             self._because = f" ({voter.name}: {error.what})"
         if any(asked.name == error.fields.get("leader") for asked in self._pending.values()):

@@ -14,7 +14,7 @@ __all__ = ("RESERVED_NAMES", "refuse_reserved_name")
 
 #: Each with what is kept under it.
 RESERVED_NAMES: Final = {
-    "work": "the checkpoints of all consumers",
+    "consumers": "the checkpoints of all consumers",
     "elections": "all elections",
     "invitations": "the marks of the grants of links",
 }

@@ -49,7 +49,7 @@ REQUESTS: Final = "write.logical"
 SHADOWS: Final = "write.shadow"
 #: Where the addresses of calls begin.
 CALLS: Final = "query.logical"
-_CHECKPOINTS: Final = "state.internal.work"
+_CHECKPOINTS: Final = "state.internal.consumers"
 _ELECTIONS: Final = "state.internal.elections"
 #: Ends the address that stands for the keys of an owner in the control log. They go with all its routes.
 _APP_KEYS: Final = ".control.log.state"

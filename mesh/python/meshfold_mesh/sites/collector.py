@@ -14,12 +14,12 @@ import msgspec
 from meshfold_core.errors import FrameRejected
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
-from meshfold_mesh.log import Position
+from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.client.vouchers import Vouchers
 from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.offset import Passed
-from meshfold_mesh.log.reading.deduplicator import Numbering
+from meshfold_mesh.log.offset import PassedCount
+from meshfold_mesh.log.reading.deduplicator import Deduplicator
 from meshfold_mesh.log.reading.frames import StoredFrame, StoredFrames
 from meshfold_mesh.log.reading.mirrored import unwrap
 from meshfold_mesh.log.reading.missing_events import MissingEvents
@@ -27,8 +27,8 @@ from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.site_names import is_mirror, mirror_of
-from meshfold_mesh.protocol.store import Following
-from meshfold_mesh.protocol.vouchers import Vouch
+from meshfold_mesh.protocol.store import FollowResponse
+from meshfold_mesh.protocol.vouchers import VouchRequest
 from meshfold_mesh.rpc.voter_client import VoterClient
 from meshfold_mesh.sites.messages import encode, events_of
 from meshfold_security import Header
@@ -43,9 +43,9 @@ PARCEL_BYTES: Final = 64 * 1024
 class _Place(msgspec.Struct, array_like=True):
     """Where a collector continues: in the store, by the counters of frames, and by the numbers of events."""
 
-    store: Position = msgspec.field(default_factory=Position)
-    frames: Position = msgspec.field(default_factory=Position)
-    events: Position = msgspec.field(default_factory=Position)
+    store: ReaderOffset = msgspec.field(default_factory=ReaderOffset)
+    frames: ReaderOffset = msgspec.field(default_factory=ReaderOffset)
+    events: ReaderOffset = msgspec.field(default_factory=ReaderOffset)
     #: events in gaps between the numbers of a run, but for those that `store` has counted as expired
     skipped: int = 0
     #: the expired events that no gap can show any more
@@ -58,7 +58,7 @@ def first_place(route: Route[Any], *, is_new: bool) -> bytes:
     :param is_new: whether the route is newer than the link,
         so that all its events that have expired count as skipped
     """
-    return encode(_Place(Position(passed={route.address: Passed("", 0, 0)} if is_new else {})))
+    return encode(_Place(ReaderOffset(passed={route.address: PassedCount("", 0, 0)} if is_new else {})))
 
 
 class Collector:
@@ -84,14 +84,14 @@ class Collector:
         peer: str,
     ) -> None:
         self._place = msgspec.msgpack.decode(place, type=_Place) if place else _Place()
-        position = self._place.store
+        offset = self._place.store
         self._trust = trust
         self._sealing = sealing
         self._refusals = refusals
-        self.entries = log.entries([route], position)
-        self._numbering = Numbering(position, refusals.reject)
-        self._missing = MissingEvents(position, [route])
-        self._following: Following | None = None
+        self.entries = log.entries([route], offset)
+        self._numbering = Deduplicator(offset, refusals.reject)
+        self._missing = MissingEvents(offset, [route])
+        self._following: FollowResponse | None = None
         self._frames = StoredFrames(self.entries, [route], self._numbering, refusals.reject, self._count)
         self._log = log
         self._route = route
@@ -170,7 +170,7 @@ class Collector:
     async def collect(self, linger_s: float, *, latest: bool) -> list[tuple[bytes, bytes]]:
         """Return the next (voucher, frame) and those that follow soon; none if there are none for a while.
 
-        Raises as `Follower.next` and `Vouchers.write`.
+        Raises as `LogReader.next` and `Vouchers.write`.
         """
         await self._frames.poll(self._take)
         self._learn_from_consumer()
@@ -186,7 +186,7 @@ class Collector:
         for theirs, frame in collected:
             header = Header.parse(frame)
             token = state.token if state else 0
-            query = Vouch(
+            query = VouchRequest(
                 self._recipient,
                 self._route.address,
                 header.sender_tag,
@@ -207,7 +207,7 @@ class Collector:
         return new
 
     def _is_new(self, header: Header, site: str) -> bool:
-        """Note a frame. It is sealed only once, so its counter identifies it on whichever way it comes."""
+        """Record a frame. It is sealed only once, so its counter identifies it on whichever way it comes."""
         place = self._place
         source = bytes.fromhex(site) + header.sender_tag + header.incarnation
         frames = place.frames.touch(source + header.generation.to_bytes(4))

@@ -25,7 +25,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.schema import Schema
 from meshfold_mesh.base.files import write_private
 from meshfold_mesh.protocol.site_names import SPANS, mirror_of
-from meshfold_mesh.protocol.traces import NEW_SPANS, AskNewSpans, TracedSpan
+from meshfold_mesh.protocol.traces import NEW_SPANS, NewSpansQuery, TracedSpan
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.sites.link import SiteLink
 from meshfold_mesh.sites.parts import LinkNode, Parts
@@ -86,7 +86,7 @@ class CrossingSpans:
 
     async def _collect(self) -> None:
         for _ in range(PAGES_MAX):
-            answers = (await self._node.admin.query_all(NEW_SPANS, AskNewSpans(self._places))).answers
+            answers = (await self._node.admin.query_all(NEW_SPANS, NewSpansQuery(self._places))).answers
             places = {answer.run: answer.place for answer in answers.values() if answer.place}
             for name, answer in answers.items():
                 if answer.missed:

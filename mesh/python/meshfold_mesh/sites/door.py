@@ -120,14 +120,14 @@ class Door:
             scope,
             plan.theirs or plan.ours,
             joiner=plan.theirs and plan.ours,
-            note=partial(self._note, "relay"),
+            on_problem=partial(self._set_problem, "relay"),
             stranger=self._meet,
         )
         if plan.served:
             scope.every("listening", RETRY_S, self._listen)
         scope.every("connecting", RETRY_S, partial(self._connect, access))
 
-    def _note(self, subject: str, problem: str = "") -> None:
+    def _set_problem(self, subject: str, problem: str = "") -> None:
         if self.problems[subject] == problem:
             return
         self.problems[subject] = problem
@@ -143,17 +143,17 @@ class Door:
         if not self._plan.is_trusted:
             access = access.withholding(f'add relay = "{self._plan.url}" to [links.{self._plan.link}]')
         try:
-            await self.relay.run(self._plan.url, access, partial(self._note, "relay"))
+            await self.relay.run(self._plan.url, access, partial(self._set_problem, "relay"))
         except ConfigError as error:
-            self._note("relay", str(error))
+            self._set_problem("relay", str(error))
 
     async def _listen(self) -> None:
         folder = self._parts.me.store.restart_state.folder / "relays" / self._plan.link
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
-            await serve(folder, self._plan.listen, self._plan.served, partial(self._note, "server"))
+            await serve(folder, self._plan.listen, self._plan.served, partial(self._set_problem, "server"))
         except MeshfoldError as error:
-            self._note("server", str(error))
+            self._set_problem("server", str(error))
 
     def take_hello(self, card: Card) -> bytes | None:
         """Remove and return the hello with which a site was just admitted. It need not be repeated then."""

@@ -17,7 +17,7 @@ from meshfold_core.concurrency.scope import Scope, error_text
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.protocol.link_report import LinkSummary, summary_of
 from meshfold_mesh.protocol.links import LinkPlan
-from meshfold_mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, CheckStream, ListedRoute, SoughtEntry
+from meshfold_mesh.protocol.store import CHECKED_MAX, DURABLE_CHECK, CheckStream, ExpectedEntry, ListedRoute
 from meshfold_mesh.sites.door import Door, DoorPlan, trusted_relays, with_servers
 from meshfold_mesh.sites.folder import LinkFolder, LinkSettings
 from meshfold_mesh.sites.importer import LaneImporter
@@ -115,7 +115,7 @@ class LinkFleet:
         for name, link in self.links.items():
             if name in self._kept:
                 for subject, problem in self._doors[self._kept[name].door].problems.items():
-                    link.note(subject, problem)
+                    link.set_problem(subject, problem)
 
     async def _run(self, kept: _Kept) -> None:
         """Run a link until it fails."""
@@ -135,7 +135,7 @@ class LinkFleet:
                         raise await failures.get()
         except Exception as error:  # noqa: BLE001 - the other sites must not depend on this one
             self._failures[name] = str(error) if isinstance(error, MeshfoldError) else error_text(error)
-            kept.scope.note_exception(f"the link to {name}", error)
+            kept.scope.record_exception(f"the link to {name}", error)
 
     def _start(self, link: SiteLink) -> None:
         self._failures.pop(link.name, None)
@@ -159,16 +159,18 @@ class LinkFleet:
         ]
         return sorted(running + stopped, key=lambda summary: summary.site)
 
-    def _note_all(self, subject: str, problem: str = "") -> None:
+    def _set_problem_of_all(self, subject: str, problem: str = "") -> None:
         for link in self.links.values():
-            link.note(subject, problem)
+            link.set_problem(subject, problem)
 
     async def _check_grants(self) -> None:
         """Ask for grants that the plan needs, so that no link waits for the next regular refresh."""
         lacking = {name for name, link in self.links.items() if link.lacks_grant()}
         for name, link in self.links.items():
             lasts = name in lacking and name in self._lacking
-            link.note("grant", f"{self._parts.me.name} lacks one that the rules give it" if lasts else "")
+            link.set_problem(
+                "grant", f"{self._parts.me.name} lacks one that the rules give it" if lasts else ""
+            )
         if lacking & self._lacking:
             self._parts.policy_sync.refresh_needed.set()
         self._lacking = lacking
@@ -180,9 +182,9 @@ class LinkFleet:
         try:
             routes = await self._parts.durable.log.routes(sorted(self._leaving_starts()))
         except MeshfoldError as error:
-            self._note_all("routes", str(error))
+            self._set_problem_of_all("routes", str(error))
             return
-        self._note_all("routes")
+        self._set_problem_of_all("routes")
         known = {listed.address for listed in self._routes}
         self._routes = routes
         if new := [listed for listed in routes if listed.address not in known]:
@@ -209,9 +211,9 @@ class LinkFleet:
             await asyncio.sleep(min(intervals_s, default=RETRY_S))
             try:
                 await self._check_all()
-                self._note_all("store")
+                self._set_problem_of_all("store")
             except MeshfoldError as error:
-                self._note_all("store", str(error))
+                self._set_problem_of_all("store", str(error))
 
     async def _check_all(self) -> None:
         asked: _Entries = {}
@@ -234,7 +236,7 @@ class LinkFleet:
 
     async def _check(self, asked: _Entries) -> None:
         sought = [
-            SoughtEntry(importer.mirror.address, seq, digest)
+            ExpectedEntry(importer.mirror.address, seq, digest)
             for importer, entries in asked.items()
             for seq, digest in entries
         ]

@@ -16,7 +16,7 @@ from meshfold_core.schema import Schema
 from meshfold_mesh.log import DurableLog, Origin, Retention, Sections
 from meshfold_mesh.log.entry import EntryHeader, fill_entries
 from meshfold_mesh.protocol.site_names import METADATA
-from meshfold_mesh.protocol.store import Checked, Declared
+from meshfold_mesh.protocol.store import CheckResponse, DeclareResponse
 from meshfold_mesh.sites.journal import LinkJournal
 from meshfold_mesh.sites.lane import Lane
 from meshfold_mesh.sites.mirror import wrap
@@ -63,7 +63,7 @@ class LaneImporter:
         """Number and digest of the entries whose loss the voters might not notice."""
         return list(self._lane.entries)
 
-    def check(self, asked: list[tuple[int, bytes]], checked: Checked) -> None:
+    def check(self, asked: list[tuple[int, bytes]], checked: CheckResponse) -> None:
         """Take the voters' answer about `unchecked`.
 
         Store the journal again if the broker has lost anything.
@@ -125,7 +125,7 @@ class LaneImporter:
                 )
         return self.mirror.schema.id != before
 
-    async def _store(self, declared: Declared, working: Callable[[], None]) -> None:
+    async def _store(self, declared: DeclareResponse, working: Callable[[], None]) -> None:
         lane = self._lane
         journal = self._journal
         payloads = not self._lane.route.endswith(METADATA)
@@ -161,7 +161,7 @@ class LaneImporter:
                 journal.stored(lane, stored)
             working()
 
-    async def _append(self, batch: Sections, origin: Origin, declared: Declared) -> None:
+    async def _append(self, batch: Sections, origin: Origin, declared: DeclareResponse) -> None:
         log = self._log
         stamp = await log.wait_for_stamp(self.mirror)
         for frames in fill_entries(log.seal(self.mirror, batch, stamp, EntryHeader(0, origin))):

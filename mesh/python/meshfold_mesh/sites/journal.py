@@ -186,7 +186,7 @@ class LinkJournal:
         return max(0, now_ms - since_ms)
 
     def end_run(self, lane: Lane, length: int) -> None:
-        """Note that so many parcels up to the head are one run."""
+        """Record that so many parcels up to the head are one run."""
         if length > 1:
             last = lane.head.parcels
             self._db.execute("INSERT INTO runs VALUES (?, ?, ?)", (lane.key, last - length + 1, last))
@@ -277,13 +277,13 @@ class LinkJournal:
         return range(first, first + len(parcels)), Parcel(events, parcels[0].voucher, frames)
 
     def stored(self, lane: Lane, number: int) -> None:
-        """Note that a parcel is in the mesh's store."""
+        """Record that a parcel is in the mesh's store."""
         self._db.execute("UPDATE overtaking SET stored = 1 WHERE lane = ? AND number = ?", (lane.key, number))
         if number == lane.done + 1 and number <= lane.head.parcels:
             lane.done = number
 
     def store_again(self, lane: Lane) -> None:
-        """Note that the mesh's store has none of the parcels. Only the early ones still overtake."""
+        """Record that the mesh's store has none of the parcels. Only the early ones still overtake."""
         self._db.execute(
             "DELETE FROM overtaking WHERE lane = ? AND number <= ?", (lane.key, lane.head.parcels)
         )

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from meshfold_mesh.log.offset import Seen
+from meshfold_mesh.log.offset import SequenceRanges
 from meshfold_mesh.sites.chunk_runs import OpenRun
 from meshfold_mesh.sites.messages import Begun, Held, Mark, Parcel, Shortened
 
@@ -38,7 +38,7 @@ class EarlyParcels(msgspec.Struct):
     They have no mark yet. The sender knows only their `events`.
     """
 
-    numbers: Seen = msgspec.field(default_factory=Seen)
+    numbers: SequenceRanges = msgspec.field(default_factory=SequenceRanges)
     events: int = 0
     size_bytes: int = 0
     #: the parcel that is still arriving; it is not counted above
@@ -79,7 +79,7 @@ class Lane(msgspec.Struct):
     head: Mark = Mark()
     statement: Statement = Statement()
     #: the numbers that were ever sent
-    sent: Seen = msgspec.field(default_factory=Seen)
+    sent: SequenceRanges = msgspec.field(default_factory=SequenceRanges)
     early: EarlyParcels = msgspec.field(default_factory=EarlyParcels)
     open_run: OpenRun = msgspec.field(default_factory=OpenRun)
     #: events in gaps, and the last gaps
@@ -87,7 +87,7 @@ class Lane(msgspec.Struct):
     gaps: list[Gap] = []
     #: parcels that are in this mesh's store (incoming), or were acknowledged to their producers (outgoing)
     done: int = 0
-    #: the generation of that store (incoming), or the position in it (outgoing)
+    #: the generation of that store (incoming), or the offset in it (outgoing)
     place: bytes = b""
     #: number and digest of the mirror's entries whose loss the voters might not notice yet
     entries: list[tuple[int, bytes]] = []

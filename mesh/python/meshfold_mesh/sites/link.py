@@ -164,7 +164,7 @@ class SiteLink:
         owns = self._parts.trust.book.probe(self._parts.me.identity.tag, Action.OWN, mirror).allowed
         return "" if owns else NO_GRANT
 
-    def note(self, subject: str, problem: str = "") -> None:
+    def set_problem(self, subject: str, problem: str = "") -> None:
         """Set or clear a problem. The reports and the other end show it."""
         problems = self.journal.totals.problems
         if problems.get(subject, "") == problem:
@@ -180,15 +180,15 @@ class SiteLink:
         """Run work again and again. Its error is a problem until it calls its argument."""
 
         def working() -> None:
-            self.note(subject)
+            self.set_problem(subject)
             self.end.wake()
 
         async def run() -> None:
             try:
                 await work(working)
             except MeshfoldError as error:
-                self.note(subject, str(error))
-                self.scope.note_exception(f"the link to {self.name}", error)
+                self.set_problem(subject, str(error))
+                self.scope.record_exception(f"the link to {self.name}", error)
 
         self.scope.every(subject, RETRY_S, run)
 
@@ -215,7 +215,7 @@ class SiteLink:
         name = route.address + suffix
         lane = journal.outgoing.get(name)
         if lane is None and len(journal.outgoing) >= LANES_MAX:
-            self.note("sending", f"a link carries at most {LANES_MAX} routes; name fewer in `sends`")
+            self.set_problem("sending", f"a link carries at most {LANES_MAX} routes; name fewer in `sends`")
             return
         lane = lane or journal.add_lane(name, os.urandom(8), outgoing=True, latest=latest)
         exporter = self.exporters[name] = self._parts.exporter(journal, lane, route, self.settings)
@@ -226,7 +226,7 @@ class SiteLink:
     def _after_step(self) -> None:
         self._import()
         waits = any(lane.backlog for lane in self._withdrawn)
-        self.note("backlog", "it has routes that `sends` names no more" if waits else "")
+        self.set_problem("backlog", "it has routes that `sends` names no more" if waits else "")
 
     def _import(self) -> None:
         journal = self.journal

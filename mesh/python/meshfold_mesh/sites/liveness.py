@@ -30,16 +30,16 @@ class Liveness:
         self.called_ms: int | None = None
 
     def heard(self, now_ms: int) -> None:
-        """Note a packet of the other end."""
+        """Record a packet of the other end."""
         self._heard_ms = now_ms
         self._unanswered_ms = None
 
     def active(self, now_ms: int) -> None:
-        """Note a segment."""
+        """Record a segment."""
         self._active_ms = now_ms
 
     def called(self, now_ms: int) -> None:
-        """Note a call."""
+        """Record a call."""
         self.called_ms = now_ms
         if self._unanswered_ms is None:
             self._unanswered_ms = now_ms

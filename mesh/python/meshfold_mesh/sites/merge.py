@@ -15,11 +15,11 @@ from meshfold_core.model.registry import Action, Taint
 from meshfold_core.model.route import Route
 from meshfold_mesh.live import Bridge
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.log import Position
+from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.options import ReadOptions
-from meshfold_mesh.log.reading.latest_table import Values
-from meshfold_mesh.log.subscriptions.latest import LatestRead
+from meshfold_mesh.log.reading.latest_table import LatestTable
+from meshfold_mesh.log.subscriptions.latest import LatestReader
 from meshfold_mesh.member.audit_log import PENDING_EACH_MAX
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.refusals import Refusals
@@ -36,7 +36,7 @@ KEYS_MAX: Final = 1_000_000
 FULL_S: Final = 0.05
 
 
-class _SiteValues(LatestRead):
+class _SiteValues(LatestReader):
     """The latest events of one site.
 
     They are decoded in a graph of their own, so observers of the route do not get them.
@@ -79,7 +79,7 @@ class _SiteValues(LatestRead):
         self._wake()
 
     async def _deliver(self, batch: Batch, skip: int = 0, *, keep: bool = True) -> None:
-        values = Values(Position())
+        values = LatestTable(ReaderOffset())
         reject = self._refusals.reject
         values.apply(batch)
         self._clock.witness(batch.hlc)
@@ -198,7 +198,7 @@ class Merge(Bridge):
     async def _audit(self, loser: str, winner: str) -> None:
         audit = self._diagnostics.audit
         rule = self._input.schema.merge or "owner"
-        audit.note(self._node_name, "merge", self._input.text, False, f"{loser} lost to {winner} ({rule})")
+        audit.record(self._node_name, "merge", self._input.text, False, f"{loser} lost to {winner} ({rule})")
         self._conflicts += 1
         if not self._conflicts % (PENDING_EACH_MAX // 8):
             # Too many entries between two writes would only be counted.

@@ -9,7 +9,7 @@ import hashlib
 
 from meshfold_mesh.log import Sections
 from meshfold_mesh.log.entry import unpack
-from meshfold_mesh.log.reading.mirrored import Mirrored
+from meshfold_mesh.log.reading.mirrored import MirroredBatch
 from meshfold_mesh.sites.messages import Parcel, encode
 from meshfold_security.frame import HEADER_BYTES, SIGNATURE_BYTES, Header
 
@@ -35,5 +35,5 @@ def wrap(number: int, parcel: Parcel, *, payloads: bool, after_gap: bool = False
     :raises FrameRejected: if it has no frames
     """
     parts = [split_frame(frame) if payloads else (frame, b"") for frame in unpack(parcel.frames)]
-    meta = Mirrored(parcel.voucher, [frame for frame, _ in parts], after_gap)
+    meta = MirroredBatch(parcel.voucher, [frame for frame, _ in parts], after_gap)
     return Sections(number, 1, encode(meta), encode([payload for _, payload in parts if payloads]))

@@ -42,7 +42,7 @@ class MirrorSpace:
         self._asked_ms = -math.inf
 
     def stored(self, size_bytes: int) -> None:
-        """Note a new entry of the mirror."""
+        """Record a new entry of the mirror."""
         self._room_bytes -= size_bytes + ENTRY_BYTES
         # The values of `latest` have no time to stay.
         if self._room_bytes < 0 and not self._lane.latest:

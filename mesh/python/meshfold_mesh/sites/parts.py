@@ -15,7 +15,7 @@ from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import Answers, AnswerT, Call, RequestT
+from meshfold_mesh.protocol.call import AnswerT, Call, RequestT, Responses
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.rpc.voter_client import VoterClient
@@ -53,7 +53,7 @@ class LinkAdmin(Protocol):
 
     def query_all(
         self, call: Call[RequestT, AnswerT], request: RequestT, /, *, timeout: float | None = None
-    ) -> Awaitable[Answers[AnswerT]]:
+    ) -> Awaitable[Responses[AnswerT]]:
         """Ask all nodes."""
         ...
 

@@ -34,7 +34,7 @@ class PeerClock:
         return self._readings[-1][0] if self._readings and not self._is_surprised else None
 
     def take(self, theirs_ms: int, now_ms: int) -> None:
-        """Note a reading that has just arrived."""
+        """Record a reading that has just arrived."""
         expected_ms = self.at(now_ms)
         self._is_surprised = expected_ms is not None and theirs_ms < expected_ms - SURPRISE_MS
         if self._is_surprised:

@@ -26,14 +26,14 @@ from meshfold_mesh.member.authorization import require_action
 from meshfold_mesh.protocol.lineage import (
     SITE_WHY,
     WHY,
-    AskWhy,
     Cause,
+    LineageQuery,
     check_depth,
     filter_causes,
     unknown_event,
 )
 from meshfold_mesh.protocol.site_names import is_mirror, mirror_of
-from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, AskTrace, Span, Trace, TracedSpan, merge_spans
+from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, Span, Trace, TracedSpan, TraceQuery, merge_spans
 from meshfold_mesh.sites.exchange import Question
 from meshfold_mesh.sites.link import SiteLink
 from meshfold_mesh.sites.parts import LinkNode, Parts
@@ -42,8 +42,8 @@ from meshfold_security import Identity
 __all__ = ("SiteQueries",)
 
 #: The answers are JSON documents.
-_WHY: Final = Question("why", AskWhy, bytes, urgent=False)
-_TRACE: Final = Question("trace", AskTrace, bytes, urgent=False)
+_WHY: Final = Question("why", LineageQuery, bytes, urgent=False)
+_TRACE: Final = Question("trace", TraceQuery, bytes, urgent=False)
 #: Seconds that the other site has to answer. It is less for spans,
 #: because all nodes are asked for them with one timeout.
 SITE_S: Final = 9.0
@@ -141,12 +141,12 @@ class SiteQueries:
     def _may_read(self, sender: Identity, route: str) -> bool:
         return bool(route) and self._book.probe(sender.tag, Action.META_READ, Address.parse(route)).allowed
 
-    async def _why(self, sender: Identity, asked: AskWhy) -> Cause:
+    async def _why(self, sender: Identity, asked: LineageQuery) -> Cause:
         """Answer `SITE_WHY`: the causes of an event as another site knows them."""
         require_action(self._book, sender, Action.META_READ, "ask another site")
         return filter_causes(await self._causes(asked, is_passed_on=False), partial(self._may_read, sender))
 
-    async def _causes(self, asked: AskWhy, *, is_passed_on: bool) -> Cause:
+    async def _causes(self, asked: LineageQuery, *, is_passed_on: bool) -> Cause:
         tag = parse_event_id(asked.event)[2]
         links = self._sites_for(asked.event, asked.depth, is_passed_on=is_passed_on)
         senders = [link for link in links if link.home_of(tag) is not None]
@@ -157,17 +157,17 @@ class SiteQueries:
                     return tree
         return unknown_event(asked.event)
 
-    async def _causes_at(self, link: SiteLink, asked: AskWhy) -> Cause:
+    async def _causes_at(self, link: SiteLink, asked: LineageQuery) -> Cause:
         home = link.home_of(parse_event_id(asked.event)[2])
         event = asked.event if home is None else _with_tag(asked.event, home.tag)
         with self._passing_on(link, asked.event):
-            if raw := await link.exchange.ask(_WHY, AskWhy(event, asked.depth), SITE_S):
-                tree = WHY.decode_answer(raw, link.name)
+            if raw := await link.exchange.ask(_WHY, LineageQuery(event, asked.depth), SITE_S):
+                tree = WHY.decode_response(raw, link.name)
                 check_depth(tree, link.name)
                 return structs.replace(self._renamed_causes(link, tree), event=asked.event)
         return unknown_event(asked.event)
 
-    async def _trace(self, sender: Identity, asked: AskTrace) -> Trace:
+    async def _trace(self, sender: Identity, asked: TraceQuery) -> Trace:
         """Answer `TRACE` with the spans that the other sites have of a trace or of an event."""
         require_action(self._book, sender, Action.META_READ, "ask another site")
         links = self._sites_for(
@@ -182,11 +182,11 @@ class SiteQueries:
         spans = [span for span in merge_spans(traces) if self._may_read(sender, span.route)]
         return structs.replace(traces[0], spans=spans) if spans else NO_TRACE
 
-    async def _trace_at(self, link: SiteLink, asked: AskTrace) -> Trace:
+    async def _trace_at(self, link: SiteLink, asked: TraceQuery) -> Trace:
         with self._passing_on(link, asked.trace or asked.event):
-            query = AskTrace(asked.trace, "" if asked.trace else asked.event, depth=asked.depth)
+            query = TraceQuery(asked.trace, "" if asked.trace else asked.event, depth=asked.depth)
             if raw := await link.exchange.ask(_TRACE, query, SPANS_S):
-                trace = TRACE.decode_answer(raw, link.name)
+                trace = TRACE.decode_response(raw, link.name)
                 return structs.replace(trace, spans=[self._renamed_span(link, span) for span in trace.spans])
         return NO_TRACE
 
@@ -207,10 +207,10 @@ class SiteQueries:
             and (link.sends(address.text) or address.site == link.name)
         )
 
-    async def _answer_why(self, link: SiteLink, asked: AskWhy, left_s: float) -> bytes:
+    async def _answer_why(self, link: SiteLink, asked: LineageQuery, left_s: float) -> bytes:
         if asked.depth <= 0:
             return b""
-        deeper = AskWhy(asked.event, asked.depth - 1)
+        deeper = LineageQuery(asked.event, asked.depth - 1)
         tree = await self._node.admin.query(WHY, deeper)
         if not tree.known:
             with self._passing_on(link, asked.event):
@@ -219,11 +219,11 @@ class SiteQueries:
         shown = filter_causes(tree, partial(self._may_show, link))
         return _document(shown) if shown.route else b""
 
-    async def _answer_trace(self, link: SiteLink, asked: AskTrace, left_s: float) -> bytes:
+    async def _answer_trace(self, link: SiteLink, asked: TraceQuery, left_s: float) -> bytes:
         if asked.depth <= 0 or not (asked.trace or asked.event):
             return b""
         with self._passing_on(link, asked.trace or asked.event):
-            deeper = AskTrace(asked.trace, asked.event, depth=asked.depth - 1)
+            deeper = TraceQuery(asked.trace, asked.event, depth=asked.depth - 1)
             everyone = await self._node.admin.query_all(TRACE, deeper, timeout=NODE_S)
             traces = [trace for trace in everyone.answers.values() if trace.spans]
             if spans := [span for span in merge_spans(traces) if self._may_show(link, span.route)]:

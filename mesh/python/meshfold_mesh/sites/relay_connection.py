@@ -67,7 +67,7 @@ class RelayConnection:
     """Carries the messages of the ends that are attached to it.
 
     :param joiner: the card of this end if it has joined; None at the inviting end
-    :param note: gets the problem of the connection; an empty one clears it
+    :param on_problem: gets the problem of the connection; an empty one clears it
     :param stranger: gets the `caller` and the message of a joining end for which none is attached
     """
 
@@ -77,11 +77,11 @@ class RelayConnection:
         inviter: Card,
         *,
         joiner: Card | None,
-        note: Callable[[str], None],
+        on_problem: Callable[[str], None],
         stranger: Callable[[str, bytes], object] | None = None,
     ) -> None:
         self._scope = scope
-        self._note = note
+        self._on_problem = on_problem
         self._stranger = stranger
         prefix = subject_prefix(inviter)
         self._ours = f"{prefix}.a.*" if joiner is None else f"{prefix}.b.{caller(joiner)}"
@@ -164,23 +164,25 @@ class RelayConnection:
             # This shows at once whether it would be allowed to.
             connection.client.send(f"{self._theirs}probe", b"", "", None)
             if connection.client.max_payload < MESSAGE_BYTES_MAX:
-                self._note("it refuses large messages; set its max_payload to 64KB or more")
+                self._on_problem("it refuses large messages; set its max_payload to 64KB or more")
             elif (
                 await connection.subscribe(self._ours, self._on_message, CONNECT_S) is None
                 or self._lost.is_set()
             ):
-                self._note(self._problem)
+                self._on_problem(self._problem)
             else:
                 self._use(connection)
                 working()
                 await self._watch(connection)
-                self._note(self._problem)
+                self._on_problem(self._problem)
                 return True
         except TransportClosed as error:
-            self._note(f"{error.what}; {access.fix if error.fields.get('login') else 'does it run?'}")
+            self._on_problem(f"{error.what}; {access.fix if error.fields.get('login') else 'does it run?'}")
         except (ConfigError, TransportTimeout) as error:
             is_tls = error.fields.get("item") == "tls"
-            self._note(f"{error.what}; a private CA goes into MESHFOLD_RELAY_CA" if is_tls else str(error))
+            self._on_problem(
+                f"{error.what}; a private CA goes into MESHFOLD_RELAY_CA" if is_tls else str(error)
+            )
         finally:
             self._use(None)
             await connection.abandon()

@@ -14,13 +14,13 @@ from functools import partial
 from typing import Final
 
 from meshfold_core.errors import MeshfoldError
-from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.links import (
     LINK_REVOCATIONS,
     LINK_REVOKED,
-    AskSite,
+    ReportRevocations,
     SignedRevocations,
-    TellRevocations,
+    SiteQuery,
 )
 from meshfold_mesh.protocol.site_names import address_of
 from meshfold_mesh.sites.exchange import Question
@@ -31,7 +31,7 @@ from meshfold_security.revocations import Revocations
 
 __all__ = ("CrossingRevocations",)
 
-_REVOKED: Final = Question("revoked", SignedRevocations, Nothing)
+_REVOKED: Final = Question("revoked", SignedRevocations, Empty)
 #: Seconds between two looks whether the policy has changed, and at lanes that are not through yet.
 LOOK_S: Final = 5.0
 WAIT_S: Final = 0.5
@@ -61,16 +61,16 @@ class CrossingRevocations:
             if state == checked or not link.end.present:
                 continue
             try:
-                signed = await self._parts.voter_client.ask(LINK_REVOCATIONS, AskSite(link.name))
+                signed = await self._parts.voter_client.ask(LINK_REVOCATIONS, SiteQuery(link.name))
                 former = Revocations.check(signed.statement).former if signed.statement else []
                 if former and (former, state[1]) != told:
                     await self._wait_for_earlier_events(link, {producer.route for producer in former})
                     await link.exchange.ask(_REVOKED, signed, TELL_S)
                     told = former, state[1]
                 checked = state
-                link.note("revocations")
+                link.set_problem("revocations")
             except MeshfoldError as error:
-                link.note("revocations", "" if error.retryable else str(error))
+                link.set_problem("revocations", "" if error.retryable else str(error))
 
     async def _wait_for_earlier_events(self, link: SiteLink, routes: set[str]) -> None:
         began_s = asyncio.get_running_loop().time()
@@ -79,7 +79,7 @@ class CrossingRevocations:
             if (lane := link.journal.outgoing.get(route)) is not None:
                 await _until(partial(_has_sent, lane, lane.head.parcels))
 
-    async def _take(self, link: SiteLink, signed: SignedRevocations, left_s: float) -> Nothing:
+    async def _take(self, link: SiteLink, signed: SignedRevocations, left_s: float) -> Empty:
         routes = {producer.route for producer in Revocations.check(signed.statement).former}
         marks = [
             (lane, lane.head.parcels)
@@ -87,7 +87,7 @@ class CrossingRevocations:
             if address_of(name) in routes
         ]
         await _until(lambda: all(lane.done >= min(last, lane.head.parcels) for lane, last in marks))
-        await self._parts.voter_client.ask(LINK_REVOKED, TellRevocations(link.name, signed.statement))
+        await self._parts.voter_client.ask(LINK_REVOKED, ReportRevocations(link.name, signed.statement))
         return NOTHING
 
 

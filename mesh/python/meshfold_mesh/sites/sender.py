@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from meshfold_mesh.log.offset import Seen
+from meshfold_mesh.log.offset import SequenceRanges
 from meshfold_mesh.protocol.site_names import address_of
 from meshfold_mesh.sites.journal import LinkJournal
 from meshfold_mesh.sites.lane import Lane, Statement
@@ -94,7 +94,7 @@ class LaneSender:
         #: the parcels of the run that is being sent
         self._run = range(0)
         #: the numbers that the receiver has or that are on their way, from 0
-        self._passed = Seen()
+        self._passed = SequenceRanges()
         self._vouchers: deque[bytes] = deque(maxlen=VOUCHERS_MAX)
         self._flights: dict[int, _Flight] = {}
         self._lost: list[int] = []
@@ -195,7 +195,7 @@ class LaneSender:
             self._confirm(receipt)
 
     def _confirm(self, receipt: LaneReceipt) -> None:
-        arrived = Seen(
+        arrived = SequenceRanges(
             [(0, receipt.head.parcels), *((low, high) for low, high in receipt.early if low <= high)]
         )
         for first, last in arrived.ranges:
@@ -212,7 +212,7 @@ class LaneSender:
     def pause(self) -> None:
         """Send nothing before the next receipt."""
         self._open = False
-        self._passed = Seen()
+        self._passed = SequenceRanges()
         self._flights = {}
         self._lost = []
         self._leaving = None

@@ -16,7 +16,7 @@ from meshfold_core.errors import ConfigError
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.authorization import administers, holds_action, require_action
 from meshfold_mesh.protocol.link_report import LinkReport, LinkSummary
-from meshfold_mesh.protocol.links import LINK_PLAN, LINK_SHOW, AskLinkPlan, AskSite, LinkPlan
+from meshfold_mesh.protocol.links import LINK_PLAN, LINK_SHOW, LinkPlan, LinkPlanQuery, SiteQuery
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, LINKS_ELECTION
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_mesh.sites.crossing_calls import CrossingCalls
@@ -100,7 +100,7 @@ class LinkServer:
         await wait_for_event(self._ask_now, PLAN_S)
         self._ask_now.clear()
         known = self._plan
-        plan = await self._parts.voter_client.ask(LINK_PLAN, AskLinkPlan(known.version))
+        plan = await self._parts.voter_client.ask(LINK_PLAN, LinkPlanQuery(known.version))
         if plan.version == known.version:
             plan = LinkPlan(plan.version, plan.has_standby, known.links, known.sites)
         if (plan.version, plan.has_standby) != (known.version, known.has_standby):
@@ -125,7 +125,7 @@ class LinkServer:
             return []
         return self._fleet.summaries(sender, with_reasons=sees_all)
 
-    async def _show(self, sender: Identity, query: AskSite) -> LinkReport:
+    async def _show(self, sender: Identity, query: SiteQuery) -> LinkReport:
         require_action(self._parts.trust.book, sender, Action.META_READ, "see a link")
         link = self._fleet.links.get(query.site)
         if link is None:

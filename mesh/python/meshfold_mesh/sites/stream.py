@@ -71,7 +71,7 @@ class OutboundStream:
         return Segment(self._next - 1, deflate, body)
 
     def sent(self, segment: Segment, packet: int, now_ms: int) -> None:
-        """Note that a new or a lost segment has left in the packet with this counter."""
+        """Record that a new or a lost segment has left in the packet with this counter."""
         alone = not self._flights
         if segment.number not in self._flights:
             self._flight_bytes += len(segment.body)
@@ -117,7 +117,7 @@ class InboundStream:
         self.due_ms: int | None = None
 
     def saw(self, packet: int) -> None:
-        """Note that the packet with this counter has arrived."""
+        """Record that the packet with this counter has arrived."""
         self._seen = max(self._seen, packet)
 
     def take(self, segment: Segment, now_ms: int) -> None:

@@ -46,7 +46,7 @@ class Window:
         self._round_trip_ms = round_trip_ms
 
     def delivered(self, size_bytes: int, now_ms: int) -> None:
-        """Note that so many bytes were acknowledged."""
+        """Record that so many bytes were acknowledged."""
         self._delivered.append((now_ms, size_bytes))
         self._delivered_bytes += size_bytes
         self._forget(now_ms)

@@ -33,8 +33,8 @@ class ArrivalTimes:
         self._longest_at = 0.0
         self._heard_at = time.monotonic()
 
-    def note_bytes(self) -> None:
-        """Note that anything has arrived."""
+    def on_bytes(self) -> None:
+        """Record that anything has arrived."""
         self._heard_at = time.monotonic()
 
     @property
@@ -43,12 +43,12 @@ class ArrivalTimes:
         return time.monotonic() - self._heard_at
 
     def begin(self) -> None:
-        """Note that the first part of a message has arrived."""
+        """Record that the first part of a message has arrived."""
         self._began_at = self._part_at = time.monotonic()
         self._pause_s = 0.0
 
-    def note_part(self) -> None:
-        """Note that a further part has arrived."""
+    def on_part(self) -> None:
+        """Record that a further part has arrived."""
         now = time.monotonic()
         self._pause_s = max(self._pause_s, now - self._part_at)
         self._part_at = now

@@ -254,9 +254,9 @@ class MessageParser(Parser):
         """
         # A pong may wait behind these bytes: `test_a_busy_connection_counts_as_stale`.
         self._client._pings_outstanding = 0
-        self.arrivals.note_bytes()
+        self.arrivals.on_bytes()
         if self._partial:
-            self.arrivals.note_part()
+            self.arrivals.on_part()
             self._partial += data
             self._missing -= len(data)
             if self._missing > 0:

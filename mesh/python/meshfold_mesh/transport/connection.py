@@ -229,7 +229,7 @@ class NatsConnection:
         if not self._up:
             self._errors = [*self._errors, error][-ERRORS_KEPT_MAX:]
         if "permissions violation" in text.lower():
-            self._note_denial(text)
+            self._on_denial(text)
             self._emit("permission", text)
         elif self._up and "authorization" in text.lower():
             # The client would present the same login for ever.
@@ -255,7 +255,7 @@ class NatsConnection:
             self._up = False
             self._lost(self)
 
-    def _note_denial(self, text: str) -> None:
+    def _on_denial(self, text: str) -> None:
         """Mark the subscription as refused."""
         match = _SUBSCRIPTION.search(text.lower())
         for asked in self._asked.get(match[1], ()) if match is not None else ():

@@ -22,7 +22,7 @@ from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.sealing import Sealing
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, Nothing, RequestT
+from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, Empty, RequestT
 from meshfold_mesh.protocol.elections import GROUP_LEADER, GROUP_STEP_DOWN, GroupName, GroupRow, StepDown
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.subjects import GROUP, Subjects
@@ -39,7 +39,7 @@ from meshfold_mesh.voter.raft.files import group_folder, open_group
 from meshfold_mesh.voter.raft.transport import RaftTransport, raft_id
 from meshfold_mesh.voter.roster_handlers import RosterHandlers
 from meshfold_mesh.voter.state.credential_renewal import CredentialRenewal
-from meshfold_mesh.voter.state.dormancy import Dormancy
+from meshfold_mesh.voter.state.dormancy import DormancyTracker
 from meshfold_mesh.voter.state.held_permissions import HeldPermissions
 from meshfold_mesh.voter.state.member_registry import MemberRegistry
 from meshfold_mesh.voter.state.rules_log import RulesLog
@@ -89,7 +89,7 @@ class Control:
             authority=authority,
             rules=self.rules,
         )
-        self.dormancy = Dormancy(me.clock, trust, log, self.rules, self.members)
+        self.dormancy = DormancyTracker(me.clock, trust, log, self.rules, self.members)
         self.held_permissions = HeldPermissions(
             me.clock, log, lambda: policy_store.record.revoked, self._is_renewed
         )
@@ -188,8 +188,8 @@ class Control:
 
     def _is_renewed(self, grant: Grant) -> bool:
         holder = self.members.by_tag(grant.tag)
-        terms = None if holder is None else self.renewal.terms_of(grant, holder)
-        return terms is not None and terms.lasts_beyond(self._me.clock.now_ms())
+        renewal_policy = None if holder is None else self.renewal.renewal_policy_of(grant, holder)
+        return renewal_policy is not None and renewal_policy.lasts_beyond(self._me.clock.now_ms())
 
     def allow_replicas(self) -> None:
         """Accept Raft messages of the voters and learners that are known now.
@@ -233,7 +233,7 @@ class Control:
             return await self._elections.groups()
         return None
 
-    async def raft_channel(self, sender: Identity, request: Nothing) -> Nothing:
+    async def raft_channel(self, sender: Identity, request: Empty) -> Empty:
         """Answer `raft_channel`: this voter accepts Raft messages on the channel that the query
         has set up.
         """

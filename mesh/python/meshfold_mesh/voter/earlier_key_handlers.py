@@ -81,7 +81,7 @@ class EarlierKeyHandlers:
         allowed = self._has_present_values(address) or all(
             may_have(key_class, address, term, capabilities, held) for key_class in wanted
         )
-        self._audit.note(
+        self._audit.record(
             sender.name, "earlier key", address.short, allowed, "" if allowed else "before its right"
         )
         return EarlierKey("given", keys) if allowed else EarlierKey("before_permission")

@@ -1,7 +1,7 @@
 """Answers the queries about elections.
 
 A candidate needs a grant with LEAD that names the election. Any grant allows to see who leads. KEY_ADMIN on
-the election allows to make the leader step down. The elections `work/NAME/TASK` need the grant of that
+the election allows to make the leader step down. The elections `consumers/NAME/TASK` need the grant of that
 consumer instead of LEAD.
 """
 
@@ -14,7 +14,7 @@ from meshfold_mesh.member.authorization import require_action, require_admin
 from meshfold_mesh.member.consumer_names import TaskName, require_consumer_grant
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.elections import (
     ELECTION_CAMPAIGN,
     ELECTION_CURRENT,
@@ -26,7 +26,7 @@ from meshfold_mesh.protocol.elections import (
     GroupRow,
     HeldLease,
     Leader,
-    Resigned,
+    ResignResponse,
     WonLease,
 )
 from meshfold_mesh.protocol.subjects import GROUP
@@ -91,7 +91,7 @@ class ElectionHandlers:
             WonLease(outcome.number, proof, timing.lease_ms, timing.keep_alive_ms, timing.election_ms)
         )
 
-    async def keep(self, sender: Identity, request: HeldLease) -> Nothing:
+    async def keep(self, sender: Identity, request: HeldLease) -> Empty:
         """Answer `election_keep`: extend a lease.
 
         The grant is checked again, because it may have been revoked.
@@ -103,9 +103,9 @@ class ElectionHandlers:
         await self._elections.keep_alive(request.name, sender.tag.hex(), request.token)
         return NOTHING
 
-    async def resign(self, sender: Identity, request: HeldLease) -> Resigned:
+    async def resign(self, sender: Identity, request: HeldLease) -> ResignResponse:
         """Answer `election_resign`: end a lease."""
-        return Resigned(await self._elections.resign(request.name, sender.tag.hex(), request.token))
+        return ResignResponse(await self._elections.resign(request.name, sender.tag.hex(), request.token))
 
     async def current(self, sender: Identity, request: GroupName) -> Leader:
         """Answer `election_current`: who leads."""

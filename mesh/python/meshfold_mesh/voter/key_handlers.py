@@ -27,7 +27,7 @@ from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.credentials import SHREDDED, ShreddedEpoch
 from meshfold_mesh.protocol.keys import (
     KEY_DECLARE,
@@ -42,7 +42,7 @@ from meshfold_mesh.protocol.keys import (
     Shredding,
     ShredKey,
 )
-from meshfold_mesh.protocol.members import NODE_DECIDE, ChooseCopy, RefusedCopies
+from meshfold_mesh.protocol.members import NODE_DECIDE, ChooseCopy, RejectedCopies
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.protocol.records import Tally
 from meshfold_mesh.rpc.clock_check import ClockCheck
@@ -175,7 +175,7 @@ class KeyHandlers:
             return path_of(text)
         return parse_address(text).tokens
 
-    async def listing(self, sender: Identity, request: Nothing) -> EpochList:
+    async def listing(self, sender: Identity, request: Empty) -> EpochList:
         """Answer `key_ls`: every node of the key tree with its epochs;
         of shreddable routes also the former ones.
         """
@@ -210,7 +210,7 @@ class KeyHandlers:
         )
         return SignedChange(rotation, record.encode())
 
-    async def declare(self, sender: Identity, request: DeclareShreddable) -> Nothing:
+    async def declare(self, sender: Identity, request: DeclareShreddable) -> Empty:
         """Answer `key_declare`: the owner of a route makes it shreddable."""
         address = parse_address(request.route)
         self._trust.book.require(sender.tag, Action.OWN, address)
@@ -258,7 +258,7 @@ class KeyHandlers:
         actions = (Action.META_READ, Action.PAYLOAD_OPEN, Action.OWN, Action.DEBUG_READ)
         return any(self._trust.book.probe(tag, action, address).allowed for action in actions)
 
-    async def decide(self, sender: Identity, request: ChooseCopy) -> SignedChange[RefusedCopies]:
+    async def decide(self, sender: Identity, request: ChooseCopy) -> SignedChange[RejectedCopies]:
         """Answer `node_decide`: accept one incarnation of a node of which several copies were seen."""
         self._require_admin(sender, "decide between two copies of a node")
         name = request.node
@@ -280,5 +280,5 @@ class KeyHandlers:
             )
         record = await self._store.decide_clone(identity.tag, refused)
         return SignedChange(
-            RefusedCopies([copy.hex() for copy in refused], record.policy_epoch), record.encode()
+            RejectedCopies([copy.hex() for copy in refused], record.policy_epoch), record.encode()
         )

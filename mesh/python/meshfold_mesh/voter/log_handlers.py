@@ -23,7 +23,7 @@ from meshfold_core.model.registry import Action
 from meshfold_core.ports.control_log import Change, Versioned
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import Nothing
+from meshfold_mesh.protocol.call import Empty
 from meshfold_mesh.protocol.control_log import (
     LOG_GET,
     LOG_SNAPSHOT,
@@ -31,7 +31,7 @@ from meshfold_mesh.protocol.control_log import (
     LOG_USAGE,
     LOG_WATCH,
     ChangePage,
-    Committed,
+    CommitResult,
     LogChange,
     LogCommand,
     LogItem,
@@ -121,7 +121,7 @@ class LogHandlers:
                 route=">",
             )
 
-    async def usage(self, sender: Identity, request: Nothing) -> LogUsage:
+    async def usage(self, sender: Identity, request: Empty) -> LogUsage:
         """Answer `log_usage`: bytes and number of the keys of each owner.
 
         :raises GrantDenied: if the sender holds no grant with KEY_ADMIN
@@ -136,7 +136,7 @@ class LogHandlers:
         saved = await self._log.get(request.key)
         return LogValue(b"", 0) if saved is None else LogValue(saved.value, saved.version)
 
-    async def submit(self, sender: Identity, request: LogCommand) -> Committed:
+    async def submit(self, sender: Identity, request: LogCommand) -> CommitResult:
         """Answer `log_submit`: commit a change. Its id makes a repeated query harmless."""
         op = Op.__members__.get(request.op)
         if op is None:
@@ -148,7 +148,7 @@ class LogHandlers:
             "the value", len(request.value), VALUE_BYTES_MAX, "keep only control state in the log", key
         )
         command = Command(op, key, request.value, request.version, sender.tag + request.id)
-        return Committed(await self._log.submit(command))
+        return CommitResult(await self._log.submit(command))
 
     async def watch(self, sender: Identity, request: WatchLog) -> ChangePage:
         """Answer `log_watch`: the changes after an index.

@@ -46,7 +46,7 @@ from meshfold_mesh.voter.raft.transport import raft_id
 from meshfold_security import Epochs, KeyRotation, KeyStore, KeyTree, PolicyRecord, voters_hash
 from meshfold_security.voter_list import Voter, VoterList
 
-__all__ = ("MAY_BE_LOST", "Rebuilt", "rebuild")
+__all__ = ("MAY_BE_LOST", "RebuildResult", "rebuild")
 
 #: How far the counters skip ahead. Indexes and list numbers also follow the clock, so they never repeat.
 INDEXES_SKIPPED: Final = 1 << 32
@@ -67,7 +67,7 @@ MAY_BE_LOST: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Rebuilt:
+class RebuildResult:
     """What a rebuild starts from. Whatever was decided after `last_index` is lost."""
 
     voter: str
@@ -78,7 +78,7 @@ class Rebuilt:
 
 def rebuild(
     context: Context, name: str, lock: RootLock, *, newer_policy: bytes = b"", dry_run: bool = False
-) -> Rebuilt:
+) -> RebuildResult:
     """Make the stopped voter `name` the only voter of its mesh. It is on disk on return. Blocks.
 
     :param newer_policy: the file `policy` of a node that has seen more than this voter. Its revocations are
@@ -103,7 +103,7 @@ def rebuild(
         files.acquire()
         state, term = _read(context.state_dir, own, known)
         lost = [voter for voter in known.replicas.values() if voter.tag != identity.tag]
-        rebuilt = Rebuilt(name, state.applied, tuple(voter.name for voter in lost))
+        rebuilt = RebuildResult(name, state.applied, tuple(voter.name for voter in lost))
         seen = _policies(state, own, newer_policy)
         if dry_run:
             return rebuilt

@@ -19,17 +19,17 @@ from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.member.known_voters import KnownVoters
 from meshfold_mesh.protocol.call import NOTHING
-from meshfold_mesh.protocol.members import MEMBER, MEMBER_LIST, MEMBER_RETIRE, MemberName, WhichMember
+from meshfold_mesh.protocol.members import MEMBER, MEMBER_LIST, MEMBER_RETIRE, MemberName, MemberSelector
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.voters import (
     VOTER_APPOINT,
     VOTER_CHANGE,
     VOTER_STATE,
-    Appoint,
+    AppointIssuer,
     ChangeVoters,
-    Replica,
     VoterListing,
     VoterRow,
+    VoterStatus,
 )
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
@@ -43,7 +43,7 @@ PAUSE_S_MAX: Final = 1.0
 
 
 class _State(NamedTuple):
-    replica: Replica
+    replica: VoterStatus
     certificate: IssuerCertificate | None
 
 
@@ -65,7 +65,7 @@ async def _states(
 
 
 def _row(node: Identity, state: _State | None, *, votes: bool) -> VoterRow:
-    replica = state.replica if state else Replica(b"", b"", applied=None, leads=False, trouble="")
+    replica = state.replica if state else VoterStatus(b"", b"", applied=None, leads=False, trouble="")
     return VoterRow(
         name=node.name,
         id=node.tag.hex(),
@@ -155,7 +155,7 @@ class VoterAdmin:
         await self._drive(partial(self._retire, old))
 
     async def _retire(self, name: str) -> None:
-        await self._voter_client.ask(MEMBER_RETIRE, WhichMember(name))
+        await self._voter_client.ask(MEMBER_RETIRE, MemberSelector(name))
 
     async def _ask(self, request: ChangeVoters) -> str:
         progress = await self._voter_client.ask(VOTER_CHANGE, request)
@@ -256,7 +256,7 @@ class VoterAdmin:
         proposal = self._propose(
             [*voters, Voter(member, IssuerCertificate.parse(files["issuer/certificate"]))]
         )
-        request = Appoint(self._known.state().encode(), proposal.encode(), files)
+        request = AppointIssuer(self._known.state().encode(), proposal.encode(), files)
         await self._requester.ask(member, VOTER_APPOINT, request)
         return proposal
 

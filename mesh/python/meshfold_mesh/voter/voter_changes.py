@@ -28,7 +28,7 @@ from meshfold_mesh.member.grace import check_grace
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.member.voter_list_sync import VoterListSync
-from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, Nothing
+from meshfold_mesh.protocol.call import NOTHING, AnswerT, Call, Empty
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.protocol.subjects import GROUP
 from meshfold_mesh.protocol.voters import (
@@ -38,7 +38,7 @@ from meshfold_mesh.protocol.voters import (
     VOTER_SIGN,
     ChangeVoters,
     GracePeriod,
-    LeaderPosition,
+    LeaderIndex,
     ListSignature,
     SetGrace,
     VoterProgress,
@@ -200,10 +200,10 @@ class VoterChanges:
         return decided
 
     async def _ask_each(
-        self, voters: Iterable[Identity], call: Call[LeaderPosition, AnswerT]
+        self, voters: Iterable[Identity], call: Call[LeaderIndex, AnswerT]
     ) -> list[tuple[Identity, AnswerT]]:
         """Ask voters at once. Return those that answered, with their answers."""
-        request = LeaderPosition(self._control.log.state.applied, self._known.state().encode())
+        request = LeaderIndex(self._control.log.state.applied, self._known.state().encode())
         answers: list[tuple[Identity, AnswerT]] = []
 
         async def ask(voter: Identity) -> None:
@@ -217,7 +217,7 @@ class VoterChanges:
         await all_of(map(ask, voters))
         return answers
 
-    async def _follow(self, sender: Identity, request: LeaderPosition) -> None:
+    async def _follow(self, sender: Identity, request: LeaderIndex) -> None:
         """Return when this voter has applied the leader's log,
         and will still know the learners after a restart.
         """
@@ -230,13 +230,13 @@ class VoterChanges:
             raise _not_yet(f"{self._me.name} has not caught up")
         await self._voter_list.save()
 
-    async def ready(self, sender: Identity, request: LeaderPosition) -> Nothing:
+    async def ready(self, sender: Identity, request: LeaderIndex) -> Empty:
         """Answer `voter_ready` when this voter has the log up to an index, and every key that it lists."""
         await self._follow(sender, request)
         await self._control.signing.catch_up()
         return NOTHING
 
-    async def sign(self, sender: Identity, request: LeaderPosition) -> ListSignature:
+    async def sign(self, sender: Identity, request: LeaderIndex) -> ListSignature:
         """Answer `voter_sign`: our signature of the list that our own log has as the next one."""
         await self._follow(sender, request)
         saved = self._control.log.state.values.get(NEXT_KEY)

@@ -12,10 +12,10 @@ from meshfold_core.ports.transport import TransportEvent
 from meshfold_mesh.member.authorization import require_action, require_admin
 from meshfold_mesh.member.enrolment import AuthorityFolder
 from meshfold_mesh.member.enrolment.voter_state import VoterState
-from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.subjects import GROUP
-from meshfold_mesh.protocol.voters import VOTER_APPOINT, VOTER_STATE, Appoint, Replica
+from meshfold_mesh.protocol.voters import VOTER_APPOINT, VOTER_STATE, AppointIssuer, VoterStatus
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.members.expected_members import ExpectedMembers
 from meshfold_mesh.voter.raft.files import erase_keys, group_folder
@@ -160,13 +160,13 @@ class VoterRole:
             AuthorityFolder.erase(self._authority_dir)
         erase_keys(me.context.state_dir, me.identity)
 
-    async def state(self, sender: Identity, request: Nothing) -> Replica:
+    async def state(self, sender: Identity, request: Empty) -> VoterStatus:
         """Answer `voter_state`: this node's issuer, if it has one, and how far its control log is."""
         if not self._trust.book.grants_of(sender.tag):
             require_action(self._trust.book, sender, Action.META_READ, "see the voters")
         control = self.control
         complete = (self._authority_dir / "root.sealed").exists()
-        return Replica(
+        return VoterStatus(
             certificate=(self._authority_dir / "issuer" / "certificate").read_bytes() if complete else b"",
             voter_state=self._trust.known_voters.state().encode(),
             applied=None if control is None else control.log.state.applied,
@@ -174,7 +174,7 @@ class VoterRole:
             trouble=self._trouble if control is None else control.log.trouble() or "",
         )
 
-    async def appoint(self, sender: Identity, request: Appoint) -> Nothing:
+    async def appoint(self, sender: Identity, request: AppointIssuer) -> Empty:
         """Answer `voter_appoint`: store the issuer that a proposed voter list names for this node.
 
         :raises FrameRejected: if the root key did not propose this node with this issuer,
@@ -224,9 +224,9 @@ class VoterRole:
         """
         return self.services.contacts.silent() if self.services is not None else []
 
-    def journals(self) -> list[str]:
-        """Return `StoreHandlers.journals` if this node is a voter."""
-        return self.services.store.journals() if self.services is not None else []
+    def changelogs(self) -> list[str]:
+        """Return `StoreHandlers.changelogs` if this node is a voter."""
+        return self.services.store.changelogs() if self.services is not None else []
 
     def log_status(self) -> LogStatus:
         """The last known state of the control log, from this voter or from the heartbeats of the others."""

@@ -26,7 +26,7 @@ from meshfold_mesh.voter.backup_schedule import BackupSchedule
 from meshfold_mesh.voter.control import Control, LeaderHandlers
 from meshfold_mesh.voter.earlier_key_handlers import EarlierKeyHandlers
 from meshfold_mesh.voter.grants.former_issuers import FormerIssuers
-from meshfold_mesh.voter.grants.grant_cleanup import forget_ended_grants
+from meshfold_mesh.voter.grants.grant_cleanup import delete_ended_grants
 from meshfold_mesh.voter.grants.grant_expiry import GrantExpiry
 from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.grants.login_revoker import LoginRevoker
@@ -39,7 +39,7 @@ from meshfold_mesh.voter.members.contact_handlers import ContactHandlers
 from meshfold_mesh.voter.members.expected_members import ExpectedMembers
 from meshfold_mesh.voter.members.member_handlers import MemberHandlers
 from meshfold_mesh.voter.members.replica_handlers import ReplicaHandlers
-from meshfold_mesh.voter.members.restores import Restores
+from meshfold_mesh.voter.members.restores import RestoreDetector
 from meshfold_mesh.voter.voter_changes import VoterChanges
 from meshfold_security import PolicyRecord
 
@@ -113,7 +113,7 @@ class VoterServices:
         )
         leader = LeaderHandlers(responder, control)
         self.expected = ExpectedMembers(me, trust, control)
-        self.restores = Restores(me, trust, sealing.opener.starts, diagnostics.audit, control)
+        self.restores = RestoreDetector(me, trust, sealing.opener.starts, diagnostics.audit, control)
         self.contacts = ContactHandlers(
             me=me,
             trust=trust,
@@ -222,7 +222,7 @@ class VoterServices:
         self.keys.start(self._keyed_scope)
         self.login_revoker.start(self._keyed_scope)
         scope.every("expired grants", EXPIRY_S, self.grant_expiry.end_expired, quiet=TRANSIENT)
-        forget = partial(forget_ended_grants, self._parts.me.clock, self.control, self._parts.clock_check)
+        forget = partial(delete_ended_grants, self._parts.me.clock, self.control, self._parts.clock_check)
         scope.every("ended grants", FORGET_S, forget, quiet=TRANSIENT)
         scope.every(
             "following the rules",

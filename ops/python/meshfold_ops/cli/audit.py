@@ -10,8 +10,8 @@ import typer
 from msgspec import structs
 
 from meshfold_core.errors import ConfigError, MeshfoldError
-from meshfold_mesh.protocol.call import Answers, Record
-from meshfold_mesh.protocol.node_queries import AUDIT, AskAudit, AuditTail
+from meshfold_mesh.protocol.call import Record, Responses
+from meshfold_mesh.protocol.node_queries import AUDIT, AuditQuery, AuditTail
 from meshfold_ops.cli.ask_all import exit_code, unanswered
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.lookup.answers import require_answer
@@ -91,12 +91,12 @@ def log(
     Example: meshfold audit log --denied
     """
 
-    async def work(asking: Node) -> Answers[AuditTail]:
+    async def work(asking: Node) -> Responses[AuditTail]:
         if node is not None:
-            return Answers({node: await asking.admin.query(AUDIT, AskAudit(count), node=node)})
-        return require_answer(await asking.admin.query_all(AUDIT, AskAudit(count)))
+            return Responses({node: await asking.admin.query(AUDIT, AuditQuery(count), node=node)})
+        return require_answer(await asking.admin.query_all(AUDIT, AuditQuery(count)))
 
-    everyone = Answers({"": _from_file(file)}) if file is not None else call.run(work)
+    everyone = Responses({"": _from_file(file)}) if file is not None else call.run(work)
     logs = [
         structs.replace(
             whole, entries=[entry for entry in whole.entries if not (denied and entry["allowed"])]

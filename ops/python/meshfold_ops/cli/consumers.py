@@ -16,9 +16,9 @@ from meshfold_core.model.registry import ExitCode
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_CANCEL,
     CONSUMER_UNREGISTER,
-    ChangedLetters,
+    ChangedDeadLetters,
     CommandResult,
-    LetterRow,
+    DeadLetterRow,
     QueueDetails,
     SeekAction,
     task_label,
@@ -86,7 +86,7 @@ def _queue_lines(queue: QueueDetails) -> list[str]:
     return lines
 
 
-def _letter_lines(letter: LetterRow) -> list[str]:
+def _letter_lines(letter: DeadLetterRow) -> list[str]:
     time = datetime.fromtimestamp(letter.at_ms // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S")
     more = f" and {letter.events - 1} more" if letter.events > 1 else ""
     group = f"  group {letter.group}" if letter.group else ""
@@ -155,7 +155,7 @@ def show(
 def _change_letters(
     call: Invocation, name: str, node: str, action: Literal["redrive", "discard"], events: list[str] | None
 ) -> None:
-    async def work(asking: Node) -> ChangedLetters:
+    async def work(asking: Node) -> ChangedDeadLetters:
         return await change_letters(asking, await find_consumer(asking, name, node), action, events or None)
 
     changed = call.run(work)
@@ -359,13 +359,13 @@ def unregister(call: Invocation, name: Name, node: OfNode = "", yes: Yes = False
                 yes=yes,
             )
         await asking.admin.query(CONSUMER_UNREGISTER, consumer_of(tasks[0]))
-        return [TaskName(name, task.task).journal.address for task in tasks if task.failover]
+        return [TaskName(name, task.task).changelog.address for task in tasks if task.failover]
 
-    journals = call.run(work)
+    changelogs = call.run(work)
     lines = [f"{name} is no longer listed"]
-    if journals:
+    if changelogs:
         lines.append(
             "its checkpoints stay at the broker, and `meshfold status` reports them, until you remove them:"
         )
-        lines += [f"  meshfold route purge {journal} --yes" for journal in journals]
-    call.emit({"name": name, "journals": journals}, lambda _: lines)
+        lines += [f"  meshfold route purge {changelog} --yes" for changelog in changelogs]
+    call.emit({"name": name, "changelogs": changelogs}, lambda _: lines)

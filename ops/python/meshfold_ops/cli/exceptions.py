@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from meshfold_mesh.base.durations import duration_text
-from meshfold_mesh.protocol.call import NOTHING, Answers
+from meshfold_mesh.protocol.call import NOTHING, Responses
 from meshfold_mesh.protocol.node_queries import EXCEPTIONS, RecentExceptions
 from meshfold_ops.cli.ask_all import exit_code, unanswered
 from meshfold_ops.cli.options import Invocation, on_mesh
@@ -42,10 +42,10 @@ def exceptions(
     Example: meshfold exceptions --node billing
     """
 
-    async def work(asking: Node) -> Answers[RecentExceptions]:
+    async def work(asking: Node) -> Responses[RecentExceptions]:
         if node is None:
             return await asking.admin.query_all(EXCEPTIONS, NOTHING)
-        return Answers({node: await asking.admin.query(EXCEPTIONS, NOTHING, node=node)})
+        return Responses({node: await asking.admin.query(EXCEPTIONS, NOTHING, node=node)})
 
     everyone = call.run(work, needs_keys=False)
     lines = [*_lines(everyone.answers), *unanswered(everyone.silent)] or ["no node has an exception"]

@@ -24,7 +24,7 @@ from meshfold_mesh.protocol.grants import (
     IssueGrant,
     ShowGrant,
 )
-from meshfold_mesh.protocol.node_queries import EXPLAIN, AskExplain
+from meshfold_mesh.protocol.node_queries import EXPLAIN, ExplainQuery
 from meshfold_ops.cli.keys import epochs_of
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.support import parse_duration
@@ -381,6 +381,8 @@ def explain(
 
     # A voter knows all grants.
     at_a_voter = dataclasses.replace(EXPLAIN, answered_by="voter")
-    explanation = call.run(lambda node: node.admin.query(at_a_voter, AskExplain(address, action, node_name)))
+    explanation = call.run(
+        lambda node: node.admin.query(at_a_voter, ExplainQuery(address, action, node_name))
+    )
     call.emit(explanation, lambda _: [f"{explanation.decision}: {explanation.because}"])
     raise typer.Exit(0 if explanation.decision == "allowed" else 1)

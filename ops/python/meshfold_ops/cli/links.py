@@ -236,7 +236,7 @@ def show(call: Invocation, site: Site) -> None:
         return (
             None
             if runner is None
-            else await node.admin.query(links.LINK_SHOW, links.AskSite(site), node=runner)
+            else await node.admin.query(links.LINK_SHOW, links.SiteQuery(site), node=runner)
         )
 
     (folder,) = _folders(call, site)

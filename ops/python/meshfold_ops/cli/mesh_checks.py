@@ -16,7 +16,7 @@ from meshfold_mesh.base.clock_offset import FAIL_MS, WARN_MS, ahead_ms, offset_t
 from meshfold_mesh.protocol.findings import findings
 from meshfold_mesh.protocol.problem import Problem
 from meshfold_mesh.protocol.report import Report
-from meshfold_mesh.protocol.route_rows import AskRows
+from meshfold_mesh.protocol.route_rows import RowsQuery
 from meshfold_ops.cli.check import CheckResult, check
 from meshfold_ops.cli.store_check import StoreState, inspect_store, judge_store
 from meshfold_security import CLOCK_MS_MAX
@@ -70,7 +70,7 @@ async def inspect_mesh(node: Node) -> MeshState:
     # All at once, because each of them waits for the nodes that are down.
     everyone, plaintext, clock_offsets = await asyncio.gather(
         inspector.reports(),
-        inspector.rows(AskRows(("routes",), only_plaintext=True)),
+        inspector.rows(RowsQuery(("routes",), only_plaintext=True)),
         inspector.compare_clocks(),
     )
     ended_ms = time.time_ns() // 1_000_000

@@ -118,7 +118,7 @@ def run_network(
         checked.graph.close()
         node = held.enter_context(where.open_node())
         for pack in packs.used_unsigned:
-            node.admin.note_unsigned_pack(pack)
+            node.admin.record_unsigned_pack(pack)
         output = _Output(checked, where.call.as_json, shows_values=not watch)
         return _serve_on_node(node, create, output, for_s)
 

@@ -22,9 +22,9 @@ from rich.text import Text
 from meshfold_core.graph import Graph
 from meshfold_core.query.commands import PAGE_ROWS_MAX
 from meshfold_core.query.rows import EdgeRow, OperatorRow, Row
-from meshfold_mesh.protocol.call import Answers, Record
+from meshfold_mesh.protocol.call import Record, Responses
 from meshfold_mesh.protocol.node_queries import GRAPH
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 from meshfold_ops.cli.ask_all import exit_code, unanswered
 from meshfold_ops.cli.options import Invocation
 from meshfold_ops.lookup.answers import not_found, require_answer
@@ -85,20 +85,20 @@ class NetworkWatch:
             while page.next:
                 page = graph.query(command, limit=PAGE_ROWS_MAX, after=page.next)
                 rows += page.rows
-        return self._sample(Answers({"": rows}))
+        return self._sample(Responses({"": rows}))
 
     async def of_mesh(self, node: Node) -> _Sample:
         """Take a sample of all nodes."""
 
         async def rows_of(peer: Peer) -> list[Row]:
             return await wiring_rows(
-                partial(peer.ask, GRAPH), await peer.ask(REPORT, AskReport(elections=False))
+                partial(peer.ask, GRAPH), await peer.ask(REPORT, ReportQuery(elections=False))
             )
 
         peers = await node.diagnostics.inspector.peers()
         return self._sample(require_answer(await peers.each(rows_of)))
 
-    def _sample(self, everyone: Answers[list[Row]]) -> _Sample:
+    def _sample(self, everyone: Responses[list[Row]]) -> _Sample:
         now = time.monotonic()
         actors: list[_ActorMetrics] = []
         silent = list(everyone.silent)

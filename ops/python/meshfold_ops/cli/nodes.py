@@ -15,11 +15,11 @@ from meshfold_mesh.protocol.members import (
     MEMBER_RETIRE,
     NODE_DECIDE,
     ChooseCopy,
+    MemberSelector,
     RecordedMember,
     RecordedMembers,
-    RefusedCopies,
+    RejectedCopies,
     RetiredMember,
-    WhichMember,
 )
 from meshfold_ops.cli.options import Invocation, on_mesh
 
@@ -63,7 +63,7 @@ def approve(call: Invocation, node: Which) -> None:
     Example: meshfold node approve edge-1
     """
     call.emit(
-        call.run(lambda asking: asking.admin.query(MEMBER_APPROVE, WhichMember(node))),
+        call.run(lambda asking: asking.admin.query(MEMBER_APPROVE, MemberSelector(node))),
         lambda answer: [f"{answer.name} {answer.id} may come back"],
     )
 
@@ -86,7 +86,7 @@ def retire(call: Invocation, node: Which) -> None:
         return meant and any(tag_of(key).hex() == answer.id for key in policy.revoked)
 
     call.emit(
-        call.run(lambda asking: asking.admin.change_policy(MEMBER_RETIRE, WhichMember(node), done)),
+        call.run(lambda asking: asking.admin.change_policy(MEMBER_RETIRE, MemberSelector(node), done)),
         lambda answer: [
             f"{answer.name} {answer.id} is retired; policy epoch {answer.policy_epoch}",
             "events that it had recorded and not sent will not be accepted",
@@ -105,7 +105,7 @@ def rm(call: Invocation, node: Which) -> None:
     Example: meshfold node rm edge-1
     """
     call.emit(
-        call.run(lambda asking: asking.admin.query(MEMBER_REMOVE, WhichMember(node))),
+        call.run(lambda asking: asking.admin.query(MEMBER_REMOVE, MemberSelector(node))),
         lambda answer: [f"{answer.name} {answer.id} is forgotten"],
     )
 
@@ -123,7 +123,7 @@ def decide(
     Example: meshfold node decide edge-1 278cfb45d059129b
     """
 
-    def done(answer: RefusedCopies, policy: PolicyRecord) -> bool:
+    def done(answer: RejectedCopies, policy: PolicyRecord) -> bool:
         decided = {life.hex() for _, life in policy.decided} - {incarnation}
         return bool(answer.refused) and decided.issuperset(answer.refused)
 

@@ -12,7 +12,7 @@ import typer
 from meshfold_core.errors import WiringError
 from meshfold_core.query.commands import COMMANDS
 from meshfold_core.query.rows import Answer, Row
-from meshfold_mesh.protocol.call import Answers
+from meshfold_mesh.protocol.call import Responses
 from meshfold_mesh.protocol.named_queries import named_query
 from meshfold_mesh.protocol.route_rows import Rows
 from meshfold_ops.cli.ask_all import exit_code, unanswered
@@ -71,10 +71,10 @@ def query(
     if task is not None and node is None:
         raise WiringError("a task runs on one node", fix="name it with --node", item="task")
 
-    async def work(member: Node) -> Answers[object]:
+    async def work(member: Node) -> Responses[object]:
         if node is None:
             return await member.admin.query_all(query, request, timeout=TIMEOUT_S)
-        return Answers({node: await member.admin.query(query, request, node=node, timeout=TIMEOUT_S)})
+        return Responses({node: await member.admin.query(query, request, node=node, timeout=TIMEOUT_S)})
 
     everyone = call.run(work)
     document = (
@@ -86,7 +86,7 @@ def query(
     raise typer.Exit(exit_code(everyone.silent, holds=bool(everyone.answers)))
 
 
-def rows_text(everyone: Answers[object]) -> list[str]:
+def rows_text(everyone: Responses[object]) -> list[str]:
     """Return the rows as lines, grouped by node."""
     lines: list[str] = []
     for name, answer in everyone.answers.items():

@@ -33,15 +33,15 @@ from meshfold_mesh.protocol.flow_totals import (
     reader_of,
     totals_of,
 )
-from meshfold_mesh.protocol.node_queries import LATEST, AskLatest, QueriedEvent
-from meshfold_mesh.protocol.route_rows import AskRows
+from meshfold_mesh.protocol.node_queries import LATEST, LatestQuery, QueriedEvent
+from meshfold_mesh.protocol.route_rows import RowsQuery
 from meshfold_mesh.protocol.store import (
     DURABLE_PURGE,
     DURABLE_RETENTION,
     DURABLE_STATE,
-    AskState,
-    Purge,
+    PurgeRequest,
     Retention,
+    RouteStateQuery,
     SetRetention,
     WantedRetention,
 )
@@ -112,7 +112,7 @@ async def _show(node: Node, text: str) -> tuple[MeshRoute, _Shown]:
         route = msgspec.structs.replace(route, direction=None, live=None, published=None, node=None)
     stored = await stored_if_known(node, text)
     audit = audit_of(
-        require_answer(await node.diagnostics.inspector.rows(AskRows(ACCOUNTING, [route.route])))
+        require_answer(await node.diagnostics.inspector.rows(RowsQuery(ACCOUNTING, [route.route])))
     )
     flow = [row for row in audit.routes if row.route == route.route]
     queues = [row for row in audit.local if row.route == route.route]
@@ -160,7 +160,7 @@ async def _latest_event(node: Node, route: MeshRoute) -> QueriedEvent | None:
 
     async def ask(*names: str) -> QueriedEvent | None:
         answers = await all_of(
-            node.admin.query(LATEST, AskLatest(route.address), node=name) for name in names
+            node.admin.query(LATEST, LatestQuery(route.address), node=name) for name in names
         )
         events = (answer.event for answer in answers if answer.event is not None)
         return max(events, key=lambda event: (event.time, event.seq), default=None)
@@ -259,7 +259,7 @@ def set_retention(
         )
 
     async def change(node: Node) -> Retention:
-        state = (await node.admin.query(DURABLE_STATE, AskState(address))).state
+        state = (await node.admin.query(DURABLE_STATE, RouteStateQuery(address))).state
         if state is None:
             raise WiringError(f"{route} is not a durable route", item=route)
         try:
@@ -290,7 +290,7 @@ def purge(
     Address.parse(route)
     confirm(f"this removes every stored event of {route}", yes=yes)
     call.emit(
-        call.run(lambda node: node.admin.query(DURABLE_PURGE, Purge(route))),
+        call.run(lambda node: node.admin.query(DURABLE_PURGE, PurgeRequest(route))),
         lambda purged: [f"removed about {purged.events} events of {purged.route}"],
     )
 

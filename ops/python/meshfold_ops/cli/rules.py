@@ -9,7 +9,14 @@ from typing import Annotated
 import typer
 
 from meshfold_mesh.base.files import read_named_text
-from meshfold_mesh.protocol.rules import RULES_APPLY, RULES_EXPORT, RULES_PLAN, AskRules, RulesPlan, RulesText
+from meshfold_mesh.protocol.rules import (
+    RULES_APPLY,
+    RULES_EXPORT,
+    RULES_PLAN,
+    RulesPlan,
+    RulesQuery,
+    RulesText,
+)
 from meshfold_ops.cli.grants import grant_line
 from meshfold_ops.cli.options import Invocation, on_mesh
 
@@ -82,6 +89,6 @@ def export(
     Example: meshfold export
     """
     call.emit(
-        call.run(lambda node: node.admin.query(RULES_EXPORT, AskRules(revision))),
+        call.run(lambda node: node.admin.query(RULES_EXPORT, RulesQuery(revision))),
         lambda rules: rules.text.splitlines(),
     )

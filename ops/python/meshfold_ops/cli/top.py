@@ -13,19 +13,19 @@ import typer
 from msgspec import structs
 
 from meshfold_core.errors import ConfigError
-from meshfold_mesh.protocol.call import Answers, Record
+from meshfold_mesh.protocol.call import Record, Responses
 from meshfold_mesh.protocol.flow_totals import (
     ACCOUNTING,
     OutboxBacklog,
-    Reading,
+    ReaderTotals,
     audit_of,
     lag_text,
     readings_of,
     refetched_text,
 )
 from meshfold_mesh.protocol.problem import lines_of
-from meshfold_mesh.protocol.report import AskReport
-from meshfold_mesh.protocol.route_rows import AskRows, Rows
+from meshfold_mesh.protocol.report import ReportQuery
+from meshfold_mesh.protocol.route_rows import Rows, RowsQuery
 from meshfold_ops.cli.ask_all import exit_code, unanswered
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.cli.support import parse_duration
@@ -51,7 +51,7 @@ class _NodeState(Record, frozen=True):
 class TopSample(Record, frozen=True, kw_only=True):
     """What `meshfold top` shows at one time."""
 
-    routes: list[Reading]
+    routes: list[ReaderTotals]
     nodes: list[_NodeState]
     outboxes: list[OutboxBacklog]
     unexplained: int
@@ -62,17 +62,17 @@ class TopSample(Record, frozen=True, kw_only=True):
 
 def unread_routes(
     read: set[str], before: Mapping[str, Rows], after: Mapping[str, Rows], seconds: float
-) -> list[Reading]:
+) -> list[ReaderTotals]:
     """Return a row for each shared route that is not among those that are `read`.
 
     :param before: the rows by node; `after` is the same, `seconds` later. They give the rate
     """
-    rows: dict[str, Reading] = {}
+    rows: dict[str, ReaderTotals] = {}
     for node, own in after.items():
         earlier = _sent(before.get(node, Rows()))
         for route, (events, pending) in _sent(own).items():
             if route not in read:
-                row = rows.get(route) or Reading(route=route, reader=None)
+                row = rows.get(route) or ReaderTotals(route=route, reader=None)
                 moved = events - earlier[route][0] if route in earlier else 0
                 rows[route] = structs.replace(
                     row,
@@ -92,7 +92,7 @@ def _sent(rows: Rows) -> dict[str, tuple[int, int]]:
     return stored | {row.route: (row.events, row.pending) for row in rows.bridges if row.direction == "out"}
 
 
-_ORDERS: Final[dict[Sort, Callable[[Reading], tuple[float, ...]]]] = {
+_ORDERS: Final[dict[Sort, Callable[[ReaderTotals], tuple[float, ...]]]] = {
     "rate": lambda row: (-row.rate_hz,),
     "lag": lambda row: (-row.lag_s if lag_text(row) else 0, -row.lag),
     "dropped": lambda row: (-sum(row.dropped.values()),),
@@ -112,10 +112,12 @@ class TopSampler:
     async def sample(self) -> TopSample:
         """Ask all nodes."""
         peers = await self._node.diagnostics.inspector.peers(follow=True)
-        everyone = await peers.each(lambda peer: peer.report(AskReport(), AskRows((*ACCOUNTING, "bridges"))))
+        everyone = await peers.each(
+            lambda peer: peer.report(ReportQuery(), RowsQuery((*ACCOUNTING, "bridges")))
+        )
         now = time.monotonic()
         rows = {name: report.rows for name, report in everyone.answers.items()}
-        audit = audit_of(Answers(rows))
+        audit = audit_of(Responses(rows))
         routes = readings_of(audit.routes, audit.local)
         routes += unread_routes({row.route for row in routes}, self._rows, rows, max(1e-3, now - self._at))
         self._rows = rows
@@ -175,7 +177,7 @@ async def _live(sampler: TopSampler, every_s: float, for_s: float | None) -> Non
             await asyncio.sleep(every_s)
 
 
-def _cells(row: Reading) -> tuple[str, ...]:
+def _cells(row: ReaderTotals) -> tuple[str, ...]:
     dropped = ", ".join(f"{reason} {count}" for reason, count in row.dropped.items()) or "0"
     return (
         row.route,

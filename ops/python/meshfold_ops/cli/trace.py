@@ -10,7 +10,7 @@ import typer
 from meshfold_core.errors import WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.ids import parse_event_id
-from meshfold_mesh.protocol.traces import AskTrace, Span, Trace
+from meshfold_mesh.protocol.traces import Span, Trace, TraceQuery
 from meshfold_ops.cli.ask_all import exit_code, unanswered
 from meshfold_ops.cli.options import Invocation, on_mesh
 from meshfold_ops.lookup.traces import find_spans
@@ -18,18 +18,18 @@ from meshfold_ops.lookup.traces import find_spans
 __all__ = ("trace", "trace_query", "tree")
 
 
-def trace_query(text: str) -> AskTrace:
+def trace_query(text: str) -> TraceQuery:
     """Return the request for a trace id, an event id or a route.
 
     :raises WiringError: if the text is none of these
     """
     if re.fullmatch("[0-9a-f]{32}", text):
-        return AskTrace(trace=text)
+        return TraceQuery(trace=text)
     try:
         parse_event_id(text)
-        return AskTrace(event=text)
+        return TraceQuery(event=text)
     except WiringError:
-        return AskTrace(route=Address.parse(text).short)
+        return TraceQuery(route=Address.parse(text).short)
 
 
 @on_mesh

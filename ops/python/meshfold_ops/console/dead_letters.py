@@ -14,7 +14,7 @@ from meshfold_core.errors import ConfigError, GrantDenied, MeshfoldError
 from meshfold_core.model.address import Address
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import Record
-from meshfold_mesh.protocol.consumers import ConsumerKind, LetterRow, ListedTask
+from meshfold_mesh.protocol.consumers import ConsumerKind, DeadLetterRow, ListedTask
 from meshfold_ops.console.subjects import parse_subject
 from meshfold_ops.console.survey import Survey
 from meshfold_ops.lookup.consumers import change_letters, find_consumer, listed_tasks, show_task
@@ -53,7 +53,7 @@ class _Held(Record, frozen=True):
     holder: _Holder
     dead: int
     #: the newest first
-    letters: list[LetterRow]
+    letters: list[DeadLetterRow]
     error: str = ""
 
 

@@ -20,10 +20,10 @@ from meshfold_mesh.protocol.elections import GROUP_STEP_DOWN, StepDown
 from meshfold_mesh.protocol.grants import GRANT_LIST
 from meshfold_mesh.protocol.lineage import Cause
 from meshfold_mesh.protocol.link_report import LinkReport
-from meshfold_mesh.protocol.links import LINK_SHOW, AskSite
-from meshfold_mesh.protocol.node_queries import GRAPH, REFUSALS, AskGraph, RecentRefusals
-from meshfold_mesh.protocol.report import REPORT, AskReport
-from meshfold_mesh.protocol.traces import AskTrace
+from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
+from meshfold_mesh.protocol.node_queries import GRAPH, REFUSALS, GraphQueryRequest, RecentDenials
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
+from meshfold_mesh.protocol.traces import TraceQuery
 from meshfold_ops.console.dead_letters import letter_feed, letters_feed, redrive
 from meshfold_ops.console.exceptions_feed import exceptions_feed
 from meshfold_ops.console.history_feed import history_feed
@@ -55,7 +55,7 @@ class _WhyWithTrace(_Why, frozen=True):
 
 
 class _Refusals(Record, frozen=True):
-    answers: dict[str, RecentRefusals]
+    answers: dict[str, RecentDenials]
     silent: tuple[str, ...]
 
 
@@ -104,12 +104,14 @@ async def _watch(survey: Survey, subjects: str) -> AsyncGenerator[Document]:
 
 async def _credit(node: Node, subject: str) -> Answer:
     owner, _, route = subject.partition(" ")
-    return await node.admin.query(GRAPH, AskGraph("credit_stats", {"route": route}, ROWS_MAX), node=owner)
+    return await node.admin.query(
+        GRAPH, GraphQueryRequest("credit_stats", {"route": route}, ROWS_MAX), node=owner
+    )
 
 
 async def _link(node: Node, subject: str) -> LinkReport:
     runner, _, site = subject.partition(" ")
-    return await node.admin.query(LINK_SHOW, AskSite(site), node=runner)
+    return await node.admin.query(LINK_SHOW, SiteQuery(site), node=runner)
 
 
 async def _refusals(node: Node) -> _Refusals:
@@ -120,11 +122,11 @@ async def _refusals(node: Node) -> _Refusals:
 async def _why(node: Node, event: str) -> AsyncGenerator[Document]:
     tree = await node.diagnostics.why(event)
     yield _Why(tree)
-    yield _WhyWithTrace(tree, await find_spans(node, AskTrace(event=event)))
+    yield _WhyWithTrace(tree, await find_spans(node, TraceQuery(event=event)))
 
 
 async def _graph(node: Node, name: str) -> Answer:
-    report = await node.admin.query(REPORT, AskReport(elections=False), node=name)
+    report = await node.admin.query(REPORT, ReportQuery(elections=False), node=name)
     return Answer(await wiring_rows(lambda asked: node.admin.query(GRAPH, asked, node=name), report))
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, Final, TypeAlias
 
 from meshfold_mesh.protocol.call import Record
-from meshfold_mesh.protocol.flow_totals import FlowTotals, OutboxBacklog, Reading
+from meshfold_mesh.protocol.flow_totals import FlowTotals, OutboxBacklog, ReaderTotals
 from meshfold_mesh.protocol.leaders import GroupState
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.report import ConnectorRow, DiskSpace, TaskRow
@@ -73,7 +73,7 @@ class TotalsPart(FlowTotals, frozen=True, kw_only=True):
 class FlowPart(Record, frozen=True):
     """What a node reads, and what waits in its outboxes."""
 
-    routes: list[Reading]
+    routes: list[ReaderTotals]
     outboxes: list[OutboxBacklog]
     at: float
 

@@ -12,7 +12,7 @@ from typing import Final
 from meshfold_core.errors import ConfigError
 from meshfold_mesh.node import Node
 from meshfold_mesh.protocol.call import Record
-from meshfold_mesh.protocol.rules import EARLIER_MAX, RULES_EXPORT, AskRules, Revision
+from meshfold_mesh.protocol.rules import EARLIER_MAX, RULES_EXPORT, Revision, RulesQuery
 
 __all__ = ("rules_feed",)
 
@@ -35,7 +35,7 @@ async def rules_feed(node: Node) -> AsyncGenerator[_Revisions]:
     shown: Revision | None = None
     document = _Revisions([])
     while True:
-        newest = await node.admin.query(RULES_EXPORT, AskRules())
+        newest = await node.admin.query(RULES_EXPORT, RulesQuery())
         if newest != shown:
             shown = newest
             kept = [newest, *await _before(node, newest.revision)]
@@ -49,7 +49,7 @@ async def _before(node: Node, newest: int) -> list[Revision]:
     earlier: list[Revision] = []
     with contextlib.suppress(ConfigError):
         for number in reversed(range(max(0, newest - EARLIER_MAX), newest)):
-            earlier.append(await node.admin.query(RULES_EXPORT, AskRules(number)))  # noqa: PERF401 - an error keeps those before it
+            earlier.append(await node.admin.query(RULES_EXPORT, RulesQuery(number)))  # noqa: PERF401 - an error keeps those before it
     return earlier
 
 

@@ -22,13 +22,13 @@ from meshfold_core.model.address import Address
 from meshfold_mesh.base.clock_offset import ahead_ms
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.introspection.inspector import Peer
-from meshfold_mesh.protocol.call import Answers
+from meshfold_mesh.protocol.call import Responses
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, backlogs_of, readings_of
 from meshfold_mesh.protocol.leaders import groups_of
-from meshfold_mesh.protocol.links import LINK_SHOW, AskSite
+from meshfold_mesh.protocol.links import LINK_SHOW, SiteQuery
 from meshfold_mesh.protocol.problem import ProblemKind, lines_of
-from meshfold_mesh.protocol.report import REPORT, AskReport, Report
-from meshfold_mesh.protocol.route_rows import ONLY_MAX, AskRows
+from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
+from meshfold_mesh.protocol.route_rows import ONLY_MAX, RowsQuery
 from meshfold_ops.console.parts import (
     CatalogPart,
     FlowPart,
@@ -214,7 +214,7 @@ class Survey:
 
     async def _status(self, member: Peer, at: float) -> StatusPart:
         begun_ms = time.time_ns() // 1_000_000
-        report = await member.ask(REPORT, AskReport())
+        report = await member.ask(REPORT, ReportQuery())
         self._reports[member.name] = report
         return StatusPart(
             host=report.host,
@@ -229,7 +229,7 @@ class Survey:
         )
 
     async def _catalog(self, member: Peer, at: float) -> CatalogPart:
-        rows = await member.rows(AskRows(("routes",)))
+        rows = await member.rows(RowsQuery(("routes",)))
         return CatalogPart([row for row in rows.routes if row.direction == "share"], rows.schemas, at)
 
     async def _flow(self, member: Peer, at: float) -> FlowPart:
@@ -241,7 +241,7 @@ class Survey:
         return await _flow_of(member, list(self._reads[member.name].intersection(self._shown)), at)
 
     async def _totals(self, member: Peer, at: float) -> TotalsPart:
-        report = await member.ask(REPORT, AskReport(elections=False))
+        report = await member.ask(REPORT, ReportQuery(elections=False))
         waiting = sorted(
             problem.subject for problem in report.problems if problem.kind == ProblemKind.BACKLOG
         )
@@ -255,7 +255,7 @@ class Survey:
         return totals
 
     async def _link(self, member: Peer, at: float) -> LinksPart | None:
-        links = (await member.ask(REPORT, AskReport(elections=False))).links
+        links = (await member.ask(REPORT, ReportQuery(elections=False))).links
         if not links:
             return None  # it is a standby
         before = self.parts.get(f"link/{member.name}")
@@ -263,7 +263,7 @@ class Survey:
         now = time.monotonic()
         leaving: set[str] = set()
         for link in [link for link in links if link.outgoing.routes][:DETAILED_SITES_MAX]:
-            lanes = (await member.ask(LINK_SHOW, AskSite(link.site))).routes
+            lanes = (await member.ask(LINK_SHOW, SiteQuery(link.site))).routes
             leaving.update(lane.route for lane in lanes if lane.direction == "out")
         return LinksPart([site_of(link, known.get(link.site), now) for link in links], sorted(leaving), at)
 
@@ -277,7 +277,7 @@ class Survey:
         errors = {name: "it fell silent" for name in self._silent if name not in self._members}
         errors |= {name: error for (_, name), error in self._errors.items()}
         silent = tuple(f"{name or 'the voters'}: {error}" for name, error in errors.items())
-        problems = problems_of(self._node, Answers(reports, silent))
+        problems = problems_of(self._node, Responses(reports, silent))
         self.parts["mesh"] = MeshPart(
             name=self._node.admin.context.mesh,
             user=self._node.name,
@@ -293,7 +293,7 @@ class Survey:
 
 
 async def _flow_of(member: Peer, only: list[str] | None, at: float) -> FlowPart:
-    rows = await member.rows(AskRows(ACCOUNTING, only))
+    rows = await member.rows(RowsQuery(ACCOUNTING, only))
     return FlowPart(readings_of(rows.flow, rows.queues, by_task=False), backlogs_of({member.name: rows}), at)
 
 

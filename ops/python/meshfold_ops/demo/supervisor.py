@@ -18,15 +18,15 @@ import msgspec
 from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.node import Node
-from meshfold_mesh.protocol.call import Answers
+from meshfold_mesh.protocol.call import Responses
 from meshfold_mesh.protocol.flow_totals import audit_of
 from meshfold_mesh.protocol.leaders import control_of, groups_of
-from meshfold_mesh.protocol.lineage import WHY, AskWhy, Cause
-from meshfold_mesh.protocol.node_queries import LATEST, AskLatest
+from meshfold_mesh.protocol.lineage import WHY, Cause, LineageQuery
+from meshfold_mesh.protocol.node_queries import LATEST, LatestQuery
 from meshfold_mesh.protocol.problem import lines_of
-from meshfold_mesh.protocol.report import AskReport, Report
-from meshfold_mesh.protocol.route_rows import AskRows
-from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, AskTrace, Trace, merge_spans
+from meshfold_mesh.protocol.report import Report, ReportQuery
+from meshfold_mesh.protocol.route_rows import RowsQuery
+from meshfold_mesh.protocol.traces import NO_TRACE, TRACE, Trace, TraceQuery, merge_spans
 from meshfold_mesh.telemetry import TelemetrySettings, require_exporter
 from meshfold_mesh.telemetry.health_pages import serve_health
 from meshfold_mesh.telemetry.health_server import HealthServer
@@ -144,8 +144,8 @@ class Supervisor:
         """Return the report of each member for the health pages: None for one that does not answer."""
         if self._operator is None:
             return {}
-        asked = AskReport(elections=False, members=True)
-        reports = (await _ask_all(self._operator, asked, AskRows(sections), REPORT_S)).answers
+        asked = ReportQuery(elections=False, members=True)
+        reports = (await _ask_all(self._operator, asked, RowsQuery(sections), REPORT_S)).answers
         return {
             name: reports.get(name) if self._demo.children[name].alive else None
             for name in self._members.names
@@ -189,12 +189,16 @@ class Supervisor:
     async def _causes(self, operator: Node) -> tuple[Cause | NoCause, Trace]:
         """Return the causes and the trace of the newest traced event that the hub derived."""
         try:
-            newest = await operator.admin.query(TRACE, AskTrace(route=PRESSURE.text), node="hub")
+            newest = await operator.admin.query(TRACE, TraceQuery(route=PRESSURE.text), node="hub")
             event = newest.event
             if event is None:
-                latest = await operator.admin.query(LATEST, AskLatest(PRESSURE.text), node="hub")
+                latest = await operator.admin.query(LATEST, LatestQuery(PRESSURE.text), node="hub")
                 event = None if latest.event is None else latest.event.id
-            why = NoCause() if event is None else await operator.admin.query(WHY, AskWhy(event), node="hub")
+            why = (
+                NoCause()
+                if event is None
+                else await operator.admin.query(WHY, LineageQuery(event), node="hub")
+            )
             return why, NO_TRACE if newest.trace_id is None else await self._trace(
                 operator, newest.trace_id, event
             )
@@ -205,14 +209,16 @@ class Supervisor:
         """Return the trace as recorded by all nodes. Wait briefly for its last hop."""
         end = time.monotonic() + TRACE_S
         while True:
-            spans = merge_spans((await operator.admin.query_all(TRACE, AskTrace(trace_id))).answers.values())
+            spans = merge_spans(
+                (await operator.admin.query_all(TRACE, TraceQuery(trace_id))).answers.values()
+            )
             if len({span.service for span in spans}) > 1 or time.monotonic() > end:
                 return Trace(trace_id, event, spans)
             await asyncio.sleep(WATCH_S)
 
     async def _summary(self, operator: Node) -> Summary:
-        everyone = await _ask_all(operator, AskReport(), AskRows(("flow",), values=True))
-        audit = audit_of(Answers({name: report.rows for name, report in everyone.answers.items()}))
+        everyone = await _ask_all(operator, ReportQuery(), RowsQuery(("flow",), values=True))
+        audit = audit_of(Responses({name: report.rows for name, report in everyone.answers.items()}))
         control = control_of(groups_of(everyone.answers, operator.diagnostics.inspector.voters))
         problems = problems_of(operator, everyone)
         tap = self._demo.tap
@@ -238,8 +244,8 @@ class Supervisor:
 
 
 async def _ask_all(
-    operator: Node, asked: AskReport, rows: AskRows, timeout_s: float | None = None
-) -> Answers[Report]:
+    operator: Node, asked: ReportQuery, rows: RowsQuery, timeout_s: float | None = None
+) -> Responses[Report]:
     """Return the reports of all nodes with their rows. There are none while the members cannot be listed."""
 
     try:
@@ -247,4 +253,4 @@ async def _ask_all(
             lambda peer: peer.report(asked, rows, timeout_s)
         )
     except MeshfoldError as error:
-        return Answers({}, (f"the voters: {error}",))
+        return Responses({}, (f"the voters: {error}",))

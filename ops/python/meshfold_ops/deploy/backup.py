@@ -12,7 +12,7 @@ from meshfold_mesh.base.files import write_private
 from meshfold_mesh.member.context import Context
 from meshfold_mesh.member.enrolment import RootLock
 from meshfold_mesh.member.enrolment.backup_file import Backup
-from meshfold_mesh.voter.rebuild import Rebuilt, rebuild
+from meshfold_mesh.voter.rebuild import RebuildResult, rebuild
 from meshfold_security import Identity
 
 __all__ = ("restore_backup",)
@@ -20,7 +20,7 @@ __all__ = ("restore_backup",)
 
 def restore_backup(
     backup: Backup, folder: Path, lock: RootLock, *, newer_policy: bytes = b"", dry_run: bool = False
-) -> Rebuilt:
+) -> RebuildResult:
     """Create a state folder in which the saved voter is the only voter. It appears completely or not at all.
 
     :param newer_policy: as for `rebuild`

@@ -21,12 +21,12 @@ from meshfold_mesh.protocol.consumers import (
     CONSUMER_SYNC,
     LETTERS_SHOWN_MAX,
     TASKS_SHOWN_MAX,
-    ChangedLetters,
-    ChangeLetters,
+    ChangedDeadLetters,
+    ChangeDeadLetters,
     CommandResult,
     ConsumerKind,
     ConsumerName,
-    LetterRow,
+    DeadLetterRow,
     ListedTask,
     ListTasks,
     QueueDetails,
@@ -87,7 +87,7 @@ class ConsumerRow(msgspec.Struct, kw_only=True):
     #: these are empty unless it runs
     counters: dict[str, int]
     queue: QueueDetails | None
-    dead_letters: list[LetterRow]
+    dead_letters: list[DeadLetterRow]
 
 
 def consumer_of(task: ListedTask) -> ConsumerName:
@@ -240,7 +240,7 @@ def _lag(task: ListedTask, progress: TaskProgress) -> int | None:
 
 async def change_letters(
     node: Node, tasks: Sequence[ListedTask], action: Literal["redrive", "discard"], events: list[str] | None
-) -> ChangedLetters:
+) -> ChangedDeadLetters:
     """Redrive or discard the dead letters with some ids, or with None all, in the tasks of one consumer.
 
     Raises as `NodeAdmin.query`.
@@ -248,11 +248,11 @@ async def change_letters(
     :raises ConfigError: if a task does not run. The others may have done it
     """
 
-    async def change(task: ListedTask) -> ChangedLetters:
+    async def change(task: ListedTask) -> ChangedDeadLetters:
         try:
             if task.failover:
                 return await node.admin.task(task.name, task.task).change_letters(action, events, ASK_S)
-            request = ChangeLetters(task.name, task.task, secrets.token_hex(8), action, events)
+            request = ChangeDeadLetters(task.name, task.task, secrets.token_hex(8), action, events)
             return await node.admin.query(CONSUMER_LETTERS, request, node=task.node)
         except _NOT_RUNNING as error:
             where = "a node that declares it" if task.failover else f"its program on {task.node}"
@@ -266,7 +266,7 @@ async def change_letters(
     shared = max(answer.shared for answer in answers)
     own = [(answer.letters, answer.events, answer.unusable) for answer in answers]
     letters, changed_events, unusable = map(sum, zip(shared, *own, strict=True))
-    return ChangedLetters(letters, changed_events, unusable)
+    return ChangedDeadLetters(letters, changed_events, unusable)
 
 
 async def submit_command(

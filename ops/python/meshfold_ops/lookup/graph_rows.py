@@ -10,7 +10,7 @@ from typing import Final
 from meshfold_core.errors import TooLarge, WiringError
 from meshfold_core.query.commands import PAGE_ROWS_MAX
 from meshfold_core.query.rows import Answer, OperatorRow, Row
-from meshfold_mesh.protocol.node_queries import GRAPH, AskGraph
+from meshfold_mesh.protocol.node_queries import GRAPH, GraphQueryRequest
 from meshfold_mesh.protocol.paging import ListingDeadline
 from meshfold_mesh.protocol.report import Report
 
@@ -22,7 +22,7 @@ WIRING: Final = ("topology", "buffer_stats")
 PAGES_MAX: Final = 200
 
 
-async def wiring_rows(ask: Callable[[AskGraph], Awaitable[Answer]], report: Report) -> list[Row]:
+async def wiring_rows(ask: Callable[[GraphQueryRequest], Awaitable[Answer]], report: Report) -> list[Row]:
     """Return the rows of `WIRING` from the node that `ask` asks:
     of its own graph, and of its pipelines that have actors.
 
@@ -41,13 +41,13 @@ async def wiring_rows(ask: Callable[[AskGraph], Awaitable[Answer]], report: Repo
     return rows
 
 
-async def _rows_of(ask: Callable[[AskGraph], Awaitable[Answer]], task: str | None) -> list[Row]:
+async def _rows_of(ask: Callable[[GraphQueryRequest], Awaitable[Answer]], task: str | None) -> list[Row]:
     deadline = ListingDeadline(asyncio.get_running_loop().time, GRAPH.timeout_s)
     rows: list[Row] = []
     for command in WIRING:
         after: str | None = ""
         for _ in range(PAGES_MAX):
-            page = await ask(AskGraph(command, limit=PAGE_ROWS_MAX, after=after or "", task=task))
+            page = await ask(GraphQueryRequest(command, limit=PAGE_ROWS_MAX, after=after or "", task=task))
             rows += page.rows
             after = page.next
             if not after:

@@ -9,7 +9,7 @@ from meshfold_core.errors import TransportTimeout
 from meshfold_mesh.protocol.call import NOTHING, Record
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.links import LINK_SITES
-from meshfold_mesh.protocol.report import REPORT, AskReport
+from meshfold_mesh.protocol.report import REPORT, ReportQuery
 
 if TYPE_CHECKING:
     from meshfold_mesh.node import Node
@@ -45,7 +45,7 @@ async def list_links(node: Node) -> LinkListing:
     if known.runner is not None:
         # A node that has died leads until its lease ends.
         with contextlib.suppress(TransportTimeout):
-            report = await node.admin.query(REPORT, AskReport(elections=False), node=known.runner)
+            report = await node.admin.query(REPORT, ReportQuery(elections=False), node=known.runner)
             summaries = {summary.site: summary for summary in report.links}
     rows = [
         ListedLink(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshfold_mesh.protocol.call import Answers
+from meshfold_mesh.protocol.call import Responses
 from meshfold_mesh.protocol.findings import findings
 from meshfold_mesh.protocol.problem import Problem
 from meshfold_mesh.protocol.report import Report
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 __all__ = ("problem_lines", "problems_of")
 
 
-def problems_of(node: Node, everyone: Answers[Report]) -> list[Problem]:
+def problems_of(node: Node, everyone: Responses[Report]) -> list[Problem]:
     """Return the findings of the reports that a node has got,
     and what it knows to be wrong with its own clock.
     """

@@ -15,15 +15,15 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.route import Route, Secrecy
 from meshfold_core.schema import Schema
 from meshfold_mesh.protocol.call import Record
-from meshfold_mesh.protocol.route_rows import AskRows, RouteRow, Rows
+from meshfold_mesh.protocol.route_rows import RouteRow, Rows, RowsQuery
 from meshfold_mesh.protocol.store import (
     DURABLE_ROUTES,
     DURABLE_STATE,
-    AskState,
     ListedRoute,
     ListRoutes,
     RoutePage,
     RouteState,
+    RouteStateQuery,
     list_routes,
 )
 from meshfold_ops.lookup.answers import not_found, require_answer
@@ -102,7 +102,7 @@ async def catalog_of(node: Node, only: Address | None = None) -> RouteCatalog:
 
     :raises TransportTimeout: if no node answers
     """
-    asked = AskRows(("routes",), None if only is None else [only.short])
+    asked = RowsQuery(("routes",), None if only is None else [only.short])
     everyone = require_answer(await node.diagnostics.inspector.rows(asked))
     rows = [(name, row) for name, answer in everyone.answers.items() for row in answer.routes]
     rows = [(name, row) for name, row in rows if only is None or row.address == only.text]
@@ -205,7 +205,7 @@ async def describe_route(node: Node, text: str) -> tuple[MeshRoute, tuple[str, .
 
 async def stored_state(node: Node, text: str) -> RouteState | None:
     """Return what the voters know of a durable route; None for another route. Raises as `NodeAdmin.query`."""
-    return (await node.admin.query(DURABLE_STATE, AskState(text), timeout=ASK_S)).state
+    return (await node.admin.query(DURABLE_STATE, RouteStateQuery(text), timeout=ASK_S)).state
 
 
 async def stored_if_known(node: Node, text: str) -> RouteState | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from meshfold_mesh.protocol.traces import TRACE, AskTrace, Trace, merge_spans
+from meshfold_mesh.protocol.traces import TRACE, Trace, TraceQuery, merge_spans
 from meshfold_ops.lookup.answers import require_answer
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ class MeshTrace(Trace, frozen=True):
     silent: tuple[str, ...]
 
 
-async def find_spans(node: Node, asked: AskTrace) -> MeshTrace:
+async def find_spans(node: Node, asked: TraceQuery) -> MeshTrace:
     """Return the newest trace that matches, with the spans of all nodes.
 
     :raises TransportTimeout: if no node answers
@@ -30,5 +30,5 @@ async def find_spans(node: Node, asked: AskTrace) -> MeshTrace:
     newest = max(traces, key=lambda trace: trace.spans[0].start_ns, default=None)
     if newest is None or newest.trace_id is None:
         return MeshTrace(None, None, [], first.silent)
-    everyone = require_answer(await node.admin.query_all(TRACE, AskTrace(newest.trace_id)))
+    everyone = require_answer(await node.admin.query_all(TRACE, TraceQuery(newest.trace_id)))
     return MeshTrace(newest.trace_id, newest.event, merge_spans(everyone.answers.values()), everyone.silent)

@@ -254,7 +254,7 @@ class Packs:
             fresh.rename(keys)
         log = AuditLog(NodeKeys.load(keys), HybridClock(SystemClock()))
         log.open(self.folder)
-        log.note(f"uid {os.getuid()}", action, pack_id, True, because)
+        log.record(f"uid {os.getuid()}", action, pack_id, True, because)
         # In another thread, because this one may be running an event loop.
         with ThreadPoolExecutor(1) as thread:
             thread.submit(asyncio.run, log.flush()).result()

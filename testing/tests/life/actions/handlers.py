@@ -85,7 +85,7 @@ async def function_is_slow(plant: Plant, dice: Random) -> None:
 
 
 async def dead_letters_fill_up(plant: Plant, dice: Random) -> None:
-    """The singleton's function raises for more readings than its dead-letter store holds.
+    """The failover pipeline's function raises for more readings than its dead-letter store holds.
 
     The operator fixes it, and redrives them.
     """
@@ -197,7 +197,7 @@ async def event_too_large_for_a_job(plant: Plant, dice: Random) -> None:
 
 
 async def event_too_large_for_a_state(plant: Plant, dice: Random) -> None:
-    """It becomes a dead letter of the singleton, which the operator removes."""
+    """It becomes a dead letter of the failover pipeline, which the operator removes."""
     with plant.trouble("large event", shows=SUMMARIES):
         await burst(plant, dice, 1, photo_bytes=1_500_000)
         await until_it_shows(plant)

@@ -90,11 +90,11 @@ async def _withdraw_the_readings(plant: Plant, links: str, shows: str | None) ->
     before = await _rotations(plant)
     with plant.trouble("a site loses a right", shows=shows):
         await mesh.apply(plant_rules() + links)
-        plant.note_permission(HEAD_OFFICE, "read", held=False)
+        plant.record_permission(HEAD_OFFICE, "read", held=False)
         after = await _rotations(plant)
         plant.history.withdrawals.append(RouteWithdrawn(mesh.elapsed_s, OTHER_SITE, before, after))
         await until_it_shows(plant)
-        plant.note_permission(HEAD_OFFICE, "read", held=True)
+        plant.record_permission(HEAD_OFFICE, "read", held=True)
         await mesh.apply(plant_rules())
 
 
@@ -144,13 +144,13 @@ async def clone_is_refused(plant: Plant, dice: Random) -> None:
             mesh.clone(name, copy)
         plant.world.releases[copy] = plant.release
         plant.history.sensors[copy] = Period(mesh.elapsed_s)
-        plant.note_permission(copy, "publish", held=True)
+        plant.record_permission(copy, "publish", held=True)
         mesh.launch(copy, plant.gateway_app(copy))
         await mesh.advance(3 * TICK_S)
         original = mesh.node(name)
         assert original is not None
         await mesh.command(f"node decide {name} {original.incarnation}")
-        plant.note_permission(copy, "publish", held=False)
+        plant.record_permission(copy, "publish", held=False)
         await mesh.advance(REVOKE_S + 3 * TICK_S)
         plant.history.sensors[copy].end = mesh.elapsed_s
         plant.history.outbox_lost_at[copy] = mesh.elapsed_s

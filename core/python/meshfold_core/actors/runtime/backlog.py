@@ -122,7 +122,7 @@ class Backlog:
             self._waiting.setdefault(slot, deque()).append((self._number, data))
             self._count += 1
             if number is None:
-                self._note(self._number, (slot, data))
+                self._record_change(self._number, (slot, data))
 
     def open(self, inputs: dict[Slot, tuple[str, Route[Any]]]) -> None:
         """Publish on these inputs from now on. Values of other inputs are dropped and reported."""
@@ -133,7 +133,7 @@ class Backlog:
                 new = inputs.get(slot)
                 kept = new is not None and (old is None or old[1].schema.id == new[1].schema.id)
                 for number, data in queue if not kept or old not in (None, new) else ():
-                    self._note(number, (slot, data) if kept else None)
+                    self._record_change(number, (slot, data) if kept else None)
                 if not kept:
                     self._count -= len(self._waiting.pop(slot))
                     what = f"{len(queue)} events waited for an input that is gone"
@@ -163,7 +163,7 @@ class Backlog:
             self._changes = {}
             return changes
 
-    def _note(self, number: int, entry: tuple[Slot, bytes] | None) -> None:
+    def _record_change(self, number: int, entry: tuple[Slot, bytes] | None) -> None:
         if self._host.changed is not None:
             self._changes[number] = entry
 
@@ -226,7 +226,7 @@ class Backlog:
                 NetworkEvent(kind="dropped", actor=actor, port=slot[1], error=reason_of(error))
             )
         with self._lock:
-            self._note(queue.popleft()[0], None)
+            self._record_change(queue.popleft()[0], None)
             self._count -= 1
             self.delivered += 1
             if not queue:

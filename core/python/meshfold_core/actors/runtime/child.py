@@ -54,13 +54,13 @@ class _ChildProblems(Problems):
         self, subject: str, text: str, *, fix: str = "", severity: Literal["error", "warning"] = "error"
     ) -> None:
         super().report(subject, text, fix=fix, severity=severity)
-        self._note(subject, OpenProblem(subject, text, fix, severity))
+        self._set_problem(subject, OpenProblem(subject, text, fix, severity))
 
     def clear(self, subject: str) -> None:
         super().clear(subject)
-        self._note(subject, None)
+        self._set_problem(subject, None)
 
-    def _note(self, subject: str, problem: OpenProblem | None) -> None:
+    def _set_problem(self, subject: str, problem: OpenProblem | None) -> None:
         room = _CHANGES_MAX[problem.severity if problem else None]
         if subject in self._changes or len(self._changes) <= room:
             self._changes[subject] = problem

@@ -43,7 +43,7 @@ class SharedMemory:
         self.last: Packed = bytearray()
 
     def reuse(self) -> None:
-        """Note that the other process has read everything."""
+        """Record that the other process has read everything."""
         self._used = 0
 
     def room(self, size: int) -> bytearray | memoryview:

@@ -110,7 +110,7 @@ class Store:
         return waiting
 
     def is_new(self, port: str, values: Sequence[bytes]) -> bool:
-        """Note the initial events of an input. Return False if an earlier run had the same ones."""
+        """Record the initial events of an input. Return False if an earlier run had the same ones."""
         digest = digest_of(values)
         self._rows[self._keys.full_key(("initial", port))] = digest
         return self._keys.get(("initial", port)) != digest

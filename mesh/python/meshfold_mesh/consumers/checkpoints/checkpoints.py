@@ -13,7 +13,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
-from meshfold_mesh.consumers.checkpoints.records import JournalState, OutputBatch, SavedParts
+from meshfold_mesh.consumers.checkpoints.records import ChangelogState, OutputBatch, SavedParts
 from meshfold_mesh.log import Origin
 
 __all__ = ("Checkpoints",)
@@ -40,7 +40,7 @@ class Checkpoints(ABC):
 
     @property
     @abstractmethod
-    def state(self) -> JournalState:
+    def state(self) -> ChangelogState:
         """The last checkpoint."""
 
     @property

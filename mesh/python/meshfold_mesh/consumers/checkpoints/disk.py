@@ -18,7 +18,12 @@ import msgspec
 from meshfold_core.errors import MeshfoldError, StoreDamaged
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
-from meshfold_mesh.consumers.checkpoints.records import JournalRecord, JournalState, OutputBatch, SavedParts
+from meshfold_mesh.consumers.checkpoints.records import (
+    ChangelogRecord,
+    ChangelogState,
+    OutputBatch,
+    SavedParts,
+)
 from meshfold_mesh.log import Origin
 from meshfold_mesh.log.disk.committer import Committer
 from meshfold_mesh.log.disk.local_store import OutboxTotals
@@ -36,7 +41,7 @@ INPUT_BYTES: Final = 8 * 1024 * 1024
 #: Bytes that are loaded at once.
 LOAD_BYTES: Final = 4 * 1024 * 1024
 
-_RECORD: Final = msgspec.msgpack.Decoder(JournalRecord)
+_RECORD: Final = msgspec.msgpack.Decoder(ChangelogRecord)
 
 
 class FailoverMarker(msgspec.Struct, array_like=True, frozen=True):
@@ -65,12 +70,12 @@ class DiskCheckpoints(Checkpoints):
         self.needs_new_incarnation = True
         self._marker_key = f"failover of {task.text}"
         self.marker = FailoverMarker()
-        self._state: JournalState | None = None
+        self._state: ChangelogState | None = None
         self._snapshot_bytes = 0
         self._changes_bytes = 0
 
     @property
-    def state(self) -> JournalState:
+    def state(self) -> ChangelogState:
         """The last checkpoint."""
         assert self._state is not None
         return self._state
@@ -84,12 +89,12 @@ class DiskCheckpoints(Checkpoints):
         await self._committer.wait_for_writes()
         await self._outputs.open()
         if self._state is None:
-            if (marker := await self._committer.store.note(self._marker_key)) is not None:
+            if (marker := await self._committer.store.get(self._marker_key)) is not None:
                 self.marker = msgspec.msgpack.decode(marker, type=FailoverMarker)
             self._state = await self._load()
 
-    async def _load(self) -> JournalState:
-        state = JournalState()
+    async def _load(self) -> ChangelogState:
+        state = ChangelogState()
         while rows := await self._committer.store.rows(self._key, state.number, LOAD_BYTES):
             for row in rows:
                 data = self._cipher.decrypt(row.frames)
@@ -104,7 +109,7 @@ class DiskCheckpoints(Checkpoints):
                 self._count(record, row)
         return state
 
-    def _count(self, record: JournalRecord, row: Row) -> None:
+    def _count(self, record: ChangelogRecord, row: Row) -> None:
         if record.kind == "snapshot":
             self._snapshot_bytes = len(row.frames)
             self._changes_bytes = 0
@@ -141,19 +146,19 @@ class DiskCheckpoints(Checkpoints):
     async def replace(self, parts: Mapping[str, bytes], marker: FailoverMarker) -> None:
         """Store a checkpoint that no run has made, together with a marker. It waits while the disk fails."""
         record = self.state.snapshot(0, self.state.number + 1, parts, [])
-        notes = {self._marker_key: msgspec.msgpack.encode(marker)}
-        await self._write(record, [], notes, partial(self._marked, marker))
+        values = {self._marker_key: msgspec.msgpack.encode(marker)}
+        await self._write(record, [], values, partial(self._marked, marker))
 
     def set_marker(self, marker: FailoverMarker) -> asyncio.Event:
         """Begin to store a marker. Return an event that is set when it is on the disk."""
-        notes = {self._marker_key: msgspec.msgpack.encode(marker)}
-        return self._committer.write([], notes, partial(self._marked, marker))
+        values = {self._marker_key: msgspec.msgpack.encode(marker)}
+        return self._committer.write([], values, partial(self._marked, marker))
 
     def _marked(self, marker: FailoverMarker) -> None:
         self.marker = marker
 
     async def _write(
-        self, record: JournalRecord, rows: list[Row], notes: Mapping[str, bytes], then: Callable[[], None]
+        self, record: ChangelogRecord, rows: list[Row], values: Mapping[str, bytes], then: Callable[[], None]
     ) -> None:
         row = Row(self._key, record.number, 0, 0, self._cipher.encrypt(msgspec.msgpack.encode(record)))
 
@@ -162,7 +167,7 @@ class DiskCheckpoints(Checkpoints):
             self._count(record, row)
             then()
 
-        await self._committer.write([*rows, row], notes, written).wait()
+        await self._committer.write([*rows, row], values, written).wait()
         if record.kind == "snapshot":
             # After a failure, the next snapshot deletes them.
             with contextlib.suppress(MeshfoldError):

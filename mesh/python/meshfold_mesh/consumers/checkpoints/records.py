@@ -1,4 +1,4 @@
-"""The records of a journal, and the state that follows from them. No network, no clock."""
+"""The records of a changelog, and the state that follows from them. No network, no clock."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from meshfold_core.operators.state_changes import Increment
 
 __all__ = (
     "FRAME_BYTES",
-    "JournalRecord",
-    "JournalState",
+    "ChangelogRecord",
+    "ChangelogState",
     "OutputBatch",
     "SavedParts",
     "commits_between",
@@ -27,11 +27,11 @@ FRAME_BYTES: Final = 1024
 #: A state in named parts. An increment is appended to the part of the last commit.
 SavedParts: TypeAlias = Mapping[str, bytes | Increment]
 
-#: The numbers of a term begin at its token times this. So they are above those of earlier terms, even of
-#: lost ones. A term may have more commits: tokens are indexes of the control log, which gets an entry for
+#: The numbers of a run begin at its token times this. So they are above those of earlier runs, even of
+#: lost ones. A run may have more commits: tokens are indexes of the control log, which gets an entry for
 #: each mark, and marks are far fewer commits apart. After restores a token has up to 49 bits, and the
 #: product must fit into 63.
-TERM_COMMITS: Final = 1 << 12
+LEASE_COMMITS: Final = 1 << 12
 
 
 def framed(data: bytes) -> bytes:
@@ -49,13 +49,13 @@ def unframed(part: bytes) -> Iterator[memoryview]:
 
 
 def next_number(last: int, token: int) -> int:
-    """Return the number of the commit after `last`, in the term with this token."""
-    return max(last, token * TERM_COMMITS) + 1
+    """Return the number of the commit after `last`, in the run with this token."""
+    return max(last, token * LEASE_COMMITS) + 1
 
 
 def commits_between(after: int, last: int) -> int:
     """Return how many commits there were at least after one number, up to another."""
-    return max(0, min(last - after, (last - 1) % TERM_COMMITS + 1))
+    return max(0, min(last - after, (last - 1) % LEASE_COMMITS + 1))
 
 
 class OutputBatch(msgspec.Struct, array_like=True, frozen=True):
@@ -77,7 +77,7 @@ class OutputBatch(msgspec.Struct, array_like=True, frozen=True):
         return len(self.meta) + len(self.payload)
 
 
-class JournalRecord(msgspec.Struct, array_like=True, frozen=True):
+class ChangelogRecord(msgspec.Struct, array_like=True, frozen=True):
     """A claim, or a commit: a `snapshot` with all parts of the state,
     or a `change` of the commit before it.
     """
@@ -94,7 +94,7 @@ class JournalRecord(msgspec.Struct, array_like=True, frozen=True):
 
 
 @dataclass(slots=True)
-class JournalState:
+class ChangelogState:
     """The last commit that counts."""
 
     #: the highest token so far
@@ -107,8 +107,8 @@ class JournalState:
     #: the highest number of a commit that could not be applied, because one before it is missing
     unreachable: int = 0
 
-    def apply(self, record: JournalRecord) -> bool:
-        """Take the next record of the journal. Return whether it counts."""
+    def apply(self, record: ChangelogRecord) -> bool:
+        """Take the next record of the changelog. Return whether it counts."""
         if record.token < self.token:
             return False
         self.token = record.token
@@ -175,7 +175,9 @@ class JournalState:
             for name, part in parts.items()
         )
 
-    def change(self, token: int, number: int, parts: SavedParts, outputs: list[OutputBatch]) -> JournalRecord:
+    def change(
+        self, token: int, number: int, parts: SavedParts, outputs: list[OutputBatch]
+    ) -> ChangelogRecord:
         """Return the record after which the state has these parts. It has only those that differ."""
         changed: dict[str, bytes | None] = {name: None for name in self.parts if name not in parts}
         increments: dict[str, bytes] = {}
@@ -185,11 +187,11 @@ class JournalState:
                     changed[name] = part
             elif part.data:
                 increments[name] = part.data
-        return JournalRecord("change", token, number, changed, outputs, self.number, increments)
+        return ChangelogRecord("change", token, number, changed, outputs, self.number, increments)
 
     def snapshot(
         self, token: int, number: int, parts: SavedParts, outputs: list[OutputBatch]
-    ) -> JournalRecord:
+    ) -> ChangelogRecord:
         """Return a record with the same effect that needs no earlier one."""
         whole: dict[str, bytes | None] = {
             name: b"".join((self.parts[name], self.appended.get(name, b""), part.data))
@@ -197,4 +199,4 @@ class JournalState:
             else part
             for name, part in parts.items()
         }
-        return JournalRecord("snapshot", token, number, whole, outputs)
+        return ChangelogRecord("snapshot", token, number, whole, outputs)

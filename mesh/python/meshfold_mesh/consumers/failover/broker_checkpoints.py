@@ -1,4 +1,4 @@
-"""`BrokerCheckpoints`: the checkpoints of a task with failover, in its journal at the broker,
+"""`BrokerCheckpoints`: the checkpoints of a task with failover, in its changelog at the broker,
 for one run under one lease.
 """
 
@@ -14,8 +14,8 @@ from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.errors import StoreUnavailable
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
-from meshfold_mesh.consumers.checkpoints.records import JournalState, OutputBatch, SavedParts
-from meshfold_mesh.consumers.failover.changelog import TaskJournal, Trimmer
+from meshfold_mesh.consumers.checkpoints.records import ChangelogState, OutputBatch, SavedParts
+from meshfold_mesh.consumers.failover.changelog import ChangelogTrimmer, TaskChangelog
 from meshfold_mesh.consumers.runner import TaskDefinition
 from meshfold_mesh.consumers.task_consumer import ConsumerHost
 from meshfold_mesh.log import Origin
@@ -35,7 +35,7 @@ CHECK_S: Final = 5.0
 
 
 class BrokerCheckpoints(Checkpoints):
-    """Commits to a journal that is claimed."""
+    """Commits to a changelog that is claimed."""
 
     is_local = False
 
@@ -44,30 +44,30 @@ class BrokerCheckpoints(Checkpoints):
         host: ConsumerHost,
         task: TaskDefinition,
         lease: Lease,
-        journal: TaskJournal,
+        changelog: TaskChangelog,
         outputs: Outputs,
     ) -> None:
         self._host = host
         self._log = host.durable.log
         self._task = task
         self._outputs = outputs
-        self._trimmer = Trimmer(self._log, task.name.journal, journal)
+        self._trimmer = ChangelogTrimmer(self._log, task.name.changelog, changelog)
         self.lease = lease
-        self.journal = journal
+        self.changelog = changelog
         self.origin_name = task.name.election.encode()
         self.token = lease.token.number
         self.guard = f"fence {lease.token}"
         self.limit_bytes = task.state_bytes
 
     @property
-    def state(self) -> JournalState:
+    def state(self) -> ChangelogState:
         """The last checkpoint."""
-        return self.journal.state
+        return self.changelog.state
 
     @property
     def last_sent(self) -> int:
         """See `Checkpoints.last_sent`."""
-        return self.journal.last_sent
+        return self.changelog.last_sent
 
     @property
     def is_valid(self) -> bool:
@@ -77,7 +77,7 @@ class BrokerCheckpoints(Checkpoints):
     @property
     def events_max(self) -> int:
         """See `CommitLimit`."""
-        return self.journal.limit.events
+        return self.changelog.limit.events
 
     def input_bytes_max(self, committed_bytes: int) -> float:
         """See `Checkpoints.input_bytes_max`."""
@@ -86,16 +86,16 @@ class BrokerCheckpoints(Checkpoints):
         if not log.jetstream.uplink.is_slow:
             return READ_BYTES * factor
         # Inputs may become outputs or state, and no lease is renewed while their checkpoint is in transit.
-        inputs_per_byte = committed_bytes / max(self.journal.written_bytes, 1)
+        inputs_per_byte = committed_bytes / max(self.changelog.written_bytes, 1)
         return min(READ_BYTES * factor, log.jetstream.uplink.entry_bytes * max(inputs_per_byte, 1))
 
     def wants_snapshot(self, parts: SavedParts | None = None) -> bool:
         """See `Checkpoints.wants_snapshot`."""
         if parts is None:
-            return self.journal.wants_snapshot
-        if self.journal.takes_increments(parts):
+            return self.changelog.wants_snapshot
+        if self.changelog.takes_increments(parts):
             return False
-        self.journal.request_snapshot()
+        self.changelog.request_snapshot()
         return True
 
     async def commit(
@@ -103,17 +103,19 @@ class BrokerCheckpoints(Checkpoints):
     ) -> None:
         """See `Checkpoints.commit`."""
         added_bytes = self.state.added_bytes(parts) + sum(output.size_bytes for output in outputs)
-        self.journal.limit.note_events(events, added_bytes)
-        await self.journal.commit(parts, [output for output in outputs if not self._outputs.is_live(output)])
+        self.changelog.limit.record_events(events, added_bytes)
+        await self.changelog.commit(
+            parts, [output for output in outputs if not self._outputs.is_live(output)]
+        )
         self._trimmer.committed()
 
     async def replace(self, parts: Mapping[str, bytes]) -> None:
-        """Store a checkpoint that no run has made, and remove all earlier ones from the journal.
+        """Store a checkpoint that no run has made, and remove all earlier ones from the changelog.
 
         Raises as `commit`.
         """
-        self.journal.request_snapshot()
-        await self.journal.commit(parts, [])
+        self.changelog.request_snapshot()
+        await self.changelog.commit(parts, [])
         await self._trimmer.trim()
 
     async def send(self, outputs: list[OutputBatch], origin: Origin) -> None:
@@ -130,23 +132,23 @@ class BrokerCheckpoints(Checkpoints):
                 await self._outputs.writers[output.address].append(output, header, output.schema_id)
 
     async def maintain(self, request_checkpoint: Callable[[], object]) -> None:
-        """Trim the journal, and return if the broker has lost data."""
+        """Trim the changelog, and return if the broker has lost data."""
         await first_of(self._trimmer.run(), self._watch_store(request_checkpoint))
 
     async def _watch_store(self, request_checkpoint: Callable[[], object]) -> None:
         """Write a snapshot with the keys of this run, and when they are rotated,
         so that no successor needs old ones.
         """
-        route = self._task.name.journal
+        route = self._task.name.changelog
         keys = None
         while True:
             before = keys
             keys = self._host.keyring.epochs.vector(route.addr.tokens, self._host.me.clock.now_ms())
-            if before is not None and (before != keys or not self.journal.snapshot_seq):
-                self.journal.request_snapshot()
+            if before is not None and (before != keys or not self.changelog.snapshot_seq):
+                self.changelog.request_snapshot()
                 request_checkpoint()
             await asyncio.sleep(CHECK_S)
             with contextlib.suppress(*TRANSIENT, StoreUnavailable):
                 were_lost = await self._log.last_entries.were_lost(route)
-                if were_lost or await self._log.generation(route) != self.journal.generation:
+                if were_lost or await self._log.generation(route) != self.changelog.generation:
                     return

@@ -1,12 +1,12 @@
-"""The journal of a task in one term: claim it, then commit.
+"""The changelog of a task in one run: claim it, then commit.
 
 The order of the stored records decides who is fenced.
 
-`JournalReader`: reads the journal of a task.
+`ChangelogReader`: reads the changelog of a task.
 
 A standby keeps one open, so that it has a large state before it needs it.
 
-`Trimmer`: removes from the journal of a task what no successor needs.
+`ChangelogTrimmer`: removes from the changelog of a task what no successor needs.
 
 Invariant: it removes only what a commit has replaced.
 """
@@ -26,8 +26,8 @@ from meshfold_core.errors import Fenced, StoreDamaged, StoreUnavailable, TooLarg
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import (
     FRAME_BYTES,
-    JournalRecord,
-    JournalState,
+    ChangelogRecord,
+    ChangelogState,
     OutputBatch,
     SavedParts,
     next_number,
@@ -36,40 +36,40 @@ from meshfold_mesh.consumers.failover.commit_limit import CommitLimit
 from meshfold_mesh.consumers.failover.local_copy import LocalCopy
 from meshfold_mesh.consumers.runner import TaskDefinition
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.log import DurableLog, Follower, Origin, Sections
+from meshfold_mesh.log import DurableLog, LogReader, Origin, Sections
 from meshfold_mesh.protocol.store import WRITERS_TOLD_MAX
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_security import Identity
 
-__all__ = ("LARGE_STATE_BYTES", "JournalReader", "TaskJournal", "Trimmer", "journal_bytes")
+__all__ = ("LARGE_STATE_BYTES", "ChangelogReader", "ChangelogTrimmer", "TaskChangelog", "changelog_bytes")
 
-_RECORD: Final = msgspec.msgpack.Decoder(JournalRecord)
+_RECORD: Final = msgspec.msgpack.Decoder(ChangelogRecord)
 
 
-class JournalReader:
+class ChangelogReader:
     """The state after the records that were read so far.
 
-    :param follower: reads the journal from its first record
-    :param generation: of the store, before the follower was made
+    :param log_reader: reads the changelog from its first record
+    :param generation: of the store, before the log reader was made
     """
 
-    def __init__(self, follower: Follower, generation: str) -> None:
-        self.follower = follower
+    def __init__(self, log_reader: LogReader, generation: str) -> None:
+        self.log_reader = log_reader
         self.generation = generation
-        self.state = JournalState()
+        self.state = ChangelogState()
         #: the records since the last snapshot, and the bytes that they take in the store
         self.changes = 0
         self.changes_bytes = 0
 
     def apply(self, batch: Batch) -> bool:
-        """Take the next batch of the follower. Return whether it is a record that counts."""
+        """Take the next batch of the log reader. Return whether it is a record that counts."""
         data = batch.payload or b""
         self.changes += 1
         self.changes_bytes += len(data) + FRAME_BYTES
         try:
             record = _RECORD.decode(data)
         except msgspec.MsgspecError:
-            return False  # Not a record, for any term. If it was a commit, the next one is unreachable.
+            return False  # Not a record, for any run. If it was a commit, the next one is unreachable.
         counts = self.state.apply(record)
         if counts and record.kind == "snapshot":
             self.changes = 0
@@ -77,19 +77,19 @@ class JournalReader:
         return counts
 
     async def follow(self) -> None:
-        """Read until cancelled. Raises as `Follower.next`."""
-        async for batch in self.follower:
+        """Read until cancelled. Raises as `LogReader.next`."""
+        async for batch in self.log_reader:
             self.apply(batch)
 
 
 #: Seconds after which a stored record counts as lost, if the broker has nothing more to deliver.
 READ_S: Final = 5.0
-#: Records in a row that may be lost before the term ends.
+#: Records in a row that may be lost before the run ends.
 ATTEMPTS_MAX: Final = 4
 #: A snapshot follows after so many commits or bytes, but not before the changes are as large as the state.
 CHANGES_MAX: Final = 128
 CHANGES_BYTES: Final = 1024 * 1024
-#: Standbys follow the journal of a larger state, and its terms do not begin with a snapshot.
+#: Standbys follow the changelog of a larger state, and its runs do not begin with a snapshot.
 LARGE_STATE_BYTES: Final = 1024 * 1024
 #: The state is to blame for a commit that is too large if it takes these parts of `state_bytes`, now and in
 #: the last commit. Otherwise the step is: by its outputs, or by what it has added.
@@ -97,62 +97,62 @@ STATE_PART: Final = 0.9
 EARLIER_STATE_PART: Final = 0.5
 
 
-def journal_bytes(spec: TaskDefinition) -> int:
-    """The space of a journal: a snapshot, changes of up to twice its size, the next snapshot,
+def changelog_bytes(spec: TaskDefinition) -> int:
+    """The space of a changelog: a snapshot, changes of up to twice its size, the next snapshot,
     and their frames.
     """
     return 4 * spec.state_bytes + CHANGES_BYTES
 
 
-class TaskJournal:
+class TaskChangelog:
     """Writes records, and reads each of them back."""
 
     def __init__(
-        self, log: DurableLog, reader: JournalReader, spec: TaskDefinition, lease: Lease, copy: LocalCopy
+        self, log: DurableLog, reader: ChangelogReader, spec: TaskDefinition, lease: Lease, copy: LocalCopy
     ) -> None:
         self._log = log
         self._reader = reader
-        self._follower = reader.follower
+        self._log_reader = reader.log_reader
         self._spec = spec
         self._lease = lease
         self._copy = copy
-        self._route = spec.name.journal
+        self._route = spec.name.changelog
         self._origin = Origin.logical(spec.name.election.encode(), os.urandom(8))
         self._written = 0
-        #: of the records of this term
+        #: of the records of this run
         self.written_bytes = 0
         self.limit = CommitLimit()
-        #: the number of the last commit that this term has sent, even if it was not read back
+        #: the number of the last commit that this run has sent, even if it was not read back
         self.last_sent = 0
         self._needs_snapshot = False
         self._unmarked = 0
         #: the bytes of the parts that the last commit has whole
         self._whole_bytes = 0
-        #: where the last snapshot of this term is in the store; earlier records are not needed
+        #: where the last snapshot of this run is in the store; earlier records are not needed
         self.snapshot_seq = 0
         #: a commit of which the voters should know: each snapshot, and one of every `CHANGES_MAX`
         self.next_mark = 0
 
     @property
-    def state(self) -> JournalState:
+    def state(self) -> ChangelogState:
         """The last commit."""
         return self._reader.state
 
     @property
     def generation(self) -> str:
-        """That of the store, before the journal was read."""
+        """That of the store, before the changelog was read."""
         return self._reader.generation
 
     @property
     def mark(self) -> int:
         """The number of the last commit that the voters knew of when reading began, after `claim`."""
-        known = self._follower.entries.following.routes.get(self._route.address)
+        known = self._log_reader.entries.following.routes.get(self._route.address)
         return 0 if known is None else known.mark
 
     @property
     def writers(self) -> set[str] | None:
         """The nodes that have ever declared it, after `claim`. None if they are too many to know."""
-        told = self._follower.entries.following.writers
+        told = self._log_reader.entries.following.writers
         return (
             {Identity.parse(writer.identity).name for writer in told}
             if len(told) < WRITERS_TOLD_MAX
@@ -167,18 +167,18 @@ class TaskJournal:
         return self._needs_snapshot or (has_many and reader.changes_bytes >= self._whole_bytes)
 
     async def claim(self) -> None:
-        """Fence all earlier terms, and read what they have committed.
+        """Fence all earlier runs, and read what they have committed.
 
-        :raises Fenced: if a later term has begun
+        :raises Fenced: if a later run has begun
         :raises StoreDamaged: if the broker does not keep the records
         """
-        # Read first: a node that cannot must not fill the journal with claims,
+        # Read first: a node that cannot must not fill the changelog with claims,
         # which would push the state out.
-        async for batch in self._follower.backlog():
+        async for batch in self._log_reader.backlog():
             self._apply(batch)
         self._check_fence()
         for _ in range(ATTEMPTS_MAX):
-            if await self._write(JournalRecord("claim", self._lease.token.number)):
+            if await self._write(ChangelogRecord("claim", self._lease.token.number)):
                 self._whole_bytes = self.state.sizes(self.state.parts)[0]
                 self._needs_snapshot = self.state.size_bytes <= LARGE_STATE_BYTES
                 return
@@ -199,7 +199,7 @@ class TaskJournal:
     async def commit(self, parts: SavedParts, outputs: list[OutputBatch]) -> None:
         """Store a state with its outputs, in one write.
 
-        When this returns, every later term finds them. Raises as `claim`.
+        When this returns, every later run finds them. Raises as `claim`.
 
         :raises TooLarge: if they exceed `state_bytes`
         """
@@ -213,7 +213,7 @@ class TaskJournal:
         self._whole_bytes = size
         for number in range(first, first + ATTEMPTS_MAX):
             if seq := await self._write(structs.replace(record, number=number)):
-                self._note_commit(record.kind, seq)
+                self._record_commit(record.kind, seq)
                 return
             if record.kind == "change":
                 # If the change has counted after all, its increments must not be appended again.
@@ -223,7 +223,7 @@ class TaskJournal:
                 )
         raise self._not_kept()
 
-    def _note_commit(self, kind: str, seq: int) -> None:
+    def _record_commit(self, kind: str, seq: int) -> None:
         self._unmarked += 1
         if kind == "snapshot":
             self.snapshot_seq = seq
@@ -249,7 +249,7 @@ class TaskJournal:
         path = self._route.text
         return StoreDamaged(f"the broker does not return what it stored of {path}", path=path, offset=0)
 
-    async def _write(self, record: JournalRecord) -> int:
+    async def _write(self, record: ChangelogRecord) -> int:
         """Append a record and read up to it.
 
         Return its place in the store, or 0 if it is not known to count.
@@ -269,9 +269,9 @@ class TaskJournal:
                 seq = await self._log.append(self._route, batch, origin=self._origin, token=record.token)
                 counts = await self._read_back()
             if counts:
-                self.limit.note_write(len(data) + FRAME_BYTES, now() - began)
+                self.limit.record_write(len(data) + FRAME_BYTES, now() - began)
                 if self.limit.is_slow:
-                    self._log.jetstream.uplink.note_slow_commit()
+                    self._log.jetstream.uplink.record_slow_commit()
                 if record.kind != "claim":
                     await self._copy.add(record, data, self.state)
                 return seq
@@ -280,8 +280,8 @@ class TaskJournal:
     async def _read_back(self) -> bool:
         loop = asyncio.get_running_loop()
         end = loop.time() + READ_S
-        while loop.time() < end or not self._follower.caught_up:
-            if (batch := await self._follower.poll()) is not None:
+        while loop.time() < end or not self._log_reader.caught_up:
+            if (batch := await self._log_reader.poll()) is not None:
                 counts = self._apply(batch)
                 if (batch.incarnation, batch.first_seq) == (self._origin.incarnation, self._written):
                     return counts
@@ -302,13 +302,13 @@ class TaskJournal:
             )
 
 
-class Trimmer:
-    """Trims after the commits of one term, while the stream has one generation."""
+class ChangelogTrimmer:
+    """Trims after the commits of one run, while the stream has one generation."""
 
-    def __init__(self, log: DurableLog, route: Route[Any], journal: TaskJournal) -> None:
+    def __init__(self, log: DurableLog, route: Route[Any], changelog: TaskChangelog) -> None:
         self._log = log
         self._route = route
-        self._journal = journal
+        self._changelog = changelog
         self._committed = asyncio.Event()
         self._marked = 0
 
@@ -328,8 +328,8 @@ class Trimmer:
 
     async def trim(self) -> None:
         """Try once to remove what is before the last snapshot."""
-        journal = self._journal
+        changelog = self._changelog
         with contextlib.suppress(*TRANSIENT, StoreUnavailable):
-            if self._marked != (mark := journal.next_mark):
-                await self._log.trim(self._route, journal.snapshot_seq, journal.generation, mark)
+            if self._marked != (mark := changelog.next_mark):
+                await self._log.trim(self._route, changelog.snapshot_seq, changelog.generation, mark)
                 self._marked = mark

@@ -1,4 +1,4 @@
-"""`TaskClaims`: takes the leases and journals of all tasks of a consumer,
+"""`TaskClaims`: takes the leases and changelogs of all tasks of a consumer,
 so that one node can rewrite their checkpoints.
 """
 
@@ -12,7 +12,7 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import NotLeader
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
-from meshfold_mesh.consumers.failover.failover_supervisor import Candidacy
+from meshfold_mesh.consumers.failover.failover_supervisor import FailoverSupervisor
 from meshfold_mesh.consumers.failover.handover import ClaimedTask
 from meshfold_mesh.consumers.failover.roster import Roster
 from meshfold_mesh.consumers.options import PARTITIONS_MAX, ConsumerOptions
@@ -46,33 +46,33 @@ class TaskClaims:
         self.outputs = outputs
         self.roster = Roster(host.voters, host.me.name, [task.name for task in tasks])
         #: by task; also of those that only another version declares
-        self.candidacies: dict[str, Candidacy] = {}
+        self.candidacies: dict[str, FailoverSupervisor] = {}
 
     def candidate(self, task: TaskDefinition) -> Candidate:
         """Return what campaigns for a task."""
         host = self.host
         return Candidate(task.name.election, host.electorate, host.me.clock.physical, self.options.lease_s)
 
-    async def has_journal(self, task: str) -> bool:
+    async def has_changelog(self, task: str) -> bool:
         """Return whether any version has declared a task. Raises as `VoterClient.ask`."""
-        return await self.context.log.state(TaskName(self.options.name, task).journal) is not None
+        return await self.context.log.state(TaskName(self.options.name, task).changelog) is not None
 
     async def _task_names(self, *, with_main: bool) -> list[str]:
         partitions = self.options.partitions or 0
         names = task_names(partitions)
-        if partitions and (with_main or await self.has_journal("main")):
+        if partitions and (with_main or await self.has_changelog("main")):
             names.append("main")
         for number in range(partitions, PARTITIONS_MAX):
-            if not await self.has_journal(str(number)):
+            if not await self.has_changelog(str(number)):
                 break
             names.append(str(number))
         return names
 
     @contextlib.asynccontextmanager
     async def _claimed(self, task: str) -> AsyncGenerator[BrokerCheckpoints]:
-        if (candidacy := self.candidacies.get(task)) is None:
+        if (supervisor := self.candidacies.get(task)) is None:
             other = self.first.renamed(task)
-            candidacy = Candidacy(
+            supervisor = FailoverSupervisor(
                 host=self.host,
                 context=self.context,
                 definition=other,
@@ -80,16 +80,16 @@ class TaskClaims:
                 roster=self.roster,
                 outputs=self.outputs,
             )
-            await candidacy.prepare()
-            self.candidacies[task] = candidacy
-        async with candidacy.claimed() as checkpoints:
+            await supervisor.prepare()
+            self.candidacies[task] = supervisor
+        async with supervisor.claimed() as checkpoints:
             yield checkpoints
 
     @contextlib.asynccontextmanager
     async def all_tasks(self, *, with_main: bool = False) -> AsyncGenerator[dict[str, ClaimedTask]]:
-        """Hold the declared tasks, and all others that have a journal.
+        """Hold the declared tasks, and all others that have a changelog.
 
-        It waits while one of them runs. Raises as `TaskJournal.claim`.
+        It waits while one of them runs. Raises as `TaskChangelog.claim`.
 
         :param with_main: also the task of a version without partitions
         :raises NotLeader: if another version has declared further tasks meanwhile

@@ -14,7 +14,7 @@ from typing import Final
 
 __all__ = ("CommitLimit",)
 
-#: The time that a commit may take beyond the fastest write of the term, in seconds.
+#: The time that a commit may take beyond the fastest write of the run, in seconds.
 TRANSFER_S: Final = 0.5
 #: The bytes that the events of a commit may always add.
 BYTES_MIN: Final = 4 * 1024
@@ -30,7 +30,7 @@ DECAY_MAX: Final = 4
 
 
 class CommitLimit:
-    """Learns from the writes of one term."""
+    """Learns from the writes of one run."""
 
     def __init__(self) -> None:
         self._fastest_s = math.inf
@@ -53,16 +53,16 @@ class CommitLimit:
         room_bytes = self._limit_bytes - (self._other_bytes if self.is_slow else 0)
         return max(1, int(max(room_bytes, BYTES_MIN) / self._event_bytes))
 
-    def note_events(self, events: int, added_bytes: int) -> None:
-        """Note the outputs and the new state that the events of a commit have caused,
+    def record_events(self, events: int, added_bytes: int) -> None:
+        """Record the outputs and the new state that the events of a commit have caused,
         before it is written.
         """
         self._added_bytes = added_bytes
         if events:
             self._event_bytes = max(added_bytes / events, self._event_bytes / DECAY_MAX, 1.0)
 
-    def note_write(self, size_bytes: int, seconds: float) -> None:
-        """Note how long it has taken to store a record and read it back."""
+    def record_write(self, size_bytes: int, seconds: float) -> None:
+        """Record how long it has taken to store a record and read it back."""
         self._fastest_s = min(self._fastest_s, seconds)
         self._other_bytes = max(0, size_bytes - self._added_bytes)
         target_s = self._fastest_s + TRANSFER_S

@@ -18,13 +18,13 @@ from meshfold_mesh.consumers.batch_decoder import incomplete_input
 from meshfold_mesh.consumers.checkpoints.disk import DiskCheckpoints
 from meshfold_mesh.consumers.consumer import TaskStatus
 from meshfold_mesh.consumers.failover.claims import TaskClaims
-from meshfold_mesh.consumers.failover.failover_supervisor import Candidacy
+from meshfold_mesh.consumers.failover.failover_supervisor import FailoverSupervisor
 from meshfold_mesh.consumers.failover.migration import MigrationToBroker
 from meshfold_mesh.consumers.failover.reassignment import Reassignment
 from meshfold_mesh.consumers.options import ConsumerOptions
-from meshfold_mesh.consumers.partitions.totals import Totals
+from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.runner import TaskDefinition
-from meshfold_mesh.consumers.supervisor import may_pass
+from meshfold_mesh.consumers.supervisor import is_transient
 from meshfold_mesh.consumers.task_consumer import ConsumerHost, TaskConsumer
 from meshfold_mesh.member.consumer_names import TaskName, require_consumer_grant
 
@@ -41,7 +41,7 @@ class FailoverConsumer(TaskConsumer):
     def __init__(
         self, host: ConsumerHost, scope: Scope, options: ConsumerOptions, tasks: Sequence[TaskDefinition]
     ) -> None:
-        self._candidacies: dict[str, Candidacy] = {}
+        self._candidacies: dict[str, FailoverSupervisor] = {}
         super().__init__(host, scope, options, tasks)
         self._log = host.durable.log
         self._round_s = REPORT_S if len(tasks) == 1 else PLACE_S
@@ -54,7 +54,7 @@ class FailoverConsumer(TaskConsumer):
         self._reassignment = Reassignment(claims, self._migration.require_unfenced, self._wake.set)
         self._context.scope.defer(self._reassignment.close)
         self._candidacies = {
-            task.name.task: self._candidacy(task, claims.candidate(task), is_alone=len(tasks) == 1)
+            task.name.task: self._supervisor(task, claims.candidate(task), is_alone=len(tasks) == 1)
             for task in tasks
         }
         claims.candidacies.update(self._candidacies)
@@ -62,8 +62,10 @@ class FailoverConsumer(TaskConsumer):
         self._context.scope.defer(self._withdraw)
         self._context.scope.spawn_threadsafe("following the roster", self._take_part)
 
-    def _candidacy(self, task: TaskDefinition, candidate: Candidate, *, is_alone: bool) -> Candidacy:
-        return Candidacy(
+    def _supervisor(
+        self, task: TaskDefinition, candidate: Candidate, *, is_alone: bool
+    ) -> FailoverSupervisor:
+        return FailoverSupervisor(
             host=self._host,
             context=self._context,
             definition=task,
@@ -76,7 +78,7 @@ class FailoverConsumer(TaskConsumer):
         )
 
     @property
-    def _supervisors(self) -> Mapping[str, Candidacy]:
+    def _supervisors(self) -> Mapping[str, FailoverSupervisor]:
         return self._candidacies
 
     def tasks(self) -> list[TaskStatus]:
@@ -89,7 +91,10 @@ class FailoverConsumer(TaskConsumer):
         node, report = holder
         runner = self.runner(task) if node == self._host.me.name else None
         return TaskStatus(
-            task, node, report.token, Totals(task, self._counters_of).counters((runner or report).counters)
+            task,
+            node,
+            report.token,
+            ConsumerTotals(task, self._counters_of).counters((runner or report).counters),
         )
 
     def _counters_of(self, task: str) -> Mapping[str, int]:
@@ -126,7 +131,7 @@ class FailoverConsumer(TaskConsumer):
                 self._follow_roster()
                 scope.clear("waiting")
             except MeshfoldError as error:
-                if not may_pass(error):
+                if not is_transient(error):
                     raise
                 scope.report("waiting", f"{self.name} waits: {error}")
                 if not error.retryable:
@@ -141,16 +146,16 @@ class FailoverConsumer(TaskConsumer):
             await writer.declare()
 
     async def _prepare_tasks(self) -> None:
-        copies = [await candidacy.prepare() for candidacy in self._candidacies.values()]
+        copies = [await supervisor.prepare() for supervisor in self._candidacies.values()]
         if (partitions := self._context.partitions) is not None:
             self._context.scope.spawn("acknowledging", partitions.acknowledge())
-            first = await self._log.state(self._candidacies["0"].definition.name.journal)
+            first = await self._log.state(self._candidacies["0"].definition.name.changelog)
             if not any(copies) and not (first and (first.events or first.mark)):
                 # A new consumer. Each campaign would only show that.
                 self._reassignment.wait()
 
     async def _report(self, ttl_s: float) -> None:
-        reports = {task: candidacy.report() for task, candidacy in self._candidacies.items()}
+        reports = {task: supervisor.report() for task, supervisor in self._candidacies.items()}
         partitions = self._context.partitions
         key_checks = {} if partitions is None else partitions.samples.checks
         first = next(iter(reports))
@@ -169,14 +174,14 @@ class FailoverConsumer(TaskConsumer):
         reassignment = self._reassignment
         reassignment.follow_roster(is_idle=all(job.done() for job in self._campaigns.values()))
         may_stop = self._roster.stable or reassignment.waits
-        for task, candidacy in self._candidacies.items():
+        for task, supervisor in self._candidacies.items():
             job = self._campaigns.get(task)
-            ours = not reassignment.waits and self._roster.is_ours(candidacy.definition.name)
+            ours = not reassignment.waits and self._roster.is_ours(supervisor.definition.name)
             if ours and (job is None or job.cancelled()):
-                job = self._campaigns[task] = self._context.scope.spawn(f"task {task}", candidacy.run())
+                job = self._campaigns[task] = self._context.scope.spawn(f"task {task}", supervisor.run())
                 job.add_done_callback(lambda job: self._wake.set())
             elif not ours and job is not None and not job.cancelling() and may_stop:
-                candidacy.resign(job)
+                supervisor.resign(job)
         runs_elsewhere = self._roster.other_partitions is not None
         if self._state == "starting" and (runs_elsewhere or all(task.node for task in self.tasks())):
             self._become_ready()

@@ -1,4 +1,4 @@
-"""A node's candidacy for one task: campaign, claim the journal, run the task, and begin again."""
+"""A node's supervisor for one task: campaign, claim the changelog, run the task, and begin again."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from meshfold_core.errors import StoreDamaged
 from meshfold_core.logs import get_logger
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.outputs import Outputs
-from meshfold_mesh.consumers.checkpoints.records import JournalState, commits_between
+from meshfold_mesh.consumers.checkpoints.records import ChangelogState, commits_between
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
-from meshfold_mesh.consumers.failover.changelog import LARGE_STATE_BYTES, TaskJournal, journal_bytes
+from meshfold_mesh.consumers.failover.changelog import LARGE_STATE_BYTES, TaskChangelog, changelog_bytes
 from meshfold_mesh.consumers.failover.local_copy import LocalCopy
 from meshfold_mesh.consumers.failover.roster import Roster, TaskReport
 from meshfold_mesh.consumers.failover.standby import Standby
@@ -26,7 +26,7 @@ from meshfold_mesh.consumers.supervisor import TaskSupervisor
 from meshfold_mesh.consumers.task_consumer import ConsumerHost
 from meshfold_mesh.log import Retention
 
-__all__ = ("Candidacy",)
+__all__ = ("FailoverSupervisor",)
 
 _log = get_logger("meshfold.mesh")
 
@@ -39,8 +39,8 @@ LEASE_DELAYS: Final = 4
 SLOW_LEASES: Final = 4
 
 
-class _EndedTerm(NamedTuple):
-    """How the last term of this process has ended."""
+class _EndedLease(NamedTuple):
+    """How the last run of this process has ended."""
 
     #: the numbers that its last commit may have: the last one that was read back,
     #: and the last one that was sent
@@ -48,7 +48,7 @@ class _EndedTerm(NamedTuple):
     has_lost_lease: bool = False
 
 
-class Candidacy(TaskSupervisor):
+class FailoverSupervisor(TaskSupervisor):
     """Runs a task whenever this node wins its election.
 
     :param admit: see `Reassignment.admit`. It is None for a task that this node only claims
@@ -68,7 +68,7 @@ class Candidacy(TaskSupervisor):
         is_alone: bool = False,
     ) -> None:
         super().__init__(context, definition, started, is_alone=is_alone)
-        journal = definition.name.journal
+        changelog = definition.name.changelog
         self._host = host
         self._log = context.log
         self._candidate = candidate
@@ -76,21 +76,23 @@ class Candidacy(TaskSupervisor):
         self._outputs = outputs
         self._admit = admit
         self._epoch = 0
-        self._copy = LocalCopy(host.me, context.scope, context.log, host.durable.committer.store, journal)
-        self._standby = Standby(context.log, journal)
+        self._copy = LocalCopy(host.me, context.scope, context.log, host.durable.committer.store, changelog)
+        self._standby = Standby(context.log, changelog)
         self._lagging_since: float | None = None
-        self._last_term = _EndedTerm()
+        self._last_run = _EndedLease()
         self._resigning: asyncio.Task[object] | None = None
 
     async def prepare(self) -> bool:
-        """Declare the journal, and load the last commit of an earlier run of this node.
+        """Declare the changelog, and load the last commit of an earlier run of this node.
 
         Return whether there is one.
 
         :raises MeshfoldError: as `DurableLog.declare` and `LocalCopy.load`
         """
         task = self.definition
-        await self._log.declare(task.name.journal, "effectively_once", Retention(None, journal_bytes(task)))
+        await self._log.declare(
+            task.name.changelog, "effectively_once", Retention(None, changelog_bytes(task))
+        )
         self._standby.memory = await self._copy.load()
         return bool(self._standby.memory.number)
 
@@ -108,7 +110,7 @@ class Candidacy(TaskSupervisor):
                 token, memory.number, False, runner.counters, self._is_outdated, is_large, self._epoch
             )
         if self._standby.memory.number < self._roster.highest[task]:
-            self._standby.memory = JournalState()
+            self._standby.memory = ChangelogState()
         if (holder := self._roster.holder(task)) is not None:
             self._lagging_since = None
             if holder[1].is_large and holder[0] != self._host.me.name:
@@ -147,13 +149,13 @@ class Candidacy(TaskSupervisor):
     async def _campaign(self) -> Lease:
         """Ask for a longer lease than configured if entries delay its renewals for too long.
 
-        No term could read a large one otherwise.
+        No run could read a large one otherwise.
         """
         transport = self._log.downlink.transport
         if transport.delay_s:
-            # The entry that has cost the last term its lease may still be arriving.
+            # The entry that has cost the last run its lease may still be arriving.
             await transport.ping()
-        is_slow = self._last_term.has_lost_lease and self._log.jetstream.uplink.has_slow_commits
+        is_slow = self._last_run.has_lost_lease and self._log.jetstream.uplink.has_slow_commits
         least_s = SLOW_LEASES * self._candidate.lease_s if is_slow else 0
         lease_s = min(max(math.floor(LEASE_DELAYS * transport.delay_s), least_s), LEASE_S_MAX)
         if lease_s > self._candidate.lease_s:
@@ -175,7 +177,7 @@ class Candidacy(TaskSupervisor):
                 raise lease.failure
         finally:
             self.holds_task = False
-            self._last_term = self._last_term._replace(has_lost_lease=lease.lost)
+            self._last_run = self._last_run._replace(has_lost_lease=lease.lost)
             if lease.lost:
                 _log.warning(
                     "%s has lost its lease, and continues from its last commit on the node that gets"
@@ -195,10 +197,10 @@ class Candidacy(TaskSupervisor):
     async def _claim(self, lease: Lease) -> AsyncGenerator[BrokerCheckpoints]:
         task = self.definition
         records = await self._standby.take_reader()
-        async with records.follower:
-            journal = TaskJournal(self._log, records, task, lease, self._copy)
-            checkpoints = BrokerCheckpoints(self._host, task, lease, journal, self._outputs)
-            checkpoints.lost = await self._restore(journal)
+        async with records.log_reader:
+            changelog = TaskChangelog(self._log, records, task, lease, self._copy)
+            checkpoints = BrokerCheckpoints(self._host, task, lease, changelog, self._outputs)
+            checkpoints.lost = await self._restore(changelog)
             # Event numbers will be used again, so readers must not take them for duplicates.
             checkpoints.needs_new_incarnation = checkpoints.lost > 0
             yield checkpoints
@@ -220,40 +222,40 @@ class Candidacy(TaskSupervisor):
 
     def _run_ended(self, runner: TaskRunner) -> None:
         checkpoints = runner.checkpoints
-        self._last_term = _EndedTerm((checkpoints.state.number, checkpoints.last_sent))
+        self._last_run = _EndedLease((checkpoints.state.number, checkpoints.last_sent))
 
-    async def _restore(self, journal: TaskJournal) -> int:
-        """Claim the journal, and leave the newest state in it.
+    async def _restore(self, changelog: TaskChangelog) -> int:
+        """Claim the changelog, and leave the newest state in it.
 
         Return the number of commits that are lost for good.
 
         :raises StoreDamaged: if the broker has lost commits that another node may still have
         """
         reported = self._roster.highest[self.definition.name.task]
-        await journal.claim()
-        state = journal.state
+        await changelog.claim()
+        state = changelog.state
         memory = self._standby.memory
         if memory.number > state.number:
             state.number = memory.number
             state.parts = memory.joined()
             state.appended = {}
-            journal.request_snapshot()
+            changelog.request_snapshot()
             state.outputs = memory.outputs
         # This node may have sent a change behind the gap, and never read it back.
         # That has not counted, so nothing of it is lost.
-        is_unfinished = self._last_term.commits == (memory.number, state.unreachable)
-        highest = max(reported, 0 if is_unfinished else state.unreachable, journal.mark)
+        is_unfinished = self._last_run.commits == (memory.number, state.unreachable)
+        highest = max(reported, 0 if is_unfinished else state.unreachable, changelog.mark)
         if lost := commits_between(state.number, highest):
-            self._give_up_commits(lost)
+            self._discard_commits(lost)
             state.number = highest
             state.outputs = []
-            journal.request_snapshot()
+            changelog.request_snapshot()
         self._lagging_since = None
         return lost
 
-    def _give_up_commits(self, lost: int) -> None:
+    def _discard_commits(self, lost: int) -> None:
         now = self._scope.loop.time()
-        path = self.definition.name.journal.text
+        path = self.definition.name.changelog.text
         self._lagging_since = self._lagging_since or now
         what = f"the broker has lost {lost} or more commits of {path}"
         if now - self._lagging_since < REPAIR_S:

@@ -24,10 +24,10 @@ from meshfold_core.errors import TooLarge, WiringError
 from meshfold_core.logs import get_logger
 from meshfold_core.operators.state_changes import Increment
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
-from meshfold_mesh.consumers.dead_letters import DeadLetters, Letter
+from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.failover.broker_checkpoints import BrokerCheckpoints
 from meshfold_mesh.consumers.options import ConsumerOptions
-from meshfold_mesh.consumers.packed import converted_pieces
+from meshfold_mesh.consumers.packed import converted_items
 from meshfold_mesh.consumers.partitions.assignment import (
     ASSIGNMENT,
     Assignment,
@@ -38,7 +38,7 @@ from meshfold_mesh.consumers.partitions.assignment import (
 )
 from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, is_function
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition
-from meshfold_mesh.log import Origin, Position
+from meshfold_mesh.log import Origin, ReaderOffset
 
 __all__ = ("PENDING", "AssignmentChange", "ClaimedTask", "Handover", "find_change")
 
@@ -259,17 +259,17 @@ class Handover:
             )
         return plan
 
-    def _with_beginning(self, offsets: Sequence[Position | None]) -> list[Position]:
+    def _with_beginning(self, offsets: Sequence[ReaderOffset | None]) -> list[ReaderOffset]:
         """Give an offset to the partitions that have none yet."""
         since = self._options.reading()
         if since.since == "last" or isinstance(since.since, int):
             beginning = common_offset([offset for offset in offsets if offset is not None])
         else:
-            beginning = Position(since_ns=since.since_ns)
+            beginning = ReaderOffset(since_ns=since.since_ns)
         return [beginning if offset is None else offset for offset in offsets]
 
     def _usable(
-        self, candidates: Iterable[EarlierAssignment], start: Position, change: AssignmentChange
+        self, candidates: Iterable[EarlierAssignment], start: ReaderOffset, change: AssignmentChange
     ) -> list[EarlierAssignment]:
         """Return those that the new partitions need.
 
@@ -316,9 +316,9 @@ class Handover:
                     stores[number % len(stores)].copy(own, replace(letter, is_shared=False))
         return {name: store.whole_parts() for name, store in zip(self._declared, stores, strict=True)}
 
-    def _partition_of(self, store: DeadLetters, letter: Letter) -> int | None:
+    def _partition_of(self, store: DeadLetters, letter: DeadLetterRecord) -> int | None:
         if self._partitioner is None or (event := store.event_of(letter)) is None:
             return None
-        (piece,) = converted_pieces([event], store.description_of(letter))
-        number = None if piece.unusable else self._partitioner.partition_of(piece.events[0])
+        (item,) = converted_items([event], store.description_of(letter))
+        number = None if item.unusable else self._partitioner.partition_of(item.events[0])
         return number if isinstance(number, int) else None

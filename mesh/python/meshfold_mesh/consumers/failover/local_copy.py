@@ -16,7 +16,7 @@ from meshfold_core.concurrency.tasks import end_jobs
 from meshfold_core.errors import FrameRejected, GrantDenied
 from meshfold_core.logs import get_logger
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.checkpoints.records import JournalRecord, JournalState
+from meshfold_mesh.consumers.checkpoints.records import ChangelogRecord, ChangelogState
 from meshfold_mesh.log import DurableLog, Sections
 from meshfold_mesh.log.disk.local_store import LocalStore, OutboxTotals
 from meshfold_mesh.log.disk.write_ahead_log import Row
@@ -41,34 +41,34 @@ _log = get_logger("meshfold.mesh")
 class LocalCopy:
     """A snapshot and the changes after it, as rows with the numbers of their commits.
 
-    They are sealed as the journal is.
+    They are sealed as the changelog is.
     """
 
     def __init__(
-        self, me: ThisNode, scope: Scope, log: DurableLog, store: LocalStore, journal: Route[Any]
+        self, me: ThisNode, scope: Scope, log: DurableLog, store: LocalStore, changelog: Route[Any]
     ) -> None:
         self._me = me
         self._scope = scope
         self._log = log
         self._store = store
-        self._journal = journal
-        self._key = f"copy of {journal.address}"
+        self._changelog = changelog
+        self._key = f"copy of {changelog.address}"
         #: the commits that wait for the disk, each with its encoding,
         #: and the number of the last one that was added
-        self._waiting: deque[tuple[JournalRecord, bytes]] = deque()
+        self._waiting: deque[tuple[ChangelogRecord, bytes]] = deque()
         self._last = 0
         self._writing: asyncio.Task[object] | None = None
         self._retry_at = 0.0
 
-    async def load(self) -> JournalState:
+    async def load(self) -> ChangelogState:
         """Return the last commit, or an empty state if it is outdated or unreadable.
 
         Raises as `LocalStore` and `VoterClient.ask`.
         """
-        state = JournalState()
+        state = ChangelogState()
         last = (await self._store.totals(self._key)).last
-        known = await self._log.state(self._journal) if last else None
-        # A journal without a mark was purged.
+        known = await self._log.state(self._changelog) if last else None
+        # A changelog without a mark was purged.
         if known is None or not 0 < known.mark <= last:
             return state
         after = 0
@@ -78,22 +78,22 @@ class LocalCopy:
                     state.apply(await self._open(row))
                 after = rows[-1].number
         except (FrameRejected, GrantDenied, msgspec.MsgspecError) as error:
-            _log.warning("this node's copy of %s is not used: %s", self._journal.text, error)
-            return JournalState()
+            _log.warning("this node's copy of %s is not used: %s", self._changelog.text, error)
+            return ChangelogState()
         return state
 
-    async def _open(self, row: Row) -> JournalRecord:
-        route = self._journal
+    async def _open(self, row: Row) -> ChangelogRecord:
+        route = self._changelog
         writer = self._me.identity
         parts = [
             await self._log.opener.open_bound(route, route.addr, frame, writer)
             for frame in unpack(row.frames)
         ]
         return msgspec.msgpack.decode(
-            b"".join(part.payload or b"" for part in parts if part), type=JournalRecord
+            b"".join(part.payload or b"" for part in parts if part), type=ChangelogRecord
         )
 
-    async def add(self, record: JournalRecord, data: bytes, state: JournalState) -> None:
+    async def add(self, record: ChangelogRecord, data: bytes, state: ChangelogState) -> None:
         """Write a commit that counts, and has led to this state.
 
         An error of the disk is shown as a problem of the node.
@@ -106,7 +106,7 @@ class LocalCopy:
             return
         is_catching_up = record.kind == "change" and record.after != self._last
         if is_catching_up:
-            record = JournalRecord(
+            record = ChangelogRecord(
                 "snapshot", record.token, record.number, dict(state.joined()), record.outputs
             )
             data = msgspec.msgpack.encode(record)
@@ -118,7 +118,7 @@ class LocalCopy:
                 await asyncio.wait([self._writing], timeout=DISK_S)
 
     async def _write_all(self) -> None:
-        problem = f"only the broker has the state in {self._journal.text}"
+        problem = f"only the broker has the state in {self._changelog.text}"
         while self._waiting:
             write = partial(self._write, *self._waiting.popleft())
             if await self._scope.attempt(self._key, write, problem=problem):
@@ -130,8 +130,8 @@ class LocalCopy:
         self._waiting.clear()
         self._last = 0
 
-    async def _write(self, record: JournalRecord, data: bytes) -> None:
-        route = self._journal
+    async def _write(self, record: ChangelogRecord, data: bytes) -> None:
+        route = self._changelog
         stamp = await self._log.wait_for_stamp(route)
         sealed: list[bytes] = []
         for at in range(0, len(data), PART_BYTES):
@@ -146,7 +146,7 @@ class LocalCopy:
             await self._store.evict(self._key, OutboxTotals(record.number - 1), before_ms=1)
 
     async def stop(self) -> None:
-        """Stop writing, at the end of a term."""
+        """Stop writing, at the end of a run."""
         await end_jobs([self._writing] if self._writing else [])
         self._forget()
         self._scope.clear(self._key)

@@ -1,17 +1,17 @@
 """Moves a checkpoint between a disk and the broker, when a new version adds or removes `failover`.
 
-The other end is always the journal of the task `main`, so a `Handover` does the rest for partitions.
+The other end is always the changelog of the task `main`, so a `Handover` does the rest for partitions.
 The node holds all leases meanwhile.
 
 | to the broker | to the disk |
 |---|---|
 | 1. set the `FailoverMarker`, and send the outboxes | 1. send the outputs of the last checkpoint |
-| 2. write the checkpoint to the journal | 2. tell the voters |
-| 3. tell the voters | 3. add a `_Fence` to the journal |
+| 2. write the checkpoint to the changelog | 2. tell the voters |
+| 3. tell the voters | 3. add a `_Fence` to the changelog |
 | 4. remove it from the disk | 4. write the checkpoint to the disk, and clear the marker |
 
 Invariants
-- No task runs from a disk with a marker, or from a journal with a fence.
+- No task runs from a disk with a marker, or from a changelog with a fence.
   So it does not run in both places, whichever step was the last.
 - A checkpoint is removed only after a newer or equal one is stored in the other place.
 """
@@ -36,8 +36,8 @@ from meshfold_mesh.consumers.failover.claims import TaskClaims
 from meshfold_mesh.consumers.failover.handover import AssignmentChange, ClaimedTask, Handover
 from meshfold_mesh.consumers.failover.roster import Roster, TaskReport
 from meshfold_mesh.consumers.partitions.assignment import ASSIGNMENT
-from meshfold_mesh.consumers.supervisor import may_pass
-from meshfold_mesh.log import Position
+from meshfold_mesh.consumers.supervisor import is_transient
+from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.member.consumer_names import may_run
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_LIST,
@@ -64,7 +64,7 @@ _FENCE: Final = "moved to a disk"
 
 
 class _Fence(msgspec.Struct, array_like=True):
-    """A part of the journal whose checkpoint has moved to a disk.
+    """A part of the changelog whose checkpoint has moved to a disk.
 
     The other parts stay until each candidate has copied them.
     """
@@ -118,7 +118,7 @@ class _Migration(ABC):
                     if await self._attempt():
                         return
                 except MeshfoldError as error:
-                    if not (may_pass(error) or isinstance(error, Fenced | NotLeader)):
+                    if not (is_transient(error) or isinstance(error, Fenced | NotLeader)):
                         raise
                     self._report(f"{waiting_for}: {error}")
                 await asyncio.sleep(POLL_S)
@@ -144,7 +144,7 @@ class _Migration(ABC):
         ours = {route.address for route in self._main.inputs}
         return task.kind == self._main.kind and (theirs == ours or not theirs.isdisjoint(ours))
 
-    def _is_journal_newer(self, tasks: Mapping[str, ClaimedTask]) -> bool:
+    def _is_changelog_newer(self, tasks: Mapping[str, ClaimedTask]) -> bool:
         fence = _Fence.of(tasks["main"].saved)
         has_run_since = fence is None or fence.token > self._disk.marker.token
         return has_run_since and any(_has_content(task.saved) for task in tasks.values())
@@ -171,7 +171,7 @@ class _Migration(ABC):
     async def _tell_voters(
         self, to: Literal["broker", "disk", "nowhere"], parts: Mapping[str, bytes], token: int
     ) -> None:
-        offset = (self._main.offset(parts) if parts else None) or Position()
+        offset = (self._main.offset(parts) if parts else None) or ReaderOffset()
         progress = TaskProgress(input_counts(offset, self._main.inputs), missed=offset.missed)
         task = RegisterTask(self._name, "main", self._main.kind, token, msgspec.msgpack.encode(progress))
         await self._context.voters.ask(CONSUMER_MOVE, MoveTask(task, to))
@@ -277,7 +277,7 @@ class MigrationToBroker(_Migration):
             if is_fenced and (holders := self._holders(await self._listed())):
                 self._wait_for(holders)
                 return False
-            if self._disk.state.parts and not self._is_journal_newer(tasks):
+            if self._disk.state.parts and not self._is_changelog_newer(tasks):
                 await self._seed(tasks)
                 return True
             if is_fenced and self._disk.state.parts:
@@ -371,7 +371,7 @@ class MigrationToDisk(_Migration):
                 f'keep runs = ["{self._name}"] in its role until it has started once without failover',
             )
             return False
-        if not (await claims.has_journal("main") or await claims.has_journal("0")):
+        if not (await claims.has_changelog("main") or await claims.has_changelog("0")):
             await disk.set_marker(FailoverMarker(False, disk.marker.token)).wait()
             return True
         if not await self._has_other_candidates():
@@ -397,7 +397,7 @@ class MigrationToDisk(_Migration):
                 await Handover(self._context, claims.options, tasks).run(claims.announce)
             has_content = _has_content(main.saved)
             head = await self._main.hand_over(self._context, main.checkpoints) if has_content else {}
-            parts = _content(main.checkpoints) | head if self._is_journal_newer(tasks) else _content(disk)
+            parts = _content(main.checkpoints) | head if self._is_changelog_newer(tasks) else _content(disk)
             await self._tell_voters("disk", parts, token)
             if (fence := _Fence.of(main.saved)) is None:
                 fence = _Fence(token)
@@ -408,11 +408,11 @@ class MigrationToDisk(_Migration):
             return True
 
     async def _free(self, tasks: Mapping[str, ClaimedTask], fence: _Fence) -> None:
-        """Leave one snapshot in the journals, or only the fence if each node that has declared
+        """Leave one snapshot in the changelogs, or only the fence if each node that has declared
         them has its copy.
         """
         main = tasks["main"].checkpoints
-        writers = [task.checkpoints.journal.writers for task in tasks.values()]
+        writers = [task.checkpoints.changelog.writers for task in tasks.values()]
         is_copied = all(names is not None and names <= set(fence.nodes) for names in writers)
         await main.replace(({} if is_copied else _content(main)) | fence.parts)
         partitions = [task for name, task in tasks.items() if name != "main"]

@@ -26,7 +26,7 @@ from meshfold_mesh.consumers.failover.handover import (
 )
 from meshfold_mesh.consumers.partitions.assignment import Assignment
 from meshfold_mesh.consumers.runner import TaskDefinition
-from meshfold_mesh.consumers.supervisor import RETRY_S, may_pass
+from meshfold_mesh.consumers.supervisor import RETRY_S, is_transient
 
 __all__ = ("Reassignment",)
 
@@ -93,7 +93,7 @@ class Reassignment:
         if PENDING in saved:
             return False
         if not saved:
-            return task.partitioner is None and not await self._claims.has_journal("0")
+            return task.partitioner is None and not await self._claims.has_changelog("0")
         change = await find_change(self._context, assignment, [saved])
         change.require_permission(task)
         return not change.moves_keys and not change.is_rewritten
@@ -147,7 +147,7 @@ class Reassignment:
         try:
             await self._hand_over()
         except MeshfoldError as error:
-            if not (may_pass(error) or isinstance(error, Fenced | NotLeader)):
+            if not (is_transient(error) or isinstance(error, Fenced | NotLeader)):
                 raise
             self._has_leases = False
             scope.report("assignment", f"the consumer {self._options.name} cannot run: {error}")

@@ -59,13 +59,13 @@ class TaskReport(msgspec.Struct, array_like=True, frozen=True):
     token: int
     #: number of the last commit that it has in memory
     commit: int
-    #: whether it found that the journal has lost commits
+    #: whether it found that the changelog has lost commits
     lagging: bool
     #: as of that commit
     counters: dict[str, int]
     #: whether it waits before an event that only another version of the program can use
     outdated: bool = False
-    #: whether it runs the task with a state so large that standbys should follow the journal
+    #: whether it runs the task with a state so large that standbys should follow the changelog
     is_large: bool = False
     #: of the assignment under which it runs the task
     epoch: int = 0
@@ -191,7 +191,7 @@ class Roster:
         reports = {node: self._reports[node][name.task] for node in _active(self._reports)}
         if (placed := reports.get(self._placed.get(name.election, ""))) is not None and placed.outdated:
             return True
-        # A journal that has lost commits is repaired by the node that has them in memory.
+        # A changelog that has lost commits is repaired by the node that has them in memory.
         lagging = any(reported.lagging for reported in reports.values())
         return lagging and max(reports, key=lambda node: (reports[node].commit, node)) == self._node
 

@@ -1,8 +1,8 @@
-"""`Standby`: follows the journal of a large state while another node runs its task,
+"""`Standby`: follows the changelog of a large state while another node runs its task,
 so that a takeover need not read it.
 
 That only saves time. After any error it forgets what it has read,
-and the term reads the journal from its beginning.
+and the run reads the changelog from its beginning.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.logs import get_logger
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.checkpoints.records import JournalState
-from meshfold_mesh.consumers.failover.changelog import JournalReader
+from meshfold_mesh.consumers.checkpoints.records import ChangelogState
+from meshfold_mesh.consumers.failover.changelog import ChangelogReader
 from meshfold_mesh.log import DurableLog
 
 __all__ = ("Standby",)
@@ -30,22 +30,22 @@ _log = get_logger("meshfold.mesh")
 
 
 class Standby:
-    """What this node knows of a task's state between two of its terms."""
+    """What this node knows of a task's state between two of its runs."""
 
-    def __init__(self, log: DurableLog, journal: Route[Any]) -> None:
+    def __init__(self, log: DurableLog, changelog: Route[Any]) -> None:
         self._log = log
-        self._journal = journal
+        self._changelog = changelog
         #: the last commit of this node, until another node has a later one
-        self.memory = JournalState()
+        self.memory = ChangelogState()
         self._is_wanted = asyncio.Event()
-        self._reader: JournalReader | None = None
+        self._reader: ChangelogReader | None = None
 
     def follow(self) -> None:
-        """Follow the journal until this node's next term."""
+        """Follow the changelog until this node's next run."""
         self._is_wanted.set()
 
     async def wait_for(self, campaign: Coroutine[Any, Any, T]) -> T:
-        """Return the result of a campaign, and follow the journal meanwhile if that is wanted."""
+        """Return the result of a campaign, and follow the changelog meanwhile if that is wanted."""
         async with Subtasks() as subtasks:
             subtasks.start(self._follow())
             return await campaign
@@ -57,19 +57,19 @@ class Standby:
                 self._reader = await self._current_reader()
                 await self._reader.follow()
             except MeshfoldError as error:
-                _log.info("a standby cannot follow %s: %s", self._journal.text, error)
+                _log.info("a standby cannot follow %s: %s", self._changelog.text, error)
                 await self.close()
                 await asyncio.sleep(RETRY_S)
 
-    async def _current_reader(self) -> JournalReader:
-        generation = await self._log.generation(self._journal)
+    async def _current_reader(self) -> ChangelogReader:
+        generation = await self._log.generation(self._changelog)
         if self._reader is not None and self._reader.generation == generation:
             return self._reader
         await self.close()
-        return JournalReader(self._log.follow([self._journal]), generation)
+        return ChangelogReader(self._log.follow([self._changelog]), generation)
 
-    async def take_reader(self) -> JournalReader:
-        """Return a reader for a term, which has to close its follower. Raises as `DurableLog.generation`."""
+    async def take_reader(self) -> ChangelogReader:
+        """Return a reader for a run, which has to close its log reader. Raises as `DurableLog.generation`."""
         reader = await self._current_reader()
         self._reader = None
         self._is_wanted.clear()
@@ -80,4 +80,4 @@ class Standby:
         reader = self._reader
         self._reader = None
         if reader is not None:
-            await reader.follower.close()
+            await reader.log_reader.close()

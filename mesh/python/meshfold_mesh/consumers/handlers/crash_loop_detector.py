@@ -1,4 +1,4 @@
-"""`CrashGuard`: finds the event that ends the process of its handler at every start.
+"""`CrashLoopDetector`: finds the event that ends the process of its handler at every start.
 
 A handler that has crashed twice in a row becomes **careful**: it handles one event at a time, and a
 checkpoint says which one that is. An event gets a **strike** if the process ends meanwhile. With three
@@ -14,19 +14,19 @@ from typing import Final
 
 import msgspec
 
-__all__ = ("STRIKES_MAX", "CrashGuard", "Crashes")
+__all__ = ("STRIKES_MAX", "CrashHistory", "CrashLoopDetector")
 
 STRIKES_MAX: Final = 3
 #: Crashes in a row after which a handler is careful.
-CAREFUL_AFTER: Final = 2
+ISOLATE_AFTER: Final = 2
 #: A row of crashes ends when the handler has finished so many events, or all that are stored.
 SURVIVED_EVENTS: Final = 8192
 #: Seconds for which a handler is careful if no event has a strike. One event at a time is slow.
-CAREFUL_S: Final = 10.0
+ISOLATE_S: Final = 10.0
 SUSPECTS_MAX: Final = 16
 
 
-class Crashes(msgspec.Struct, array_like=True):
+class CrashHistory(msgspec.Struct, array_like=True):
     """What a checkpoint has of them."""
 
     running: bool = False
@@ -36,7 +36,7 @@ class Crashes(msgspec.Struct, array_like=True):
     strikes: dict[str, int] = {}
 
 
-class CrashGuard:
+class CrashLoopDetector:
     """The crashes of one task. It changes `crashes`, which must be saved before the first event.
 
     :param commit: returns when a checkpoint has them
@@ -44,13 +44,13 @@ class CrashGuard:
     """
 
     def __init__(
-        self, crashes: Crashes, commit: Callable[[], Awaitable[None]], *, has_survived: bool
+        self, crashes: CrashHistory, commit: Callable[[], Awaitable[None]], *, has_survived: bool
     ) -> None:
         self._crashes = crashes
         self._commit = commit
         self._now = asyncio.get_running_loop().time
         self._alone = asyncio.Lock()
-        self._careful_until: float | None = None
+        self._isolate_until: float | None = None
         self._finished = 0
         if crashes.running and not has_survived:
             crashes.in_a_row += 1
@@ -61,16 +61,16 @@ class CrashGuard:
         crashes.running = True
 
     @property
-    def guilty(self) -> list[str]:
+    def crashing_events(self) -> list[str]:
         """The ids of the events with too many strikes."""
         return [event for event, strikes in self._crashes.strikes.items() if strikes >= STRIKES_MAX]
 
     @property
-    def is_careful(self) -> bool:
+    def is_isolating(self) -> bool:
         """Whether each event has to be handled `alone`."""
-        if self._crashes.in_a_row < CAREFUL_AFTER:
+        if self._crashes.in_a_row < ISOLATE_AFTER:
             return False
-        until = self._careful_until
+        until = self._isolate_until
         return bool(self._crashes.strikes) or until is None or self._now() < until
 
     @contextlib.asynccontextmanager
@@ -84,7 +84,7 @@ class CrashGuard:
             finally:
                 self._crashes.handling = ""
             self._crashes.strikes.pop(event, None)
-            self._careful_until = self._careful_until or self._now() + CAREFUL_S
+            self._isolate_until = self._isolate_until or self._now() + ISOLATE_S
             await self._commit()
 
     def finished(self, events: int, *, is_through: bool = False) -> bool:

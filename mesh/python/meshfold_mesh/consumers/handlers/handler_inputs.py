@@ -27,14 +27,14 @@ from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.intake import Intake
-from meshfold_mesh.log import Follower, Position
+from meshfold_mesh.log import LogReader, ReaderOffset
 from meshfold_mesh.log.client.entry_reader import Lag
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
-from meshfold_mesh.log.reading.offset_tracker import OpenBatch, Progress
-from meshfold_mesh.log.reading.seeker import Seeking
+from meshfold_mesh.log.reading.offset_tracker import OffsetTracker, OpenBatch
+from meshfold_mesh.log.reading.seeker import Seeker
 from meshfold_mesh.log.subscriptions.accounts import Account, Accounts
 from meshfold_mesh.protocol.route_rows import FlowRow
-from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_security import Header
 
 __all__ = ("HandlerInputs", "ReadBatch", "StoredTicket")
@@ -88,74 +88,74 @@ class HandlerInputs:
         self._reads_outboxes = reads_outboxes
         self._intake = Intake(route, context.diagnostics.refusals.reject)
         self.accounts = Accounts(route, context.me.clock.mono_ns())
-        self.follower: Follower | None = None
-        start = state.head.offset_in(route, state.offset.position)
+        self.log_reader: LogReader | None = None
+        start = state.head.offset_in(route, state.offset.offset)
         state.head.address = route.address
         self.move_to(start, exact=state.head.exact)
 
-    def move_to(self, position: Position | None, *, exact: bool) -> None:
+    def move_to(self, offset: ReaderOffset | None, *, exact: bool) -> None:
         """Begin at an offset, or with None as a new consumer.
 
-        Call it while there is no follower. The open events are forgotten.
+        Call it while there is no log reader. The open events are forgotten.
 
         :param exact: False if events behind it may have been delivered
         """
         #: until it has caught up
-        self._start = Position.decode(
-            (position or Position(since_ns=self._options.reading().since_ns)).encode()
+        self._start = ReaderOffset.decode(
+            (offset or ReaderOffset(since_ns=self._options.reading().since_ns)).encode()
         )
-        self._read = Position.decode(self._start.encode())
-        self._is_new = position is None
-        self._seeking = Seeking.of(self._options.reading()) if position is None else None
+        self._read = ReaderOffset.decode(self._start.encode())
+        self._is_new = offset is None
+        self._seeker = Seeker.of(self._options.reading()) if offset is None else None
         #: whether an earlier run may have delivered the next events
         self.redelivers = not exact
-        self.progress = Progress()
+        self.progress = OffsetTracker()
         self.accounts.withdraw_pending()
 
-    def position(self) -> Position:
+    def offset(self) -> ReaderOffset:
         """Return the offset. Do not change it."""
-        return self.progress.position(self._read)
+        return self.progress.offset(self._read)
 
-    def found_position(self) -> Position | None:
+    def found_offset(self) -> ReaderOffset | None:
         """Return the offset, or None if a new consumer has not found its beginning yet."""
-        return None if self.is_seeking or self._is_new else self.position()
+        return None if self.is_seeking or self._is_new else self.offset()
 
     @property
     def is_seeking(self) -> bool:
         """Whether it looks for the event that `since` names."""
-        return self._seeking is not None
+        return self._seeker is not None
 
     @property
     def caught_up(self) -> bool:
         """Whether it has read all that is stored."""
-        return self.follower is not None and not self.is_seeking and self.follower.caught_up
+        return self.log_reader is not None and not self.is_seeking and self.log_reader.caught_up
 
-    def _follow(self) -> Follower:
-        if self.follower is None:
-            self.follower = self._context.log.follow([self._route], self._read, own=self._reads_outboxes)
-            self.follower.numbering.on_forged_key = self._give_up_forged
-        return self.follower
+    def _follow(self) -> LogReader:
+        if self.log_reader is None:
+            self.log_reader = self._context.log.follow([self._route], self._read, own=self._reads_outboxes)
+            self.log_reader.deduplicator.on_forged_key = self._drop_forged
+        return self.log_reader
 
     async def next(self) -> ReadBatch | None:
-        """Return the next events, or None if there are none for a while. Raises as `Follower.poll`.
+        """Return the next events, or None if there are none for a while. Raises as `LogReader.poll`.
 
         :raises WiringError: if the route keeps only its latest values
         """
-        follower = self._follow()
+        log_reader = self._follow()
         self._is_new = False
         if self.caught_up:
             self.redelivers = False
             self._start.again = []
         before = self._mark()
-        if self._seeking is None:
-            batch = await follower.poll(join=True)
+        if self._seeker is None:
+            batch = await log_reader.poll(join=True)
             anchored = None if batch is None else (batch, before[0])
-        elif await self._seeking.poll(follower):
-            anchored = self._seeking.start
-            self._seeking = None
+        elif await self._seeker.poll(log_reader):
+            anchored = self._seeker.start
+            self._seeker = None
         else:
             return None
-        stored = follower.entries.following.routes.get(self._route.address)
+        stored = log_reader.entries.following.routes.get(self._route.address)
         if stored is not None and stored.delivery == "latest":
             raise incomplete_input(self._route)
         if anchored is not None and anchored[0].schema_id != SNAPSHOT_SCHEMA:
@@ -164,11 +164,11 @@ class HandlerInputs:
             self._state.changed.set()
         return None
 
-    def _mark(self) -> tuple[Anchor, int | None, int, int, int, int]:
+    def _mark(self) -> tuple[StreamOffset, int | None, int, int, int, int]:
         """What can change in the offset without an event."""
         read = self._read
         return (
-            read.anchor,
+            read.stream_offset,
             read.since_ns,
             read.missed,
             len(read.passed),
@@ -176,8 +176,8 @@ class HandlerInputs:
             sum(read.ahead.values()),
         )
 
-    async def _open(self, batch: Batch, anchor: Anchor) -> ReadBatch | None:
-        opened = OpenBatch(batch, anchor, range(batch.first_seq + batch.seen, batch.last_seq + 1))
+    async def _open(self, batch: Batch, stream_offset: StreamOffset) -> ReadBatch | None:
+        opened = OpenBatch(batch, stream_offset, range(batch.first_seq + batch.seen, batch.last_seq + 1))
         self.progress.add(opened)
         self._count_gaps(batch)
         try:
@@ -209,7 +209,7 @@ class HandlerInputs:
         account = self.accounts.of(opened.batch)
         account.offered += len(pending)
         account.pending += len(pending)
-        self.accounts.rate.note(self._context.me.clock.mono_ns(), len(pending), None)
+        self.accounts.rate.record(self._context.me.clock.mono_ns(), len(pending), None)
         self._state.counters["read"] += len(pending)
         return StoredTicket(opened, pending, account)
 
@@ -259,7 +259,7 @@ class HandlerInputs:
         finally:
             scope.clear("schema")
 
-    def _give_up_forged(self, header: Header) -> None:
+    def _drop_forged(self, header: Header) -> None:
         first = event_id(header.sender_tag, header.incarnation, self._route.addr.tag, header.first_seq)
         reason = "it is sealed with a key that has never existed"
         self._state.dead.add_without_event(first, self._route, reason, events=header.n_events)
@@ -294,22 +294,22 @@ class HandlerInputs:
         self._dropped[reason] += self.accounts.of(batch).drop(reason, count)
 
     def unseen(self) -> Counter[str]:
-        """Return the events that the present follower has passed without a batch, by reason."""
-        if (follower := self.follower) is None:
+        """Return the events that the present log reader has passed without a batch, by reason."""
+        if (log_reader := self.log_reader) is None:
             return Counter()
         return Counter(
-            epoch_unknown=follower.numbering.unreadable, expired=follower.missing.unseen(self._route)
+            epoch_unknown=log_reader.deduplicator.unreadable, expired=log_reader.missing.unseen(self._route)
         )
 
     def flow(self, node: str, task: str) -> list[FlowRow]:
         """Return the accounting. An event is pending until the handler has returned."""
-        lag = Lag() if self.follower is None else self.follower.lag()
+        lag = Lag() if self.log_reader is None else self.log_reader.lag()
         return self.accounts.rows(node, self._context.me.clock.mono_ns(), lag, task, self.unseen()["expired"])
 
     async def close(self) -> None:
         """Stop reading. Idempotent."""
         self._dropped.update(self.unseen())
-        follower = self.follower
-        self.follower = None
-        if follower is not None:
-            await follower.close()
+        log_reader = self.log_reader
+        self.log_reader = None
+        if log_reader is not None:
+            await log_reader.close()

@@ -23,22 +23,22 @@ from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
-from meshfold_mesh.consumers.dead_letters import DeadLetters, Letter
-from meshfold_mesh.consumers.handlers.crash_loop_detector import STRIKES_MAX, CrashGuard
+from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
+from meshfold_mesh.consumers.handlers.crash_loop_detector import STRIKES_MAX, CrashLoopDetector
 from meshfold_mesh.consumers.handlers.handler_inputs import HandlerInputs, ReadBatch, StoredTicket
-from meshfold_mesh.consumers.handlers.handler_state import HandlerHead, HandlerState
+from meshfold_mesh.consumers.handlers.handler_state import HandlerHeader, HandlerState
 from meshfold_mesh.consumers.handlers.partition_inputs import HandlerPartitionInputs
 from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
 from meshfold_mesh.consumers.options import ConsumerOptions
 from meshfold_mesh.consumers.partitions.assignment import task_names
 from meshfold_mesh.consumers.partitions.keys import Partitioner
-from meshfold_mesh.consumers.partitions.totals import Totals
+from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition, TaskRunner
-from meshfold_mesh.consumers.supervisor import may_pass
+from meshfold_mesh.consumers.supervisor import is_transient
 from meshfold_mesh.live.handler_calls import CLOSE_S, FOR_EVER, HandlerCalls
 from meshfold_mesh.live.handler_spec import HandlerSpec
 from meshfold_mesh.live.keyed_queue import WaitingEvent
-from meshfold_mesh.log import Position
+from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.writing.attribution import HandlerOutputs
 from meshfold_mesh.member.consumer_names import TaskName
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, ConsumerKind, TaskProgress
@@ -48,7 +48,7 @@ from meshfold_native import with_payload
 __all__ = ("HandlerDefinition", "HandlerRunner", "Ticket", "handler_tasks")
 
 #: Where an event comes from: the store, or a dead letter that is redriven.
-Ticket = StoredTicket | Letter
+Ticket = StoredTicket | DeadLetterRecord
 
 #: Seconds before reading continues after a refusal.
 REFUSED_S: Final = 2.0
@@ -58,7 +58,7 @@ LAST_CHECKPOINT_S: Final = 3.0
 SKIPPED_MAX: Final = 64
 
 
-class _GivenUp(NamedTuple):
+class _FailedEvent(NamedTuple):
     ticket: StoredTicket
     seq: int
     reason: str
@@ -115,21 +115,21 @@ class HandlerDefinition(TaskDefinition):
         runner = self._runner
         return {"dropped": dict(+self.dropped)} if runner is None else runner.local_counters()
 
-    def offset(self, saved: Mapping[str, bytes]) -> Position | None:
+    def offset(self, saved: Mapping[str, bytes]) -> ReaderOffset | None:
         """See `TaskDefinition.offset`."""
-        return HandlerHead.of(self.name, saved).offset_in(self.route, SavedOffset(saved).position)
+        return HandlerHeader.of(self.name, saved).offset_in(self.route, SavedOffset(saved).offset)
 
     async def hand_over(
         self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None
     ) -> dict[str, bytes]:
         """See `TaskDefinition.hand_over`."""
-        head = HandlerHead.of(self.name, checkpoints.state.parts)
+        head = HandlerHeader.of(self.name, checkpoints.state.parts)
         if checkpoints.lost:
             head.counters["lost_commits"] = head.counters.get("lost_commits", 0) + checkpoints.lost
         if offset is None:
             return head.parts
-        head = HandlerHead(self.route.address, head.counters, exact=False, skipped=head.skipped)
-        return head.parts | SavedOffset.parts_of(offset.position)
+        head = HandlerHeader(self.route.address, head.counters, exact=False, skipped=head.skipped)
+        return head.parts | SavedOffset.parts_of(offset.offset)
 
 
 def handler_tasks(options: ConsumerOptions, route: Route[Any], spec: HandlerSpec) -> list[HandlerDefinition]:
@@ -146,7 +146,7 @@ class HandlerRunner(TaskRunner):
     """Runs a handler that was restored from its last checkpoint. Implements `EventSource`.
 
     :param scope: closes at the end of the run
-    :param has_survived: see `CrashGuard`
+    :param has_survived: see `CrashLoopDetector`
     """
 
     definition: HandlerDefinition
@@ -171,18 +171,20 @@ class HandlerRunner(TaskRunner):
             definition.name,
             route,
             checkpoints,
-            lambda: self._inputs.found_position(),
+            lambda: self._inputs.found_offset(),
             lambda: self._outputs.take(is_calling=self._calls.is_calling),
         )
         self.counters = self._state.counters
-        self.totals = Totals(definition.name.task, context.counters_of)
+        self.totals = ConsumerTotals(definition.name.task, context.counters_of)
         reading = context, route, definition.options, self._state, definition.dropped
         self._inputs: HandlerInputs = (
             HandlerInputs(*reading, reads_outboxes=checkpoints.is_local)
             if definition.partitioner is None
             else HandlerPartitionInputs(*reading, int(definition.name.task))
         )
-        self._guard = CrashGuard(self._state.head.crashes, self._state.commit, has_survived=has_survived)
+        self._guard = CrashLoopDetector(
+            self._state.head.crashes, self._state.commit, has_survived=has_survived
+        )
         scope.defer(self._state.end)
         #: has the reading and the calls, so that both end before the last checkpoint
         self._working = scope.child("working")
@@ -192,7 +194,7 @@ class HandlerRunner(TaskRunner):
         #: the numbers of the dead letters whose events wait for a call
         self._redriving: set[int] = set()
         #: open events that wait for room in the dead-letter store
-        self._given_up: deque[_GivenUp] = deque()
+        self._given_up: deque[_FailedEvent] = deque()
         self._newest: Event[Any] | None = None
         self._has_room = asyncio.Event()
         self._has_started = asyncio.Event()
@@ -283,7 +285,7 @@ class HandlerRunner(TaskRunner):
         try:
             read = await self._inputs.next()
         except MeshfoldError as error:
-            if not may_pass(error) or (isinstance(error, GrantDenied) and not self._has_started.is_set()):
+            if not is_transient(error) or (isinstance(error, GrantDenied) and not self._has_started.is_set()):
                 raise
             self._working.report("reading", f"{self.definition.route.text} is not read: {error}")
             await asyncio.sleep(REFUSED_S)
@@ -297,7 +299,7 @@ class HandlerRunner(TaskRunner):
         is_converted = ticket.opened.batch.schema_id != self.definition.route.schema.id
         for event in read.events:
             if event.seq in read.shared:
-                self._give_up(_GivenUp(ticket, event.seq, read.shared[event.seq], 0, is_shared=True))
+                self._give_up(_FailedEvent(ticket, event.seq, read.shared[event.seq], 0, is_shared=True))
                 continue
             reason = (
                 read.unusable
@@ -305,7 +307,7 @@ class HandlerRunner(TaskRunner):
                 or self._why_unusable(event, is_converted)
             )
             if reason:
-                self._give_up(_GivenUp(ticket, event.seq, reason, 0))
+                self._give_up(_FailedEvent(ticket, event.seq, reason, 0))
             else:
                 self._calls.add(event, ticket, read.keys.get(event.seq))
                 self._newest = event
@@ -313,7 +315,7 @@ class HandlerRunner(TaskRunner):
     def _verdicts(self) -> dict[str, str]:
         """Return the events that must become dead letters without being delivered: the reason for each id."""
         crashed = dict.fromkeys(
-            self._guard.guilty, f"the process has ended {STRIKES_MAX} times while it was handled"
+            self._guard.crashing_events, f"the process has ended {STRIKES_MAX} times while it was handled"
         )
         return crashed | dict.fromkeys(self._state.head.skipped, "an operator has skipped it")
 
@@ -358,7 +360,7 @@ class HandlerRunner(TaskRunner):
         """Let the offset pass events."""
         for waiting in events:
             ticket = waiting.ticket
-            if isinstance(ticket, Letter):
+            if isinstance(ticket, DeadLetterRecord):
                 self._redriving.discard(ticket.number)
                 self._remove_letters([ticket])
             else:
@@ -369,18 +371,18 @@ class HandlerRunner(TaskRunner):
         """Make a dead letter of an event."""
         ticket = waiting.ticket
         attempts = waiting.attempts + (waiting.attempts <= (self.definition.options.retry or FOR_EVER).times)
-        if isinstance(ticket, Letter):
+        if isinstance(ticket, DeadLetterRecord):
             self._redriving.discard(ticket.number)
             self._renew_letter(ticket, reason, attempts)
         else:
-            self._give_up(_GivenUp(ticket, waiting.event.seq, reason, attempts))
+            self._give_up(_FailedEvent(ticket, waiting.event.seq, reason, attempts))
 
     def guard(self, event: Event[Any]) -> AbstractAsyncContextManager[None] | None:
-        """See `CrashGuard.alone`."""
+        """See `CrashLoopDetector.alone`."""
         if self.definition.kind == "handler":
             # A sink writes only to its peer.
             self._outputs.begin_call()
-        return self._guard.alone(event.id) if self._guard.is_careful else None
+        return self._guard.alone(event.id) if self._guard.is_isolating else None
 
     def _finished(self, events: int) -> None:
         self._guard.finished(events)
@@ -395,7 +397,7 @@ class HandlerRunner(TaskRunner):
         """See `TaskRunner.dead`."""
         return self._state.dead
 
-    def _give_up(self, event: _GivenUp | None = None) -> None:
+    def _give_up(self, event: _FailedEvent | None = None) -> None:
         """Make dead letters of an event and of those that have waited, as far as the store has room."""
         if event is not None:
             self._given_up.append(event)
@@ -403,19 +405,21 @@ class HandlerRunner(TaskRunner):
             self._inputs.give_up(*self._given_up.popleft())
             self._finished(1)
 
-    def _remove_letters(self, letters: Sequence[Letter]) -> None:
+    def _remove_letters(self, letters: Sequence[DeadLetterRecord]) -> None:
         self.dead.remove(letters)
         self._give_up()
         self._has_room.set()
 
-    def _renew_letter(self, letter: Letter, reason: str, attempts: int, *, is_shared: bool = False) -> None:
+    def _renew_letter(
+        self, letter: DeadLetterRecord, reason: str, attempts: int, *, is_shared: bool = False
+    ) -> None:
         if self.dead.has(letter) and (event := self.dead.event_of(letter)) is not None:
             self.dead.add(
                 event, self.dead.description_of(letter), reason, attempts=attempts, is_shared=is_shared
             )
         self._finished(1)
 
-    def _converted(self, letter: Letter) -> Event[Any] | None:
+    def _converted(self, letter: DeadLetterRecord) -> Event[Any] | None:
         """Return the event of a letter in the present schema. None if the handler cannot have it."""
         route = self.definition.route
         event = self.dead.event_of(letter)
@@ -428,10 +432,10 @@ class HandlerRunner(TaskRunner):
             return None
         return None if self._why_unusable(event, True) else event
 
-    def _deliver_again(self, letters: Sequence[Letter]) -> None:
+    def _deliver_again(self, letters: Sequence[DeadLetterRecord]) -> None:
         verdicts = self._verdicts()
         for letter in (letter for letter in letters if letter.number not in self._redriving):
-            if letter.id in self._guard.guilty or (event := self._converted(letter)) is None:
+            if letter.id in self._guard.crashing_events or (event := self._converted(letter)) is None:
                 self._renew_letter(
                     letter, verdicts.get(letter.id, letter.reason), 0, is_shared=letter.is_shared
                 )
@@ -439,7 +443,7 @@ class HandlerRunner(TaskRunner):
                 self._redriving.add(letter.number)
                 self._calls.add(event, letter)
 
-    def _owns(self, letter: Letter, event: Event[Any]) -> bool:
+    def _owns(self, letter: DeadLetterRecord, event: Event[Any]) -> bool:
         """Return whether the event of a shared letter belongs to this partition.
 
         Otherwise renew or remove the letter.
@@ -454,7 +458,7 @@ class HandlerRunner(TaskRunner):
             self._state.changed.set()
         return owner == partition.number
 
-    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+    def redrive(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """See `TaskRunner.redrive`."""
         usable = [letter for letter in letters if self._converted(letter) is not None]
         for letter in usable:
@@ -465,7 +469,7 @@ class HandlerRunner(TaskRunner):
             self._deliver_again(usable)
         return usable
 
-    def discard(self, letters: Sequence[Letter]) -> list[Letter]:
+    def discard(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """See `TaskRunner.discard`."""
         self._state.counters["discarded"] += self.totals.letters(letters)
         self._remove_letters(letters)
@@ -500,16 +504,16 @@ class HandlerRunner(TaskRunner):
         letters = [letter for letter in self.dead.redriven() if letter.id == command.event]
         if letters:
             self._renew_letter(letters[0], "an operator has skipped it", 0)
-        elif self.position().has(route_tag + producer + incarnation, seq, seq):
+        elif self.offset().has(route_tag + producer + incarnation, seq, seq):
             return CommandResult(command.id, refusal=f"it has finished the event {command.event} already")
         else:
             head.skipped = [*head.skipped, command.event][-SKIPPED_MAX:]
         return CommandResult(command.id, 1)
 
     def _move(self, command: ConsumerCommand) -> CommandResult:
-        position = self.position()
-        skipped = skipped_events(position, self.definition.inputs, command)
-        if (target := moved(position, command)) is not position:
+        offset = self.offset()
+        skipped = skipped_events(offset, self.definition.inputs, command)
+        if (target := moved(offset, command)) is not offset:
             self._given_up.clear()
             self._inputs.move_to(target, exact=command.action != "seek_backward")
             self._state.head.skipped = []
@@ -523,19 +527,19 @@ class HandlerRunner(TaskRunner):
 
     # Reports
 
-    def position(self) -> Position:
-        """See `TaskRunner.position`."""
-        return self._inputs.position()
+    def offset(self) -> ReaderOffset:
+        """See `TaskRunner.offset`."""
+        return self._inputs.offset()
 
-    def saved_position(self) -> Position:
-        """See `TaskRunner.saved_position`."""
-        return self._state.offset.position or Position()
+    def saved_offset(self) -> ReaderOffset:
+        """See `TaskRunner.saved_offset`."""
+        return self._state.offset.offset or ReaderOffset()
 
-    def progress(self, position: Position) -> TaskProgress:
+    def progress(self, offset: ReaderOffset) -> TaskProgress:
         """See `TaskRunner.progress`."""
         return TaskProgress(
-            input_counts(position, self.definition.inputs),
-            missed=self.totals.missed(position.missed, self._state.counters["recovered"]),
+            input_counts(offset, self.definition.inputs),
+            missed=self.totals.missed(offset.missed, self._state.counters["recovered"]),
             dead=self.dead_events(),
             caught_up=self._inputs.caught_up and self._inputs.progress.is_idle,
         )
@@ -549,10 +553,10 @@ class HandlerRunner(TaskRunner):
 
     def local_counters(self) -> dict[str, Any]:
         """Return its part of `HandlerDefinition.local_counters`."""
-        follower = self._inputs.follower
+        log_reader = self._inputs.log_reader
         return self.gauges() | {
             "dropped": dict(self.definition.dropped + self._inputs.unseen()),
-            "duplicates": 0 if follower is None else follower.numbering.duplicates,
+            "duplicates": 0 if log_reader is None else log_reader.deduplicator.duplicates,
             "caught_up": self._inputs.caught_up,
         }
 

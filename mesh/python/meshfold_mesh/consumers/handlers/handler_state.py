@@ -23,18 +23,18 @@ from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import SavedParts
 from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetters
-from meshfold_mesh.consumers.handlers.crash_loop_detector import Crashes
+from meshfold_mesh.consumers.handlers.crash_loop_detector import CrashHistory
 from meshfold_mesh.consumers.handlers.saved_offset import SavedOffset
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
 from meshfold_mesh.consumers.runner import RunContext, report_missed
-from meshfold_mesh.log import Origin, Position
+from meshfold_mesh.log import Origin, ReaderOffset
 from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
 from meshfold_mesh.member.consumer_names import TaskName
-from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.protocol.store import StreamOffset
 
-__all__ = ("HandlerHead", "HandlerState")
+__all__ = ("HandlerHeader", "HandlerState")
 
 #: Seconds between two checkpoints, unless something waits for one.
 CHECKPOINT_S: Final = 0.1
@@ -43,7 +43,7 @@ OUTPUTS_S: Final = 30.0
 _HEAD: Final = "handler"
 
 
-class HandlerHead(msgspec.Struct, array_like=True):
+class HandlerHeader(msgspec.Struct, array_like=True):
     """The part of the checkpoint that every handler has."""
 
     #: of the route that the offset is about
@@ -53,14 +53,14 @@ class HandlerHead(msgspec.Struct, array_like=True):
     exact: bool = True
     #: the ids of events that become dead letters when they are read
     skipped: list[str] = []
-    crashes: Crashes = msgspec.field(default_factory=Crashes)
+    crashes: CrashHistory = msgspec.field(default_factory=CrashHistory)
     #: of a sink: the digest of the offset that its peer had at this checkpoint
     peer_digest: bytes = b""
     #: of a sink that a command has moved: no offset of its peer before this time counts
     overrules_until_ns: int = 0
 
     @classmethod
-    def of(cls, name: TaskName, saved: Mapping[str, bytes]) -> HandlerHead:
+    def of(cls, name: TaskName, saved: Mapping[str, bytes]) -> HandlerHeader:
         """Return the head in the parts of a checkpoint, or that of a new task.
 
         :raises WiringError: if the checkpoint is that of a pipeline or a queue
@@ -80,16 +80,20 @@ class HandlerHead(msgspec.Struct, array_like=True):
         """Its part of a checkpoint."""
         return {_HEAD: msgspec.msgpack.encode(self)}
 
-    def offset_in(self, route: Route[Any], saved: Position | None) -> Position | None:
+    def offset_in(self, route: Route[Any], saved: ReaderOffset | None) -> ReaderOffset | None:
         """Return where to read on. The events of a new route may be anywhere in the stream."""
         is_other_route = saved is not None and self.address != route.address
-        return msgspec.structs.replace(saved, anchor=Anchor()) if saved and is_other_route else saved
+        return (
+            msgspec.structs.replace(saved, stream_offset=StreamOffset())
+            if saved and is_other_route
+            else saved
+        )
 
 
 class HandlerState:
     """The state of one run, from the last checkpoint on.
 
-    :param position: returns the offset of the present; None until the first event is found
+    :param offset: returns the offset of the present; None until the first event is found
     :param outputs: returns the addresses on which the function may have published since the last time
     :raises WiringError: if the checkpoint is that of a pipeline or a queue
     :raises StoreDamaged: if it is not valid
@@ -101,17 +105,17 @@ class HandlerState:
         name: TaskName,
         route: Route[Any],
         checkpoints: Checkpoints,
-        position: Callable[[], Position | None],
+        offset: Callable[[], ReaderOffset | None],
         outputs: Callable[[], set[str]],
     ) -> None:
         saved = checkpoints.state.joined()
         self._context = context
         self._name = name
         self._checkpoints = checkpoints
-        self._position = position
+        self._offset = offset
         self._outputs = outputs
         try:
-            self.head = HandlerHead.of(name, saved)
+            self.head = HandlerHeader.of(name, saved)
             self.offset = SavedOffset(saved)
             self.dead = DeadLetters([route], saved, checkpoints.limit_bytes, context.me.clock.now_ms)
             self.commands = AppliedCommands.of(saved)
@@ -210,14 +214,14 @@ class HandlerState:
             if not waiter.done():
                 waiter.set_result(None)
         del self._waiting[:waiting]
-        if self.offset.position is not None:
+        if self.offset.offset is not None:
             (self.acknowledger.saved if self.partition is None else self.partition.committed)(
-                self.offset.position
+                self.offset.offset
             )
 
     def _capture(self, *, whole: bool) -> SavedParts:
-        position = self._position()
-        missed = 0 if position is None else position.missed
+        offset = self._offset()
+        missed = 0 if offset is None else offset.missed
         if missed > self.counters["missed"]:
             report_missed(self._context, self._name)
         self.counters["missed"] = missed
@@ -226,7 +230,7 @@ class HandlerState:
         return {
             **self.head.parts,
             **({} if self.partition is None else self.partition.parts(self.saved)),
-            **self.offset.capture(position, whole=whole),
+            **self.offset.capture(offset, whole=whole),
             **self.dead.save(whole=whole),
             **self.commands.parts,
         }

@@ -14,10 +14,10 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.handlers.handler_inputs import HandlerInputs, ReadBatch, StoredTicket
 from meshfold_mesh.consumers.handlers.handler_state import HandlerState
 from meshfold_mesh.consumers.options import ConsumerOptions
-from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader, Share
-from meshfold_mesh.consumers.partitions.totals import Totals
+from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader, PartitionSlice
+from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.runner import RunContext
-from meshfold_mesh.log import Position
+from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.reading.offset_tracker import OpenBatch
 from meshfold_mesh.protocol.route_rows import FlowRow
 
@@ -38,15 +38,15 @@ class HandlerPartitionInputs(HandlerInputs):
     ) -> None:
         super().__init__(context, route, options, state, dropped, reads_outboxes=False)
         assert context.partitions is not None
-        self._totals = Totals(str(number), context.counters_of)
+        self._totals = ConsumerTotals(str(number), context.counters_of)
         self._reader: PartitionReader | None = context.partitions.open(
-            number, state.saved, self._read, self._seeking
+            number, state.saved, self._read, self._seeker
         )
         state.partition = self._reader
 
-    def position(self) -> Position:
-        """See `HandlerInputs.position`."""
-        return self.progress.position(self._read if self._reader is None else self._reader.position)
+    def offset(self) -> ReaderOffset:
+        """See `HandlerInputs.offset`."""
+        return self.progress.offset(self._read if self._reader is None else self._reader.offset)
 
     @property
     def caught_up(self) -> bool:
@@ -61,19 +61,19 @@ class HandlerPartitionInputs(HandlerInputs):
         self.redelivers &= not reader.caught_up
         share = await reader.poll()
         if not reader.is_seeking:
-            self._seeking = None
+            self._seeker = None
         if reader.needs_checkpoint:
             self._state.changed.set()
         return None if share is None else self._open_share(share)
 
-    def _open_share(self, share: Share) -> ReadBatch | None:
+    def _open_share(self, share: PartitionSlice) -> ReadBatch | None:
         batch = share.batch
         self._count_gaps(batch)
         if error := share.decoded.error:
             self._drop(batch, "dead_letter", (batch.count - batch.seen) * self._totals.is_first)
             self._state.dead.add_undecodable(batch, error, is_shared=True)
-        pieces = share.decoded.pieces
-        events = [event for piece in pieces for event in piece.events]
+        items = share.decoded.items
+        events = [event for item in items for event in item.events]
         if events and events[0].seq <= getattr(self._start.sources.get(batch.source), "last", 0):
             # An earlier run has finished these, although not all before them.
             events = [event for event in events if not self._start.has(batch.source, event.seq, event.seq)]
@@ -82,9 +82,9 @@ class HandlerPartitionInputs(HandlerInputs):
             return None
         own = [event.seq for event in events]
         pending = set(own)
-        opened = OpenBatch(batch, share.anchor, pending, own)
+        opened = OpenBatch(batch, share.stream_offset, pending, own)
         self.progress.add(opened)
-        shared = {event.seq: piece.unusable for piece in pieces if piece.unusable for event in piece.events}
+        shared = {event.seq: item.unusable for item in items if item.unusable for event in item.events}
         ticket = self._offer(opened, pending, events)
         if not self._totals.is_first:
             self._state.counters["read"] -= len(pending & shared.keys())
@@ -92,7 +92,7 @@ class HandlerPartitionInputs(HandlerInputs):
             events = self._tainted(share, own)
         return ReadBatch(ticket, events, "", shared, share.keys())
 
-    def _tainted(self, share: Share, numbers: list[int]) -> list[Event[Any]]:
+    def _tainted(self, share: PartitionSlice, numbers: list[int]) -> list[Event[Any]]:
         """The events of a share are those of a first delivery."""
         events = self._intake.events(share.batch, [Taint.DELIVERY_DUPLICATED])
         return [events[seq - events[0].seq] for seq in numbers]
@@ -123,4 +123,4 @@ class HandlerPartitionInputs(HandlerInputs):
         if (reader := self._reader) is not None:
             self._reader = None
             await reader.close()
-            self._read = reader.position
+            self._read = reader.offset

@@ -1,4 +1,4 @@
-"""`SavedOffset`: a position as a part of a checkpoint.
+"""`SavedOffset`: an offset as a part of a checkpoint.
 
 It is large if a route has many producers, so only its changes are appended.
 """
@@ -12,22 +12,22 @@ import msgspec
 
 from meshfold_core.operators.state_changes import Increment
 from meshfold_mesh.consumers.checkpoints.records import SavedParts, framed, unframed
-from meshfold_mesh.log import Position
+from meshfold_mesh.log import ReaderOffset
 
 __all__ = ("SavedOffset",)
 
 _PART: Final = "offset"
-#: A smaller position is always written whole.
+#: A smaller offset is always written whole.
 SMALL_BYTES: Final = 512
 #: The fields with an entry for each producer, route or outbox.
 _TABLES: Final = tuple(
-    name for name, value in msgspec.structs.asdict(Position()).items() if isinstance(value, dict)
+    name for name, value in msgspec.structs.asdict(ReaderOffset()).items() if isinstance(value, dict)
 )
 
 
 class _OffsetChange(msgspec.Struct, array_like=True):
     #: its tables have only the entries that have changed
-    position: Position
+    offset: ReaderOffset
     #: by table
     removed: dict[str, list[Any]] = {}
 
@@ -40,7 +40,7 @@ class SavedOffset:
 
     def __init__(self, saved: Mapping[str, bytes]) -> None:
         #: as of the last checkpoint; None if that has none. Do not change it
-        self.position: Position | None = None
+        self.offset: ReaderOffset | None = None
         #: the bytes of the part when it was last written whole, and those that were appended
         self._whole_bytes = 0
         self._appended_bytes = 0
@@ -48,60 +48,60 @@ class SavedOffset:
             self._apply(bytes(data))
         self._captured: tuple[bool, bytes] = (False, b"")
 
-    def capture(self, position: Position | None, *, whole: bool) -> SavedParts:
+    def capture(self, offset: ReaderOffset | None, *, whole: bool) -> SavedParts:
         """Return its part of the next checkpoint. Call `committed` when that is stored.
 
         :param whole: return no increment
         """
-        if position is None:
+        if offset is None:
             self._captured = True, b""
             return {}
-        saved = self.position
+        saved = self.offset
         if whole or saved is None or self._whole_bytes < max(SMALL_BYTES, self._appended_bytes):
-            self._captured = True, msgspec.msgpack.encode(_OffsetChange(position))
+            self._captured = True, msgspec.msgpack.encode(_OffsetChange(offset))
             return {_PART: framed(self._captured[1])}
-        data = b"" if position == saved else msgspec.msgpack.encode(_difference(saved, position))
+        data = b"" if offset == saved else msgspec.msgpack.encode(_difference(saved, offset))
         self._captured = False, data
         return {_PART: Increment(data and framed(data))}
 
     @staticmethod
-    def parts_of(position: Position | None) -> dict[str, bytes]:
+    def parts_of(offset: ReaderOffset | None) -> dict[str, bytes]:
         """Return the part of a checkpoint that has an offset, without increments."""
-        return {} if position is None else {_PART: framed(msgspec.msgpack.encode(_OffsetChange(position)))}
+        return {} if offset is None else {_PART: framed(msgspec.msgpack.encode(_OffsetChange(offset)))}
 
     def committed(self) -> None:
         """Learn that the last capture is stored."""
         is_whole, data = self._captured
         if is_whole:
-            self.position = None
+            self.offset = None
         if data:
             self._apply(data)
 
     def _apply(self, data: bytes) -> None:
         change = msgspec.msgpack.decode(data, type=_OffsetChange)
-        if self.position is None:
-            self.position = change.position
+        if self.offset is None:
+            self.offset = change.offset
             self._whole_bytes = len(data)
             self._appended_bytes = 0
             return
         self._appended_bytes += len(data)
         for name in _TABLES:
-            table = getattr(self.position, name)
-            changed = getattr(change.position, name)
+            table = getattr(self.offset, name)
+            changed = getattr(change.offset, name)
             # Those that were heard last are at the end.
             for key in (*change.removed.get(name, ()), *changed):
                 table.pop(key, None)
             table.update(changed)
-            setattr(change.position, name, table)
-        self.position = change.position
+            setattr(change.offset, name, table)
+        self.offset = change.offset
 
 
-def _difference(before: Position, after: Position) -> _OffsetChange:
+def _difference(before: ReaderOffset, after: ReaderOffset) -> _OffsetChange:
     change = _OffsetChange(msgspec.structs.replace(after))
     for name in _TABLES:
         old = getattr(before, name)
         new = getattr(after, name)
-        setattr(change.position, name, {key: value for key, value in new.items() if old.get(key) != value})
+        setattr(change.offset, name, {key: value for key, value in new.items() if old.get(key) != value})
         if removed := [key for key in old if key not in new]:
             change.removed[name] = removed
     return change

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from meshfold_core.model.event import Event
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.log.offset import TIMES, Position, Seen
+from meshfold_mesh.log.offset import TIMES, ReaderOffset, SequenceRanges
 
 __all__ = (
     "ASSIGNMENT",
@@ -43,11 +43,11 @@ def has_run(saved: Mapping[str, bytes]) -> bool:
     return any(name != ASSIGNMENT for name in saved)
 
 
-def event_numbers(position: Position) -> dict[bytes, list[tuple[int, int]]]:
-    """Return what decides which events are new for a position."""
+def event_numbers(offset: ReaderOffset) -> dict[bytes, list[tuple[int, int]]]:
+    """Return what decides which events are new for an offset."""
     return {
         source: seen.ranges
-        for source, seen in position.sources.items()
+        for source, seen in offset.sources.items()
         if seen.ranges and source[8:16] != TIMES
     }
 
@@ -67,10 +67,10 @@ def _overlap(first: Sequence[tuple[int, int]], second: Sequence[tuple[int, int]]
     return ranges
 
 
-def common_offset(offsets: Sequence[Position]) -> Position:
+def common_offset(offsets: Sequence[ReaderOffset]) -> ReaderOffset:
     """Return an offset with only the events that all of these have."""
-    slowest = min(offsets, key=lambda offset: max(offset.anchor.time_ns, offset.since_ns or 0))
-    sources: dict[bytes, Seen] = {}
+    slowest = min(offsets, key=lambda offset: max(offset.stream_offset.time_ns, offset.since_ns or 0))
+    sources: dict[bytes, SequenceRanges] = {}
     for source, seen in slowest.sources.items():
         ranges = seen.ranges
         for offset in offsets:
@@ -83,8 +83,8 @@ def common_offset(offsets: Sequence[Position]) -> Position:
     return replace(slowest, sources=sources)
 
 
-def _has_passed(offset: Position, source: bytes, seen: Seen, slowest: Position) -> bool:
-    has_skipped = (offset.since_ns or 0) > slowest.anchor.time_ns
+def _has_passed(offset: ReaderOffset, source: bytes, seen: SequenceRanges, slowest: ReaderOffset) -> bool:
+    has_skipped = (offset.since_ns or 0) > slowest.stream_offset.time_ns
     return has_skipped or offset.is_of_earlier_run(source, seen.last_hlc)
 
 
@@ -93,19 +93,19 @@ class EarlierAssignment(msgspec.Struct, array_like=True):
 
     epoch: int
     #: of each partition, with only the sources in which it differs
-    offsets: list[Position]
+    offsets: list[ReaderOffset]
     #: by the address of an input whose keys have changed since: its rule at that time
     rules: dict[str, str] = {}
 
     @classmethod
-    def of(cls, epoch: int, offsets: Sequence[Position], common: Position) -> EarlierAssignment:
+    def of(cls, epoch: int, offsets: Sequence[ReaderOffset], common: ReaderOffset) -> EarlierAssignment:
         """Return that of partitions which have stopped at these offsets."""
         shared = event_numbers(common)
         return cls(
             epoch,
             [
-                Position(
-                    offset.anchor,
+                ReaderOffset(
+                    offset.stream_offset,
                     offset.since_ns,
                     {
                         source: offset.sources[source]
@@ -117,15 +117,17 @@ class EarlierAssignment(msgspec.Struct, array_like=True):
             ],
         )
 
-    def is_passed(self, position: Position) -> bool:
-        """Return whether a reader at a position gets none of the processed events any more."""
-        next_ns = max(position.anchor.time_ns + 1, position.since_ns or 0)
+    def is_passed(self, reached: ReaderOffset) -> bool:
+        """Return whether a reader at a reached gets none of the processed events any more."""
+        next_ns = max(reached.stream_offset.time_ns + 1, reached.since_ns or 0)
         for offset in self.offsets:
             if (offset.since_ns or 0) > next_ns:
                 return False
             for source, seen in offset.sources.items():
-                has_expired = offset.anchor.time_ns < next_ns and seen.entry_seq <= position.anchor.seq
-                if not has_expired and not position.has(source, *seen.ranges[-1]):
+                has_expired = (
+                    offset.stream_offset.time_ns < next_ns and seen.entry_seq <= reached.stream_offset.seq
+                )
+                if not has_expired and not reached.has(source, *seen.ranges[-1]):
                     return False
         return True
 
@@ -147,7 +149,7 @@ class EarlierAssignment(msgspec.Struct, array_like=True):
         return numbers
 
 
-def _has_all(offset: Position, batch: Batch) -> bool:
+def _has_all(offset: ReaderOffset, batch: Batch) -> bool:
     return batch.stored_ns < (offset.since_ns or 0) or offset.is_of_earlier_run(batch.source, batch.hlc)
 
 

@@ -16,7 +16,7 @@ import msgspec
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.packed import converted_pieces
+from meshfold_mesh.consumers.packed import converted_items
 from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, KeyedEvents, Partitioner
 from meshfold_native import pack_events, unpack_events
 
@@ -131,11 +131,11 @@ class KeySamples:
         samples = msgspec.msgpack.decode(data, type=_Samples)
         source = route.at(Address.parse(samples.address)) if samples.address else route
         for event, number in zip(unpack_events(source, samples.packed), samples.numbers, strict=True):
-            (piece,) = converted_pieces([event], samples.description)
+            (item,) = converted_items([event], samples.description)
             # Without a key, an event has left no state anywhere.
-            if number is None or piece.unusable:
+            if number is None or item.unusable:
                 continue
-            if _key_numbers(await self._partitioner.keyed(piece.events)) != [number]:
+            if _key_numbers(await self._partitioner.keyed(item.events)) != [number]:
                 return True
         self._verified[route] = data
         return False

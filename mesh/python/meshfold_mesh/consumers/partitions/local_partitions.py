@@ -15,13 +15,13 @@ from meshfold_mesh.consumers.partitions.key_samples import KeySamples
 from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, KeyedEvents, Partitioner
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.partitions.shared_reader import ReaderPool
-from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, pieces_by_partition
-from meshfold_mesh.consumers.work_item import Piece
+from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, items_by_partition
+from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.log import DurableLog, Position
-from meshfold_mesh.log.reading.seeker import Seeking
+from meshfold_mesh.log import DurableLog, ReaderOffset
+from meshfold_mesh.log.reading.seeker import Seeker
 from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
-from meshfold_mesh.protocol.store import AcknowledgingPartitions, Anchor
+from meshfold_mesh.protocol.store import AcknowledgingPartitions, StreamOffset
 
 __all__ = ("LocalPartitions",)
 
@@ -51,16 +51,16 @@ class LocalPartitions:
         self._decoder = BatchDecoder(log, inputs, reject)
         self._open: dict[int, PartitionReader] = {}
         #: the last saved offset of each partition that runs here
-        self._offsets: dict[int, Position] = {}
+        self._offsets: dict[int, ReaderOffset] = {}
         self._saved = [Acknowledger(log, route) for route in inputs]
         self._unsaved = [Acknowledger(log, route, on_awaited=self._save_offsets) for route in inputs]
         self._has_read = asyncio.Event()
 
     def open(
-        self, number: int, saved: Mapping[str, bytes], position: Position, seeking: Seeking | None
+        self, number: int, saved: Mapping[str, bytes], offset: ReaderOffset, seeker: Seeker | None
     ) -> PartitionReader:
         """Return the reader of a partition for one run. The caller closes it."""
-        reader = self._open[number] = PartitionReader(self, number, saved, position, seeking)
+        reader = self._open[number] = PartitionReader(self, number, saved, offset, seeker)
         return reader
 
     def closed(self, reader: PartitionReader) -> None:
@@ -68,38 +68,38 @@ class LocalPartitions:
         del self._open[reader.number]
         self._offsets.pop(reader.number, None)
 
-    async def _split(self, batch: Batch, anchor: Anchor) -> SplitBatch:
+    async def _split(self, batch: Batch, stream_offset: StreamOffset) -> SplitBatch:
         self._has_read.set()
         partitioner = self.partitioner
         route = partitioner.routes.given(batch.route)
         decoded = await self._decoder.decode(batch)
         is_side_input = partitioner.rules[route.address] == SIDE_INPUT
-        if is_side_input or not decoded.pieces:
-            pieces = [
-                Piece(piece.events, piece.unusable, piece.description, is_shared=bool(piece.unusable))
-                for piece in decoded.pieces
+        if is_side_input or not decoded.items:
+            items = [
+                WorkItem(item.events, item.unusable, item.description, is_shared=bool(item.unusable))
+                for item in decoded.items
             ]
-            return SplitBatch(batch, anchor, decoded._replace(pieces=pieces), {}, is_for_all=True)
-        keyed = [
-            piece if piece.unusable else await partitioner.keyed(piece.events) for piece in decoded.pieces
-        ]
+            return SplitBatch(batch, stream_offset, decoded._replace(items=items), {}, is_for_all=True)
+        keyed = [item if item.unusable else await partitioner.keyed(item.events) for item in decoded.items]
         usable = [part for part in keyed if isinstance(part, KeyedEvents)]
         if any([self.samples.add(route, part) for part in usable]):  # noqa: C419 - each is added
             # From now on, no partition can be restored by a version with other keys.
             for reader in self._open.values():
                 reader.request_checkpoint()
-        shares, letters = pieces_by_partition(keyed, partitioner.partitions)
+        shares, letters = items_by_partition(keyed, partitioner.partitions)
         time = None
         if usable and route in partitioner.timed_inputs:
             time = max(event.time for part in usable for event in part.events)
         is_for_all = bool(letters or batch.missed or batch.late)
-        return SplitBatch(batch, anchor, decoded._replace(pieces=letters), shares, is_for_all, time, usable)
+        return SplitBatch(
+            batch, stream_offset, decoded._replace(items=letters), shares, is_for_all, time, usable
+        )
 
     # Acknowledgements
 
-    def saved(self, number: int, position: Position) -> None:
+    def saved(self, number: int, offset: ReaderOffset) -> None:
         """Learn that a partition has saved an offset."""
-        offsets = self._offsets | {number: position}
+        offsets = self._offsets | {number: offset}
         if number in self._open:
             self._offsets = offsets
         options = self.partitioner.options
@@ -127,4 +127,4 @@ class LocalPartitions:
             if any(reader.has_moved for reader in self._open.values()):
                 slowest = max(self._open.values(), key=lambda reader: reader.queued_bytes)
                 for acknowledger in self._unsaved:
-                    acknowledger.saved(slowest.position)
+                    acknowledger.saved(slowest.offset)

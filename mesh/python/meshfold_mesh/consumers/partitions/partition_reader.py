@@ -27,12 +27,12 @@ from meshfold_mesh.consumers.partitions.keys import SIDE_INPUT, KeyedEvents, Par
 from meshfold_mesh.consumers.partitions.shared_reader import QUEUE_BYTES, ReaderPool, SharedReader
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_events
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.log import Position
+from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.log.client.entry_reader import Lag
-from meshfold_mesh.log.reading.seeker import Seeking
-from meshfold_mesh.protocol.store import SIZE_BYTES, Anchor
+from meshfold_mesh.log.reading.seeker import Seeker
+from meshfold_mesh.protocol.store import SIZE_BYTES, StreamOffset
 
-__all__ = ("PartitionReader", "ProducerTime", "Share")
+__all__ = ("PartitionReader", "PartitionSlice", "ProducerTime")
 
 #: Seconds after which `poll` returns at the latest. So long an event time may wait.
 POLL_S: Final = 1.0
@@ -43,18 +43,18 @@ IDLE_CHECKPOINT_S: Final = 20.0
 RETENTION_PART: Final = 0.25
 
 
-class Share(NamedTuple):
+class PartitionSlice(NamedTuple):
     """What a partition has to do for a batch."""
 
     batch: Batch
     #: the last entry that was read completely before it
-    anchor: Anchor
+    stream_offset: StreamOffset
     decoded: DecodedBatch
     keyed: Sequence[KeyedEvents]
 
     def keys(self) -> dict[int, str | None]:
         """Return the keys that `by` has given to its events, by their numbers."""
-        events = [event for piece in self.decoded.pieces for event in piece.events]
+        events = [event for item in self.decoded.items for event in item.events]
         return {seq: key for keyed in self.keyed for seq, key in keyed.keys_of(events).items()}
 
 
@@ -75,7 +75,7 @@ class _Group(Protocol):
     samples: KeySamples
     now_ms: Callable[[], int]
 
-    def saved(self, number: int, position: Position) -> None: ...
+    def saved(self, number: int, offset: ReaderOffset) -> None: ...
 
     def closed(self, reader: PartitionReader) -> None: ...
 
@@ -114,10 +114,10 @@ class _UnsavedOffset:
 
 
 class PartitionReader:
-    """The inputs of a partition in one run. It is used in place of a `Follower`. Implements `ReaderMember`.
+    """The inputs of a partition in one run. It is used in place of a `LogReader`. Implements `ReaderMember`.
 
     :param saved: the parts of its last checkpoint
-    :param position: its offset. It is changed
+    :param offset: its offset. It is changed
     """
 
     def __init__(
@@ -125,15 +125,15 @@ class PartitionReader:
         group: _Group,
         number: int,
         saved: Mapping[str, bytes],
-        position: Position,
-        seeking: Seeking | None,
+        offset: ReaderOffset,
+        seeker: Seeker | None,
     ) -> None:
         self.number = number
         self.partitioner = group.partitioner
         self._group = group
         assignment = self._assignment = Assignment.of(saved)
         assignment.rules = assignment.rules | group.partitioner.rules
-        self._reader = SharedReader(group.pool, position, seeking)
+        self._reader = SharedReader(group.pool, offset, seeker)
         self._reader.members.append(self)
         self._queue = deque[SplitBatch]()
         self.queued_bytes = 0
@@ -147,7 +147,7 @@ class PartitionReader:
         self._has_caught_up = False
         self._read_until_s: float | None = None
         #: its offset when it was closed
-        self._last_position: Position | None = None
+        self._last_offset: ReaderOffset | None = None
 
     # As a member of a reader
 
@@ -173,11 +173,11 @@ class PartitionReader:
 
     def move_to(self, reader: SharedReader, batches: Sequence[SplitBatch]) -> None:
         """See `ReaderMember`."""
-        old = self._reader.follower
-        self._carried["missed"] += old.position.missed - reader.position_before(batches).missed
-        self._carried["unreadable"] += old.unreadable - reader.follower.unreadable
+        old = self._reader.log_reader
+        self._carried["missed"] += old.offset.missed - reader.offset_before(batches).missed
+        self._carried["unreadable"] += old.unreadable - reader.log_reader.unreadable
         for route in self.partitioner.inputs:
-            self._carried[route] += old.unseen(route) - reader.follower.unseen(route)
+            self._carried[route] += old.unseen(route) - reader.log_reader.unseen(route)
         self._reader = reader
         reader.members.append(self)
         for split in batches:
@@ -209,12 +209,12 @@ class PartitionReader:
         self._reader.demand.set()
         return split
 
-    async def poll(self) -> Share | None:
+    async def poll(self) -> PartitionSlice | None:
         """Return its part of the next batch.
 
         None if there is none for a while, or if `times` has to be called first.
 
-        Cancelling it loses nothing. Raises as `Follower.poll` and `BatchDecoder.decode`.
+        Cancelling it loses nothing. Raises as `LogReader.poll` and `BatchDecoder.decode`.
         """
         if not self._own:
             if self._reader.error is not None and not self._queue:
@@ -226,16 +226,18 @@ class PartitionReader:
         self._pass_others()
         if not self._queue or not self._is_own(split := self._queue[0]):
             return None
-        pieces = split.shares.get(self.number, split.common.pieces)
+        items = split.shares.get(self.number, split.common.items)
         if self._assignment.earlier and split.shares:
-            pieces = without_events(pieces, await self._processed_earlier(split))
+            items = without_events(items, await self._processed_earlier(split))
         self._pop()
         if split.time is not None:
-            rest = split.time_from(pieces[-1].events[-1].seq + 1 if pieces else split.batch.last_seq)
+            rest = split.time_from(items[-1].events[-1].seq + 1 if items else split.batch.last_seq)
             self._queue.appendleft(rest)
             self.queued_bytes += rest.size_bytes
         self._pass_others()
-        return Share(split.batch, split.anchor, split.common._replace(pieces=pieces), split.keyed)
+        return PartitionSlice(
+            split.batch, split.stream_offset, split.common._replace(items=items), split.keyed
+        )
 
     def _pass_others(self) -> None:
         queue = self._queue
@@ -245,8 +247,8 @@ class PartitionReader:
     async def _processed_earlier(self, split: SplitBatch) -> set[int]:
         """Return the numbers of its events that a partition of an earlier assignment has processed."""
         batch = split.batch
-        pieces = split.shares.get(self.number, ())
-        events = [event for piece in pieces if not piece.unusable for event in piece.events]
+        items = split.shares.get(self.number, ())
+        events = [event for item in items if not item.unusable for event in item.events]
         address = self.partitioner.routes.given(batch.route).address
         numbers: set[int] = set()
         for earlier in self._assignment.earlier:
@@ -283,20 +285,20 @@ class PartitionReader:
         for _ in range(batches):
             self._pop()
 
-    # As a follower
+    # As a log reader
 
     @property
-    def position(self) -> Position:
+    def offset(self) -> ReaderOffset:
         """Its offset after the last share. Do not change it."""
-        if self._last_position is not None:
-            return self._last_position
-        position = self._reader.position_before(self._queue)
-        return structs.replace(position, missed=max(0, position.missed + self._carried["missed"]))
+        if self._last_offset is not None:
+            return self._last_offset
+        offset = self._reader.offset_before(self._queue)
+        return structs.replace(offset, missed=max(0, offset.missed + self._carried["missed"]))
 
     @property
     def is_seeking(self) -> bool:
         """Whether it looks for the event that `since` names."""
-        return self._reader.seeking is not None
+        return self._reader.seeker is not None
 
     @property
     def caught_up(self) -> bool:
@@ -305,25 +307,25 @@ class PartitionReader:
 
     @property
     def read_until_s(self) -> float | None:
-        """See `Follower.read_until_s`."""
+        """See `LogReader.read_until_s`."""
         if not self._own and self._reader.unsplit is None:
-            self._read_until_s = self._reader.follower.read_until_s or self._read_until_s
+            self._read_until_s = self._reader.log_reader.read_until_s or self._read_until_s
         return self._read_until_s
 
     @property
     def unreadable(self) -> int:
-        """See `Follower.unreadable`."""
-        return self._carried["unreadable"] + self._reader.follower.unreadable
+        """See `LogReader.unreadable`."""
+        return self._carried["unreadable"] + self._reader.log_reader.unreadable
 
     def unseen(self, route: Route[Any]) -> int:
-        """See `Follower.unseen`."""
-        return max(0, self._carried[route] + self._reader.follower.unseen(route))
+        """See `LogReader.unseen`."""
+        return max(0, self._carried[route] + self._reader.log_reader.unseen(route))
 
     def lag(self) -> Lag:
-        """See `Follower.lag`."""
+        """See `LogReader.lag`."""
         split = next(filter(self._is_own, self._queue), None)
         if split is None:
-            return self._reader.follower.lag()
+            return self._reader.log_reader.lag()
         return Lag(round(max(0, self._group.now_ms() - (split.batch.hlc >> 16)) / 1e3, 1))
 
     # Checkpoints
@@ -346,11 +348,11 @@ class PartitionReader:
         self._unsaved.clear()
         return self._assignment.parts | self._group.samples.parts(saved, self._group.now_ms())
 
-    def committed(self, position: Position) -> None:
+    def committed(self, offset: ReaderOffset) -> None:
         """Learn that a checkpoint with an offset is stored."""
         earlier = self._assignment.earlier
-        self._assignment.earlier = [older for older in earlier if not older.is_passed(position)]
-        self._group.saved(self.number, position)
+        self._assignment.earlier = [older for older in earlier if not older.is_passed(offset)]
+        self._group.saved(self.number, offset)
 
     def forget_earlier(self) -> None:
         """Learn that a command has moved its offset back, so that it gets all events from there on."""
@@ -367,8 +369,8 @@ class PartitionReader:
 
     async def close(self) -> None:
         """Stop reading. Its offset stays valid. Idempotent."""
-        if self._last_position is None:
-            self._last_position = Position.decode(self.position.encode())
+        if self._last_offset is None:
+            self._last_offset = ReaderOffset.decode(self.offset.encode())
             self._reader.remove(self)
             self._queue.clear()
             self._group.closed(self)

@@ -6,7 +6,7 @@ events, the slow partitions get a reader of their own. Two readers become one wh
 recent batches of the second.
 
 Invariants
-- The offset of a partition is the position of its reader, without the batches in its queue.
+- The offset of a partition is the offset of its reader, without the batches in its queue.
 - A partition changes its reader only if that leaves the event numbers in its offset as they are.
   So partitions that have missed different events do not share a reader.
 """
@@ -26,9 +26,9 @@ from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.partitions.assignment import event_numbers
 from meshfold_mesh.consumers.partitions.split_batch import SplitBatch, without_batches
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.log import DurableLog, Position
-from meshfold_mesh.log.reading.seeker import Seeking
-from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.log import DurableLog, ReaderOffset
+from meshfold_mesh.log.reading.seeker import Seeker
+from meshfold_mesh.protocol.store import StreamOffset
 
 __all__ = ("QUEUE_BYTES", "ReaderPool", "SharedReader")
 
@@ -64,7 +64,7 @@ class ReaderMember(Protocol):
         """Put a batch into its queue."""
 
     def move_to(self, reader: SharedReader, batches: Sequence[SplitBatch]) -> None:
-        """Continue with another reader, which has read these batches beyond the position of the
+        """Continue with another reader, which has read these batches beyond the offset of the
         present one.
         """
 
@@ -86,7 +86,7 @@ class ReaderPool:
         scope: Scope,
         log: DurableLog,
         inputs: Sequence[Route[Any]],
-        split: Callable[[Batch, Anchor], Awaitable[SplitBatch]],
+        split: Callable[[Batch, StreamOffset], Awaitable[SplitBatch]],
     ) -> None:
         self.scope = scope
         self.log = log
@@ -96,7 +96,7 @@ class ReaderPool:
         self.is_stopping = False
 
     def stop(self) -> None:
-        """Let the first reader stand still, so that all partitions can end at its position. Idempotent."""
+        """Let the first reader stand still, so that all partitions can end at its offset. Idempotent."""
         if self.readers and not self.is_stopping:
             self.is_stopping = True
             max(self.readers, key=lambda reader: reader.time_ns).stop()
@@ -105,27 +105,27 @@ class ReaderPool:
 class SharedReader:
     """Reads while it has members.
 
-    :param position: it changes that as it reads
-    :param seeking: the search for the first event, if its only member has no offset yet
+    :param offset: it changes that as it reads
+    :param seeker: the search for the first event, if its only member has no offset yet
     """
 
-    def __init__(self, pool: ReaderPool, position: Position, seeking: Seeking | None = None) -> None:
+    def __init__(self, pool: ReaderPool, offset: ReaderOffset, seeker: Seeker | None = None) -> None:
         self._pool = pool
         self._now = pool.scope.loop.time
-        self.follower = pool.log.follow(pool.inputs, position, own=False)
-        self.seeking = seeking
+        self.log_reader = pool.log.follow(pool.inputs, offset, own=False)
+        self.seeker = seeker
         self.members: list[ReaderMember] = []
-        #: a batch that is in the position, and in no queue yet
-        self.unsplit: tuple[Batch, Anchor] | None = None
+        #: a batch that is in the offset, and in no queue yet
+        self.unsplit: tuple[Batch, StreamOffset] | None = None
         #: why the last attempt to read has failed
         self.error: MeshfoldError | None = None
         self.has_stopped = False
         #: set it when the queue of a member has become shorter
         self.demand = asyncio.Event()
         self._recent = _RecentBatches()
-        #: `Position.missed` at its start, and after its last poll
-        self._first_missed = position.missed
-        self._missed = position.missed
+        #: `ReaderOffset.missed` at its start, and after its last poll
+        self._first_missed = offset.missed
+        self._missed = offset.missed
         #: when it has polled last, or was created
         self._active_at = self._now()
         self._has_polled = False
@@ -138,18 +138,18 @@ class SharedReader:
     @property
     def time_ns(self) -> int:
         """How far it has read, by the broker's clock."""
-        position = self.follower.position
-        return max(position.anchor.time_ns, position.since_ns or 0)
+        offset = self.log_reader.offset
+        return max(offset.stream_offset.time_ns, offset.since_ns or 0)
 
     @property
     def caught_up(self) -> bool:
         """Whether the queues have all that the broker is known to have."""
-        return self.seeking is None and self.unsplit is None and self.follower.is_drained
+        return self.seeker is None and self.unsplit is None and self.log_reader.is_drained
 
-    def position_before(self, queued: Sequence[SplitBatch]) -> Position:
+    def offset_before(self, queued: Sequence[SplitBatch]) -> ReaderOffset:
         """Return the offset of a member with these batches in its queue. Do not change it."""
-        batches = [(split.batch, split.anchor) for split in queued]
-        return without_batches(self.follower.position, [*batches, self.unsplit] if self.unsplit else batches)
+        batches = [(split.batch, split.stream_offset) for split in queued]
+        return without_batches(self.log_reader.offset, [*batches, self.unsplit] if self.unsplit else batches)
 
     def remove(self, member: ReaderMember) -> None:
         """Remove a member.
@@ -170,7 +170,7 @@ class SharedReader:
             member.wake()
 
     async def _run(self) -> None:
-        async with self.follower:
+        async with self.log_reader:
             end = self._now() + FOLLOW_S
             await poll_until(lambda: self._now() >= end or not self._is_followed() or self._join_another())
             while self.members and not self._join_another():
@@ -205,7 +205,7 @@ class SharedReader:
         return False
 
     def _split_off_slow_members(self) -> None:
-        reader = SharedReader(self._pool, Position.decode(self.follower.position.encode()))
+        reader = SharedReader(self._pool, ReaderOffset.decode(self.log_reader.offset.encode()))
         for member in [member for member in self.members if member.queued_bytes >= QUEUE_BYTES // 2]:
             self.members.remove(member)
             member.move_to(reader, ())
@@ -236,27 +236,29 @@ class SharedReader:
         for member in self.members:
             member.wake()
 
-    async def _poll(self) -> tuple[Batch, Anchor] | None:
+    async def _poll(self) -> tuple[Batch, StreamOffset] | None:
         """Return the next batch, and the entry before it."""
-        if (seeking := self.seeking) is not None:
-            if not await seeking.poll(self.follower):
+        if (seeker := self.seeker) is not None:
+            if not await seeker.poll(self.log_reader):
                 return None
-            self.seeking = None
+            self.seeker = None
             for member in self.members:
                 member.request_checkpoint()
-            return seeking.start
+            return seeker.start
         pool = self._pool
-        anchor = self.follower.position.anchor
+        stream_offset = self.log_reader.offset.stream_offset
         # A joined batch could end behind the reader that has stopped.
-        batch = await self.follower.poll(join=not pool.is_stopping and not pool.log.jetstream.uplink.is_slow)
-        return None if batch is None else (batch, anchor)
+        batch = await self.log_reader.poll(
+            join=not pool.is_stopping and not pool.log.jetstream.uplink.is_slow
+        )
+        return None if batch is None else (batch, stream_offset)
 
     def _check_missed(self) -> None:
         """A reader that is behind this one has to count the missed events itself,
         so it cannot join before them.
         """
-        if self.follower.position.missed != self._missed:
-            self._missed = self.follower.position.missed
+        if self.log_reader.offset.missed != self._missed:
+            self._missed = self.log_reader.offset.missed
             self._recent = _RecentBatches()
             for member in self.members:
                 member.request_checkpoint()
@@ -269,14 +271,14 @@ class SharedReader:
         Return whether that has happened.
         """
         readers = self._pool.readers
-        if len(readers) == 1 or self.seeking or self.unsplit or self._now() < self._join_at:
+        if len(readers) == 1 or self.seeker or self.unsplit or self._now() < self._join_at:
             return False
         near = [other for other in readers if other is not self and other._is_just_ahead_of(self)]
         near = [other for other in near if not other._has_slow_members]
         if not near or self._has_slow_members:
             return False
         for other in near:
-            if (batches := other._batches_after(self.follower.position)) is not None:
+            if (batches := other._batches_after(self.log_reader.offset)) is not None:
                 for member in self.members:
                     member.move_to(other, batches)
                 self.members = []
@@ -293,37 +295,37 @@ class SharedReader:
         return any(member.queued_bytes >= RECENT_BYTES for member in self.members)
 
     def _is_just_ahead_of(self, other: SharedReader) -> bool:
-        ours = self.follower.position
-        theirs = other.follower.position
-        # Events can expire without moving the position.
+        ours = self.log_reader.offset
+        theirs = other.log_reader.offset
+        # Events can expire without moving the offset.
         missed = self._missed if other._has_polled else self._first_missed
-        if self.seeking or self.error or ours.missed != missed:
+        if self.seeker or self.error or ours.missed != missed:
             return False
-        if ours.since_ns != theirs.since_ns and theirs.anchor.time_ns < max(
+        if ours.since_ns != theirs.since_ns and theirs.stream_offset.time_ns < max(
             ours.since_ns or 0, theirs.since_ns or 0
         ):
             return False
         recent = self._recent.batches
-        first = recent[0].anchor if recent else self.unsplit[1] if self.unsplit else ours.anchor
-        return first.time_ns <= theirs.anchor.time_ns <= ours.anchor.time_ns
+        first = recent[0].stream_offset if recent else self.unsplit[1] if self.unsplit else ours.stream_offset
+        return first.time_ns <= theirs.stream_offset.time_ns <= ours.stream_offset.time_ns
 
-    def _batches_after(self, position: Position) -> list[SplitBatch] | None:
-        """Return the recent batches that a position lacks.
+    def _batches_after(self, offset: ReaderOffset) -> list[SplitBatch] | None:
+        """Return the recent batches that an offset lacks.
 
         None if it differs from this reader's in more than those.
         """
         batches: list[SplitBatch] = []
         for split in self._recent.batches:
             batch = split.batch
-            if position.is_of_earlier_run(batch.source, batch.hlc):
+            if offset.is_of_earlier_run(batch.source, batch.hlc):
                 continue
             first = batch.first_seq + batch.seen
-            seen = position.sources.get(batch.source)
+            seen = offset.sources.get(batch.source)
             known = 0 if seen is None else seen.leading(first, batch.last_seq)
             if first + known <= batch.last_seq:
                 batches.append(split.starting_at(first + known) if known else split)
-        ours = event_numbers(self.position_before(batches))
-        theirs = event_numbers(position)
+        ours = event_numbers(self.offset_before(batches))
+        theirs = event_numbers(offset)
         for batch in (*(split.batch for split in batches), *(self.unsplit[:1] if self.unsplit else ())):
             if not batch.previous_seq and batch.source not in theirs:
                 # A reader that began in the middle has all numbers before its first one.

@@ -20,12 +20,12 @@ from msgspec import structs
 from meshfold_core.model.event import Event
 from meshfold_mesh.consumers.batch_decoder import DecodedBatch
 from meshfold_mesh.consumers.partitions.keys import KeyedEvents
-from meshfold_mesh.consumers.work_item import Piece
+from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.log.offset import Position, Unfinished
-from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.log.offset import ReaderOffset, UnfinishedRange
+from meshfold_mesh.protocol.store import StreamOffset
 
-__all__ = ("SplitBatch", "pieces_by_partition", "without_batches", "without_events")
+__all__ = ("SplitBatch", "items_by_partition", "without_batches", "without_events")
 
 #: About what a decoded event and a batch take in memory, besides their bytes in the store.
 EVENT_BYTES: Final = 200
@@ -39,10 +39,10 @@ class SplitBatch:
 
     batch: Batch
     #: the last entry that was read completely before it
-    anchor: Anchor
+    stream_offset: StreamOffset
     #: what a partition gets that has no entry in `shares`
     common: DecodedBatch
-    shares: Mapping[int, list[Piece]]
+    shares: Mapping[int, list[WorkItem]]
     #: whether every partition has to look at it: it has a side input, shared dead letters, or a gap before it
     is_for_all: bool = False
     #: its highest event time, if the partitions need that
@@ -58,12 +58,12 @@ class SplitBatch:
     def starting_at(self, seq: int) -> SplitBatch:
         """Return it for a reader that has the events before a number."""
         earlier = range(seq)
-        shares = {number: without_events(pieces, earlier) for number, pieces in self.shares.items()}
+        shares = {number: without_events(items, earlier) for number, items in self.shares.items()}
         return replace(
             self,
             batch=structs.replace(self.batch, seen=seq - self.batch.first_seq, missed=0),
-            common=self.common._replace(pieces=without_events(self.common.pieces, earlier)),
-            shares={number: pieces for number, pieces in shares.items() if pieces},
+            common=self.common._replace(items=without_events(self.common.items, earlier)),
+            shares={number: items for number, items in shares.items() if items},
         )
 
     def time_from(self, seq: int) -> SplitBatch:
@@ -71,30 +71,29 @@ class SplitBatch:
         the event time.
         """
         batch = structs.replace(self.batch, seen=seq - self.batch.first_seq, missed=0)
-        return SplitBatch(batch, self.anchor, DecodedBatch([]), {}, time=self.time)
+        return SplitBatch(batch, self.stream_offset, DecodedBatch([]), {}, time=self.time)
 
 
-def without_events(pieces: Sequence[Piece], numbers: range | set[int]) -> list[Piece]:
-    """Return pieces without the events that have these numbers."""
+def without_events(items: Sequence[WorkItem], numbers: range | set[int]) -> list[WorkItem]:
+    """Return work items without the events that have these numbers."""
     kept = (
-        replace(piece, events=[event for event in piece.events if event.seq not in numbers])
-        for piece in pieces
+        replace(item, events=[event for event in item.events if event.seq not in numbers]) for item in items
     )
-    return [piece for piece in kept if piece.events]
+    return [item for item in kept if item.events]
 
 
-def without_batches(position: Position, batches: Sequence[tuple[Batch, Anchor]]) -> Position:
-    """Return the position before some of the last batches that a reader has read.
+def without_batches(offset: ReaderOffset, batches: Sequence[tuple[Batch, StreamOffset]]) -> ReaderOffset:
+    """Return the offset before some of the last batches that a reader has read.
 
     Each comes with the entry before it.
     """
-    unread = [(batch, anchor) for batch, anchor in batches if batch.seen < batch.count]
+    unread = [(batch, stream_offset) for batch, stream_offset in batches if batch.seen < batch.count]
     if not unread:
-        return position
-    before = position.without(
+        return offset
+    before = offset.without(
         unread[0][1],
         [
-            Unfinished(batch.source, batch.first_seq + batch.seen, batch.last_seq, batch.seq)
+            UnfinishedRange(batch.source, batch.first_seq + batch.seen, batch.last_seq, batch.seq)
             for batch, _ in unread
         ],
     )
@@ -103,40 +102,40 @@ def without_batches(position: Position, batches: Sequence[tuple[Batch, Anchor]])
     return before
 
 
-def pieces_by_partition(
-    pieces: Sequence[Piece | KeyedEvents], partitions: int
-) -> tuple[dict[int, list[Piece]], list[Piece]]:
-    """Return the pieces of each partition that has events, and the shared dead letters.
+def items_by_partition(
+    items: Sequence[WorkItem | KeyedEvents], partitions: int
+) -> tuple[dict[int, list[WorkItem]], list[WorkItem]]:
+    """Return the work items of each partition that has events, and the shared dead letters.
 
-    Those are among the pieces, too.
+    Those are among the work items, too.
 
-    :param pieces: in order: the events that cannot be converted, and the others with their keys
+    :param items: in order: the events that cannot be converted, and the others with their keys
     """
-    shares: dict[int, list[Piece]] = {}
-    shared: list[Piece] = []
-    for piece in pieces:
-        if isinstance(piece, Piece):
-            letters = [replace(piece, is_shared=True)]
-            own_pieces = {}
+    shares: dict[int, list[WorkItem]] = {}
+    shared: list[WorkItem] = []
+    for item in items:
+        if isinstance(item, WorkItem):
+            letters = [replace(item, is_shared=True)]
+            own_items = {}
         else:
-            own, keyless = piece.split(partitions)
-            letters = list(_with_letters(piece, [], keyless))
-            own_pieces = {
-                number: list(_with_letters(piece, events, keyless)) if keyless else [Piece(events)]
+            own, keyless = item.split(partitions)
+            letters = list(_with_letters(item, [], keyless))
+            own_items = {
+                number: list(_with_letters(item, events, keyless)) if keyless else [WorkItem(events)]
                 for number, events in enumerate(own)
                 if events
             }
-        for number in own_pieces.keys() - shares.keys():
+        for number in own_items.keys() - shares.keys():
             shares[number] = list(shared)
         for number, share in shares.items():
-            share += own_pieces.get(number, letters)
+            share += own_items.get(number, letters)
         shared += letters
     return shares, shared
 
 
-def _with_letters(keyed: KeyedEvents, own: list[Event[Any]], keyless: list[Event[Any]]) -> Iterator[Piece]:
+def _with_letters(keyed: KeyedEvents, own: list[Event[Any]], keyless: list[Event[Any]]) -> Iterator[WorkItem]:
     reasons = {event.seq: keyed.why_keyless(event) for event in keyless}
     description = keyed.events[0].route.schema.description
     for reason, run in groupby(sorted([*own, *keyless], key=_SEQ), lambda event: reasons.get(event.seq)):
         events = list(run)
-        yield Piece(events, reason, description, is_shared=True) if reason else Piece(events)
+        yield WorkItem(events, reason, description, is_shared=True) if reason else WorkItem(events)

@@ -12,10 +12,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from meshfold_mesh.consumers.dead_letters import Letter
+from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.protocol.route_rows import FlowRow
 
-__all__ = ("SHARED_LETTERS", "Totals")
+__all__ = ("SHARED_LETTERS", "ConsumerTotals")
 
 #: The counter with the events in the shared dead letters of a partition.
 SHARED_LETTERS: Final = "shared_dead_letters"
@@ -23,7 +23,7 @@ _SEEN_BY_ALL: Final = ("missed", "recovered", "skipped")
 _MISSED_REASONS: Final = ("link_loss", "expired", "epoch_unknown")
 
 
-class Totals:
+class ConsumerTotals:
     """The part of one task in the totals of its consumer. A task that is no partition shows all that it has.
 
     :param counters_of: returns the last reported counters of another task
@@ -58,7 +58,7 @@ class Totals:
         """Whether it counts what happens in all partitions at the same time."""
         return not self._lower
 
-    def letters(self, letters: Sequence[Letter]) -> int:
+    def letters(self, letters: Sequence[DeadLetterRecord]) -> int:
         """Return how many of some redriven or discarded letters it counts."""
         return sum(self.is_first or not letter.is_shared for letter in letters)
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from meshfold_core.concurrency.tasks import first_of
 from meshfold_core.model.route import Route
-from meshfold_mesh.log import DurableLog, Position
+from meshfold_mesh.log import DurableLog, ReaderOffset
 from meshfold_mesh.log.subscriptions.acknowledger import Acknowledger
 
 __all__ = ("QUIET_S_MIN", "CheckpointPace")
@@ -29,7 +29,7 @@ class CheckpointPace:
     """That of one run.
 
     :param routes: the inputs whose producers get acknowledgements
-    :param position: returns the events that are done
+    :param offset: returns the events that are done
     :param request_checkpoint: called when a producer waits
     :param linger_s: the least interval, because a checkpoint also ends the `linger` of the outputs
     """
@@ -38,11 +38,11 @@ class CheckpointPace:
         self,
         log: DurableLog,
         routes: Sequence[Route[Any]],
-        position: Callable[[], Position],
+        offset: Callable[[], ReaderOffset],
         request_checkpoint: Callable[[], object],
         linger_s: float,
     ) -> None:
-        self._position = position
+        self._offset = offset
         self._saved = [Acknowledger(log, route) for route in routes]
         self._unsaved = [Acknowledger(log, route, on_awaited=request_checkpoint) for route in routes]
         self._is_postponed = asyncio.Event()
@@ -56,15 +56,15 @@ class CheckpointPace:
             self._is_postponed.set()
         return self.quiet_s
 
-    def committed(self, position: bytes, changed_bytes: int | None) -> None:
+    def committed(self, offset: bytes, changed_bytes: int | None) -> None:
         """Learn that a checkpoint is stored.
 
         :param changed_bytes: what it has written of the state; None if that says nothing about the next one
         """
         if changed_bytes is not None:
             self.quiet_s = max(min(changed_bytes / BYTES_PER_S, QUIET_S_MAX), self._least_s)
-        if position and self._saved:
-            saved = Position.decode(position)
+        if offset and self._saved:
+            saved = ReaderOffset.decode(offset)
             for acknowledger in self._saved:
                 acknowledger.saved(saved)
 
@@ -80,4 +80,4 @@ class CheckpointPace:
             await asyncio.sleep(QUIET_S_MIN)
             self._is_postponed.clear()
             for acknowledger in self._unsaved:
-                acknowledger.saved(self._position())
+                acknowledger.saved(self._offset())

@@ -22,12 +22,12 @@ from meshfold_mesh.consumers.pipelines.partition_inputs import PartitionInputs
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import TaskSpec
-from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHeader
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
-from meshfold_mesh.consumers.pipelines.unpartitioned_inputs import WholeInputs
+from meshfold_mesh.consumers.pipelines.unpartitioned_inputs import UnpartitionedInputs
 from meshfold_mesh.consumers.runner import NewOffset, RunContext, TaskDefinition
-from meshfold_mesh.log import Origin, Position
-from meshfold_mesh.log.reading.seeker import Seeking
+from meshfold_mesh.log import Origin, ReaderOffset
+from meshfold_mesh.log.reading.seeker import Seeker
 
 __all__ = ("GraphDefinition",)
 
@@ -60,7 +60,7 @@ async def _restore(create: Callable[[], TaskGraph]) -> TaskGraph:
 async def _start(graph: TaskGraph, steps: StepRunner, scope: Scope) -> None:
     def on_exception(source: str, error: BaseException) -> None:
         scope.call_soon_threadsafe(
-            partial(scope.note_exception, f"{source} in {graph.spec.name.text}", error)
+            partial(scope.record_exception, f"{source} in {graph.spec.name.text}", error)
         )
 
     start = partial(graph.task.start, partial(scope.call_soon_threadsafe, steps.has_news.set), on_exception)
@@ -111,10 +111,10 @@ class GraphDefinition(TaskDefinition):
             scope.defer(stream.close)
         return streams
 
-    def offset(self, saved: Mapping[str, bytes]) -> Position | None:
+    def offset(self, saved: Mapping[str, bytes]) -> ReaderOffset | None:
         """See `TaskDefinition.offset`."""
-        head = TaskHead.of(self._spec, saved, 0)
-        return head.position_in(self.inputs, 0) if head.position else None
+        head = TaskHeader.of(self._spec, saved, 0)
+        return head.offset_in(self.inputs, 0) if head.offset else None
 
     async def hand_over(
         self, context: RunContext, checkpoints: Checkpoints, offset: NewOffset | None = None
@@ -125,9 +125,9 @@ class GraphDefinition(TaskDefinition):
         outputs = [output for output in checkpoints.state.outputs if output.address in declared]
         await checkpoints.send(outputs, Origin.logical(checkpoints.origin_name, head.incarnation))
         if offset is not None:
-            head.position = b"" if offset.position is None else offset.position.encode()
+            head.offset = b"" if offset.offset is None else offset.offset.encode()
             head.inputs = [route.address for route in self.inputs]
-            head.trial = None
+            head.probe = None
             if self.name.task in ("0", "main"):
                 head.counters["states_dropped"] = head.counters.get("states_dropped", 0) + 1
         return head.parts
@@ -135,12 +135,12 @@ class GraphDefinition(TaskDefinition):
     def _follow(self, context: RunContext, checkpoints: Checkpoints, graph: TaskGraph) -> TaskInputs:
         spec = self._spec
         head = graph.head
-        seeking = None if head.position or spec.start is None else Seeking.of(spec.start)
-        position = head.position_in(spec.inputs, 0 if spec.start is None else spec.start.since_ns)
+        seeker = None if head.offset or spec.start is None else Seeker.of(spec.start)
+        offset = head.offset_in(spec.inputs, 0 if spec.start is None else spec.start.since_ns)
         if context.partitions is None:
-            follower = context.log.follow(spec.inputs, position, own=checkpoints.is_local)
-            return WholeInputs(context, graph, follower, seeking)
-        reader = context.partitions.open(int(self.name.task), checkpoints.state.parts, position, seeking)
+            log_reader = context.log.follow(spec.inputs, offset, own=checkpoints.is_local)
+            return UnpartitionedInputs(context, graph, log_reader, seeker)
+        reader = context.partitions.open(int(self.name.task), checkpoints.state.parts, offset, seeker)
         return PartitionInputs(context, graph, reader)
 
     @contextlib.asynccontextmanager
@@ -164,7 +164,7 @@ class GraphDefinition(TaskDefinition):
                 )
             inputs.start(scope)
             steps = StepRunner(
-                context.scope, context.turns, graph, inputs, self._judge_trial(head, checkpoints)
+                context.scope, context.scheduler, graph, inputs, self._judge_probe(head, checkpoints)
             )
             graph.task.windows = [
                 ReaderWindow(context, scope, graph.graph, port.route, *port.window)
@@ -183,8 +183,8 @@ class GraphDefinition(TaskDefinition):
                 numbers = checkpoints.state.number, checkpoints.last_sent
                 self._last_run = _EndedRun(numbers, steps.was_slow, error)
 
-    def _head(self, context: RunContext, checkpoints: Checkpoints) -> TaskHead:
-        head = TaskHead.of(self._spec, checkpoints.state.parts, context.me.clock.physical.now()[0])
+    def _head(self, context: RunContext, checkpoints: Checkpoints) -> TaskHeader:
+        head = TaskHeader.of(self._spec, checkpoints.state.parts, context.me.clock.physical.now()[0])
         if checkpoints.needs_new_incarnation:
             head.incarnation = os.urandom(8)
             head.numbers = dict.fromkeys(head.numbers, 0)
@@ -192,16 +192,16 @@ class GraphDefinition(TaskDefinition):
             head.counters["lost_commits"] = head.counters.get("lost_commits", 0) + checkpoints.lost
         return head
 
-    def _judge_trial(self, head: TaskHead, checkpoints: Checkpoints) -> str:
-        """Return why the last trial has failed, if it was ours.
+    def _judge_probe(self, head: TaskHeader, checkpoints: Checkpoints) -> str:
+        """Return why the last probe has failed, if it was ours.
 
         It does not count if only the lease or the broker was lost.
         """
         last = self._last_run
-        if head.trial is None or checkpoints.state.number not in last.checkpoints:
+        if head.probe is None or checkpoints.state.number not in last.checkpoints:
             return ""
         if not last.error:
-            tries = max(0, head.trial.tries - 1)
+            tries = max(0, head.probe.tries - 1)
             # Its events stay suspect only after an earlier crash, or if one of them may need a thread.
-            head.trial = structs.replace(head.trial, tries=tries) if tries or last.was_slow else None
+            head.probe = structs.replace(head.probe, tries=tries) if tries or last.was_slow else None
         return last.error

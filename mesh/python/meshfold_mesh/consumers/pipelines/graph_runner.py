@@ -18,17 +18,17 @@ from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.checkpoints.checkpoints import Checkpoints
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
 from meshfold_mesh.consumers.commands import AppliedCommands, input_counts, moved, skipped_events
-from meshfold_mesh.consumers.dead_letters import DeadLetters, Letter
-from meshfold_mesh.consumers.packed import converted_pieces
-from meshfold_mesh.consumers.partitions.totals import Totals
+from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
+from meshfold_mesh.consumers.packed import converted_items
+from meshfold_mesh.consumers.partitions.totals import ConsumerTotals
 from meshfold_mesh.consumers.pipelines.checkpoint_pace import QUIET_S_MIN, CheckpointPace
 from meshfold_mesh.consumers.pipelines.step_attempts import RESULT_PREFIX
 from meshfold_mesh.consumers.pipelines.step_runner import StepRunner
 from meshfold_mesh.consumers.pipelines.task import Task, TaskSpec
-from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHead
+from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph, TaskHeader
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
 from meshfold_mesh.consumers.runner import RunContext, TaskDefinition, TaskRunner, report_missed
-from meshfold_mesh.log import Position
+from meshfold_mesh.log import ReaderOffset
 from meshfold_mesh.protocol.consumers import CommandResult, ConsumerCommand, QueueDetails, TaskProgress
 from meshfold_mesh.protocol.node_queries import WAITS_FOR_MAX, OffsetQuery, ReadOffset
 from meshfold_mesh.protocol.route_rows import FlowRow
@@ -80,13 +80,13 @@ class GraphRunner(TaskRunner):
         #: where the next run begins, if that is to be elsewhere
         self._moved_to: bytes | None = None
         self._committed_letters = len(graph.dead)
-        self.totals = Totals(graph.spec.name.task, context.counters_of)
+        self.totals = ConsumerTotals(graph.spec.name.task, context.counters_of)
         # Partitions acknowledge together.
         acknowledged = (
             graph.spec.inputs if graph.spec.kind == "pipeline" and context.partitions is None else ()
         )
         self._pace = CheckpointPace(
-            context.log, acknowledged, inputs.position, self._commit_now, graph.shortest_linger_s
+            context.log, acknowledged, inputs.offset, self._commit_now, graph.shortest_linger_s
         )
 
     @property
@@ -177,11 +177,11 @@ class GraphRunner(TaskRunner):
         """See `TaskRunner.commands`."""
         return self.state.commands
 
-    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+    def redrive(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """See `TaskRunner.redrive`."""
-        position = self.position()
-        read_ns = max(position.anchor.time_ns, position.since_ns or 0)
-        if letters and read_ns < self.commands.rewound_from_ns and not self.inputs.caught_up:
+        offset = self.offset()
+        read_ns = max(offset.stream_offset.time_ns, offset.since_ns or 0)
+        if letters and read_ns < self.commands.moved_back_from_ns and not self.inputs.caught_up:
             name = self.spec.name.consumer
             raise WiringError(
                 f"{name} is reading events again after a backward seek, so a redrive could count them twice",
@@ -193,7 +193,7 @@ class GraphRunner(TaskRunner):
         self.state.counters["redriven"] += self.totals.letters(redriven)
         return redriven
 
-    def _can_take(self, letter: Letter) -> bool:
+    def _can_take(self, letter: DeadLetterRecord) -> bool:
         spec = self.spec
         event = self.dead.event_of(letter)
         if event is None or event.payload is None:
@@ -201,10 +201,10 @@ class GraphRunner(TaskRunner):
         known = RouteFinder((*spec.inputs, *spec.routes)).get(letter.address)
         return (
             event.route == known
-            and not converted_pieces([event], self.dead.description_of(letter))[0].unusable
+            and not converted_items([event], self.dead.description_of(letter))[0].unusable
         )
 
-    def discard(self, letters: Sequence[Letter]) -> list[Letter]:
+    def discard(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """See `TaskRunner.discard`."""
         self.dead.remove(letters)
         self.state.counters["discarded"] += self.totals.letters(letters)
@@ -214,48 +214,48 @@ class GraphRunner(TaskRunner):
         """See `TaskRunner.seek`. A backward seek and a reset empty the operators."""
         state = self.state
         async with self.changing():
-            position = self.position()
-            skipped = skipped_events(position, self.spec.inputs, command)
+            offset = self.offset()
+            skipped = skipped_events(offset, self.spec.inputs, command)
             if command.is_forward:
                 state.counters["skipped"] += skipped or 0
             else:
                 state.clear("all" if command.action == "reset" else "state")
-                self._rewound(position, command.since_ns)
+                self._moved_back(offset, command.since_ns)
             if command.action == "reset":
                 del state.counters["missed"], state.counters["recovered"]
-            target = moved(position, command)
+            target = moved(offset, command)
             self._moved_to = b"" if target is None else target.encode()
             state.commands.seek = CommandResult(command.id, skipped)
-            state.head.trial = None
+            state.head.probe = None
             self._steps.stop()
 
-    def _rewound(self, before: Position, since_ns: int) -> None:
+    def _moved_back(self, before: ReaderOffset, since_ns: int) -> None:
         """The results that were skipped since then are computed again.
 
         The letter of an event goes when that is read.
         """
-        self.inputs.rewound()
-        self.commands.rewound_from_ns = max(self.commands.rewound_from_ns, before.anchor.time_ns)
+        self.inputs.moved_back()
+        self.commands.moved_back_from_ns = max(self.commands.moved_back_from_ns, before.stream_offset.time_ns)
         dead = self.dead
         dead.cancel_redrives()
         results = (letter for letter in dead.find() if letter.id.startswith(RESULT_PREFIX))
         dead.remove(letter for letter in results if letter.at_ms >= since_ns // 10**6)
 
-    def position(self) -> Position:
-        """See `TaskRunner.position`."""
-        return self.inputs.position()
+    def offset(self) -> ReaderOffset:
+        """See `TaskRunner.offset`."""
+        return self.inputs.offset()
 
-    def saved_position(self) -> Position:
-        """See `TaskRunner.saved_position`."""
-        saved = TaskHead.of(self.spec, self.checkpoints.state.parts, 0).position
-        return Position.decode(saved) if saved else Position()
+    def saved_offset(self) -> ReaderOffset:
+        """See `TaskRunner.saved_offset`."""
+        saved = TaskHeader.of(self.spec, self.checkpoints.state.parts, 0).offset
+        return ReaderOffset.decode(saved) if saved else ReaderOffset()
 
-    def progress(self, position: Position) -> TaskProgress:
+    def progress(self, offset: ReaderOffset) -> TaskProgress:
         """See `TaskRunner.progress`."""
         return TaskProgress(
-            input_counts(position, self.definition.inputs),
+            input_counts(offset, self.definition.inputs),
             queued=self.task.backlog(),
-            missed=self.totals.missed(position.missed, self.state.counters["recovered"]),
+            missed=self.totals.missed(offset.missed, self.state.counters["recovered"]),
             dead=self.dead_events(),
             caught_up=self.inputs.caught_up,
         )
@@ -302,7 +302,7 @@ class GraphRunner(TaskRunner):
         """See `TaskRunner.read_offset`."""
         for port in self.spec.remote_ports:
             if not port.is_output and port.route.address == asked.route:
-                seen = self.inputs.position().sources.get(port.route.tag + asked.producer + asked.incarnation)
+                seen = self.inputs.offset().sources.get(port.route.tag + asked.producer + asked.incarnation)
                 full = [] if self.task.has_room() else [own for own in self.task.windows if own.is_full]
                 waits_for = sorted({name for window in full for name in window.waits_for})
                 return ReadOffset(
@@ -350,22 +350,22 @@ class GraphRunner(TaskRunner):
                 await self._room.wait()
             done_bytes = self.inputs.done_bytes
             try:
-                piece = await self.inputs.next()
+                item = await self.inputs.next()
             except SchemaMismatch:
                 # What was before it is done, whoever reads on.
                 await self.commit()
                 raise
-            was_on_trial = self.state.head.trial is not None
-            if piece is not None:
-                was_on_trial |= await steps.work_on(piece, self.commit, max(1, self._room_events()))
+            was_probing = self.state.head.probe is not None
+            if item is not None:
+                was_probing |= await steps.work_on(item, self.commit, max(1, self._room_events()))
             elif self.inputs.caught_up:
                 steps.caught_up()
-            has_passed_trial = was_on_trial and self.state.head.trial is None
-            if steps.has_stopped or self._is_full() or has_passed_trial or self.inputs.needs_checkpoint:
+            has_passed_probe = was_probing and self.state.head.probe is None
+            if steps.has_stopped or self._is_full() or has_passed_probe or self.inputs.needs_checkpoint:
                 self._commit_in(0.0)
-            elif (piece is not None and piece.needs_checkpoint) or done_bytes != self.inputs.done_bytes:
+            elif (item is not None and item.needs_checkpoint) or done_bytes != self.inputs.done_bytes:
                 self._commit_in(self._pace.postpone())
-            elif piece is not None and (self.state.has_outputs or self._has_new_dead_letters):
+            elif item is not None and (self.state.has_outputs or self._has_new_dead_letters):
                 self._wake.set()
 
     async def _commit_all(self) -> None:
@@ -385,7 +385,7 @@ class GraphRunner(TaskRunner):
             if commit_s is not None and commit_s <= 0:
                 is_last = self._steps.has_stopped
                 began = loop.time()
-                hurries = self._is_full() or self._steps.is_on_trial or is_last or self.checkpoints.is_local
+                hurries = self._is_full() or self._steps.is_probing or is_last or self.checkpoints.is_local
                 await self._checkpoint()
                 if is_last:
                     return
@@ -400,8 +400,8 @@ class GraphRunner(TaskRunner):
         """Take one checkpoint. Reading continues while it is stored."""
         # 1. Capture offset, state, dead letters and outputs.
         #    Nothing is awaited, so all are of the same moment.
-        position = self.inputs.encoded_position() if self._moved_to is None else self._moved_to
-        parts, outputs = self._capture(position)
+        offset = self.inputs.encoded_offset() if self._moved_to is None else self._moved_to
+        parts, outputs = self._capture(offset)
         counters = dict(self.state.counters)
         waiting = len(self._waiting)
         read_bytes = self.inputs.done_bytes - self._committed_bytes
@@ -432,14 +432,14 @@ class GraphRunner(TaskRunner):
             self._commit_in(QUIET_S_MIN)
 
         # 5. Release the inputs.
-        self.inputs.committed(position)
-        self._pace.committed(position, changed_bytes)
+        self.inputs.committed(offset)
+        self._pace.committed(offset, changed_bytes)
 
-    def _capture(self, position: bytes) -> tuple[SavedParts, list[OutputBatch]]:
+    def _capture(self, offset: bytes) -> tuple[SavedParts, list[OutputBatch]]:
         checkpoints = self.checkpoints
-        parts, outputs = self.state.capture(position, whole=checkpoints.wants_snapshot())
+        parts, outputs = self.state.capture(offset, whole=checkpoints.wants_snapshot())
         if checkpoints.wants_snapshot(parts):
-            parts, more = self.state.capture(position, whole=True)
+            parts, more = self.state.capture(offset, whole=True)
             outputs += more
         self.state.leave_room(checkpoints.state.sizes(parts)[0])
         return {**parts, **self.inputs.parts(checkpoints.state.parts)}, outputs

@@ -22,7 +22,7 @@ from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.pipelines.read_time import is_read_time, tell_read_time
 from meshfold_mesh.consumers.runner import RunContext
-from meshfold_mesh.consumers.work_item import Piece
+from meshfold_mesh.consumers.work_item import WorkItem
 
 __all__ = ("LiveInputs", "subscribe")
 
@@ -52,15 +52,15 @@ class LiveInputs:
     def __init__(self, graph: Graph) -> None:
         self._graph = graph
         #: what the task has to do, in order
-        self.pieces = deque[Piece]()
-        #: called when there is a new piece
+        self.items = deque[WorkItem]()
+        #: called when there is a new work item
         self.on_arrival: Callable[[], object] = int
         #: how many of them come before the next durable events
         self.turn = 0
         self._room = asyncio.Event()
         self._read_ns: int | None = None
-        #: by route and key: the last piece with a latest value
-        self._latest: dict[tuple[Route[Any], str | None], Piece] = {}
+        #: by route and key: the last work item with a latest value
+        self._latest: dict[tuple[Route[Any], str | None], WorkItem] = {}
 
     async def start(
         self,
@@ -70,7 +70,7 @@ class LiveInputs:
         streams: Iterable[EventStream[Any]],
         read_until_s: Callable[[], float | None],
     ) -> None:
-        """Collect pieces until the scope closes.
+        """Collect work items until the scope closes.
 
         :param streams: from `subscribe`
         :raises GrantDenied: if this node may not read the latest values of a route
@@ -94,17 +94,20 @@ class LiveInputs:
         self.begin_turn()
 
     def begin_turn(self) -> None:
-        """Let the pieces that wait now come before the next durable events. Later ones come after those."""
-        self.turn = len(self.pieces)
+        """Let the work items that wait now come before the next durable events.
+
+        Later ones come after those.
+        """
+        self.turn = len(self.items)
 
     async def _collect(self, stream: EventStream[Any]) -> None:
         while True:
-            while len(self.pieces) >= AHEAD_MAX:
+            while len(self.items) >= AHEAD_MAX:
                 self._room.clear()
                 await self._room.wait()
             if (event := await anext(stream, None)) is None:
                 return
-            self._add(Piece([event]))
+            self._add(WorkItem([event]))
 
     def _tell(self, routes: list[Route[int]], read_ns: int) -> None:
         def publish() -> None:
@@ -115,7 +118,7 @@ class LiveInputs:
         # One at a time. A later one must not overtake the events that wait.
         if self._read_ns is None:
             self._read_ns = read_ns
-            self._add(Piece([], action=publish, needs_checkpoint=False))
+            self._add(WorkItem([], action=publish, needs_checkpoint=False))
 
     def _add_latest(self, event: Event[Any]) -> None:
         """If the task is far behind, a value replaces the one of its key that waits.
@@ -123,24 +126,24 @@ class LiveInputs:
         So their number is bounded by the keys.
         """
         waiting = self._latest.get((event.route, event.key))
-        if waiting is not None and len(self.pieces) >= AHEAD_MAX and waiting is not self.pieces[0]:
+        if waiting is not None and len(self.items) >= AHEAD_MAX and waiting is not self.items[0]:
             waiting.events[0] = event
         else:
-            piece = self._latest[event.route, event.key] = Piece([event])
-            self._add(piece)
+            item = self._latest[event.route, event.key] = WorkItem([event])
+            self._add(item)
 
-    def _add(self, piece: Piece) -> None:
-        self.pieces.append(piece)
+    def _add(self, item: WorkItem) -> None:
+        self.items.append(item)
         self.on_arrival()
 
     def done(self, count: int) -> None:
-        """Learn that so much of the first piece is done."""
-        piece = self.pieces.popleft()
-        for event in piece.events:
-            if self._latest.get((event.route, event.key)) is piece:
+        """Learn that so much of the first work item is done."""
+        item = self.items.popleft()
+        for event in item.events:
+            if self._latest.get((event.route, event.key)) is item:
                 del self._latest[event.route, event.key]
-        if count < piece.size:
-            self.pieces.appendleft(replace(piece, events=piece.events[count:]))
+        if count < item.size:
+            self.items.appendleft(replace(item, events=item.events[count:]))
         else:
             self.turn -= 1
         self._room.set()

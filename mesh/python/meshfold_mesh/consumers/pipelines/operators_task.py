@@ -101,7 +101,7 @@ class OperatorWiring:
             raise WiringError(f"the function of {name} is async", fix="use a plain function", item=name)
         with Graph(clock=ManualClock()) as graph:
             set_hooks(graph, hooks := ConsumerHooks(DEFAULT_RETRY))
-            with graph.part("work") as part:
+            with graph.part("pipeline") as part:
                 build(graph)
             _refuse_queues(name, graph, hooks)
             actors = TaskActors(graph, hooks, {})

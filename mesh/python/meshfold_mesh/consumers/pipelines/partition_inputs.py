@@ -9,14 +9,14 @@ from dataclasses import replace
 from functools import partial
 
 from meshfold_mesh.base.polling import poll_until
-from meshfold_mesh.consumers.dead_letters import Letter
+from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader, ProducerTime
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold_mesh.consumers.pipelines.task_inputs import BatchInHand, TaskInputs
+from meshfold_mesh.consumers.pipelines.task_inputs import CurrentBatch, TaskInputs
 from meshfold_mesh.consumers.runner import RunContext
-from meshfold_mesh.consumers.work_item import Piece
-from meshfold_mesh.log import Position
-from meshfold_mesh.log.offset import Unfinished
+from meshfold_mesh.consumers.work_item import WorkItem
+from meshfold_mesh.log import ReaderOffset
+from meshfold_mesh.log.offset import UnfinishedRange
 from meshfold_native import tell_progress
 
 __all__ = ("PartitionInputs",)
@@ -32,7 +32,7 @@ class PartitionInputs(TaskInputs):
     def __init__(self, context: RunContext, graph: TaskGraph, reader: PartitionReader) -> None:
         super().__init__(context, graph, reader)
         self._partition = reader
-        #: the batches whose event times are in the last piece
+        #: the batches whose event times are in the last work item
         self._timed_batches = 0
 
     @property
@@ -53,20 +53,22 @@ class PartitionInputs(TaskInputs):
         self._partition.stop_reading()
         await poll_until(lambda: self._in_hand is None and self._partition.is_at_end)
 
-    def _position_before(self, in_hand: BatchInHand, read: Position) -> Position:
+    def _offset_before(self, in_hand: CurrentBatch, read: ReaderOffset) -> ReaderOffset:
         batch = in_hand.batch
-        return read.without(in_hand.anchor, [Unfinished(batch.source, *in_hand.unfinished, batch.seq)])
+        return read.without(
+            in_hand.stream_offset, [UnfinishedRange(batch.source, *in_hand.unfinished, batch.seq)]
+        )
 
     async def _poll(self) -> None:
         if (share := await self._partition.poll()) is not None:
-            self._in_hand = BatchInHand(share.batch, share.anchor)
+            self._in_hand = CurrentBatch(share.batch, share.stream_offset)
             self._begin(self._in_hand, share.decoded, counts_all=not self._partition.number)
 
-    def _piece_between_batches(self) -> Piece | None:
+    def _item_between_batches(self) -> WorkItem | None:
         if not self._partition.has_times:
             return None
         times, self._timed_batches = self._partition.times()
-        return Piece([], action=partial(self._tell, times), needs_checkpoint=False)
+        return WorkItem([], action=partial(self._tell, times), needs_checkpoint=False)
 
     def _tell(self, times: list[ProducerTime]) -> None:
         for time in times:
@@ -75,16 +77,16 @@ class PartitionInputs(TaskInputs):
     def _done_between_batches(self) -> None:
         self._partition.times_done(self._timed_batches)
 
-    def _redriven_piece(self, letter: Letter, piece: Piece) -> Piece:
+    def _redriven_item(self, letter: DeadLetterRecord, item: WorkItem) -> WorkItem:
         """Only the partition of its key takes the event of a shared letter. The others remove the letter."""
         if not letter.is_shared:
-            return piece
-        if piece.unusable:
-            return replace(piece, is_shared=True)
-        owner = self._partition.partitioner.partition_of(piece.events[0])
+            return item
+        if item.unusable:
+            return replace(item, is_shared=True)
+        owner = self._partition.partitioner.partition_of(item.events[0])
         if isinstance(owner, str):
-            return Piece(piece.events, owner, piece.events[0].route.schema.description, is_shared=True)
-        return piece if owner in (None, self._partition.number) else Piece([], action=_nothing)
+            return WorkItem(item.events, owner, item.events[0].route.schema.description, is_shared=True)
+        return item if owner in (None, self._partition.number) else WorkItem([], action=_nothing)
 
     @property
     def has_moved(self) -> bool:
@@ -100,11 +102,11 @@ class PartitionInputs(TaskInputs):
         """See `TaskInputs.parts`."""
         return self._partition.parts(saved)
 
-    def committed(self, position: bytes) -> None:
+    def committed(self, offset: bytes) -> None:
         """See `TaskInputs.committed`."""
-        if position:
-            self._partition.committed(Position.decode(position))
+        if offset:
+            self._partition.committed(ReaderOffset.decode(offset))
 
-    def rewound(self) -> None:
-        """See `TaskInputs.rewound`."""
+    def moved_back(self) -> None:
+        """See `TaskInputs.moved_back`."""
         self._partition.forget_earlier()

@@ -10,11 +10,11 @@ from typing import Any, Final
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.concurrency.tasks import Subtasks
 from meshfold_core.model.event import Event
-from meshfold_mesh.consumers.fair_scheduler import Turns
+from meshfold_mesh.consumers.fair_scheduler import FairScheduler
 from meshfold_mesh.consumers.pipelines.step_planner import SLOW_S, TRIES_MAX, StepPlanner
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.pipelines.task_inputs import TaskInputs
-from meshfold_mesh.consumers.work_item import Piece
+from meshfold_mesh.consumers.work_item import WorkItem
 
 __all__ = ("StepRunner",)
 
@@ -25,13 +25,13 @@ SLEEP_S_MIN: Final = 0.001
 
 
 class StepRunner:
-    """Runs the steps of one term.
+    """Runs the steps of one run.
 
-    :param last_error: why the last trial has failed, if this node knows
+    :param last_error: why the last probe has failed, if this node knows
     """
 
     def __init__(
-        self, scope: Scope, turns: Turns, graph: TaskGraph, inputs: TaskInputs, last_error: str
+        self, scope: Scope, scheduler: FairScheduler, graph: TaskGraph, inputs: TaskInputs, last_error: str
     ) -> None:
         #: held while a step runs
         self.between_steps = asyncio.Lock()
@@ -40,21 +40,21 @@ class StepRunner:
         #: whether it takes no more events, because the task has to be made anew
         self.has_stopped = False
         #: whether the last step was announced
-        self.is_on_trial = False
+        self.is_probing = False
         #: the events of all its steps
         self.taken = 0
         self._longest_s = 0.0
         self._is_in_step = False
         self._scope = scope
-        self._turns = turns
+        self._scheduler = scheduler
         self._graph = graph
         self._inputs = inputs
         self._last_error = last_error
-        self._planner = StepPlanner(graph.head.trial)
+        self._planner = StepPlanner(graph.head.probe)
 
     @property
     def was_slow(self) -> bool:
-        """Whether a step may have cost the term its lease: it has taken long, or has not ended."""
+        """Whether a step may have cost the run its lease: it has taken long, or has not ended."""
         return self._is_in_step or self._longest_s > SLOW_S
 
     def stop(self) -> None:
@@ -62,30 +62,33 @@ class StepRunner:
         self.has_stopped = True
 
     def caught_up(self) -> None:
-        """Note that no event waits."""
+        """Record that no event waits."""
         self._planner.caught_up()
         self._graph.task.caught_up()
-        self._graph.head.trial = None
-        self.is_on_trial = False
+        self._graph.head.probe = None
+        self.is_probing = False
 
-    async def work_on(self, piece: Piece, commit: Callable[[], Awaitable[None]], events_max: int) -> bool:
-        """Do a piece, or its beginning. Return whether that was announced in a commit. Raises as `commit`."""
+    async def work_on(self, item: WorkItem, commit: Callable[[], Awaitable[None]], events_max: int) -> bool:
+        """Do a work item, or its beginning.
+
+        Return whether that was announced in a commit. Raises as `commit`.
+        """
         if self.has_stopped:
             return False
         if paused_s := self._graph.paused_s:
             # A command may change what is next meanwhile, so the caller has to ask again.
             await asyncio.sleep(max(paused_s, SLEEP_S_MIN))
-        elif piece.action is not None:
-            await self._in_loop(partial(self._act, piece.action))
-        elif piece.unusable:
-            events = piece.events[: self._graph.dead.room_for(piece.events)]
+        elif item.action is not None:
+            await self._in_loop(partial(self._act, item.action))
+        elif item.unusable:
+            events = item.events[: self._graph.dead.room_for(item.events)]
             await self._in_loop(
-                partial(self._bury, events, piece.description, piece.unusable, piece.is_shared)
+                partial(self._dead_letter, events, item.description, item.unusable, item.is_shared)
             )
         elif self._graph.task.calls_functions:
-            return await self._step(piece.events[:events_max], commit)
+            return await self._step(item.events[:events_max], commit)
         else:
-            await self._in_loop(partial(self._take_in_loop, piece.events[:events_max]))
+            await self._in_loop(partial(self._take_in_loop, item.events[:events_max]))
         return False
 
     async def run_actors(self, changed: Callable[[], object]) -> None:
@@ -121,41 +124,43 @@ class StepRunner:
     async def _in_loop(self, step: Callable[[], object]) -> None:
         async with self.between_steps:
             if not self.has_stopped:
-                await self._turns.run(step)
+                await self._scheduler.run(step)
 
     def _act(self, action: Callable[[], None]) -> None:
         self._graph.advance()
         if self._graph.task.act(action):
             self._inputs.done(1)
 
-    def _bury(
+    def _dead_letter(
         self, events: list[Event[Any]], description: bytes, reason: str, is_shared: bool = False
     ) -> None:
         for event in events:
             if is_shared:
                 self._graph.dead.add(event, description, reason, is_shared=True)
             else:
-                self._graph.task.bury(event, description, reason)
+                self._graph.task.add_dead_letter(event, description, reason)
         self._inputs.done(len(events))
 
     async def _step(self, waiting: list[Event[Any]], commit: Callable[[], Awaitable[None]]) -> bool:
         graph = self._graph
         step = self._planner.next(graph.dead.room_for(waiting))
         events = waiting[: step.events]
-        self.is_on_trial = step.trial is not None
-        graph.head.trial = step.trial
-        if step.gives_up:
+        self.is_probing = step.probe is not None
+        graph.head.probe = step.probe
+        if step.is_dead_letter:
             reason = self._last_error or f"its process has ended {TRIES_MAX} times while it alone was handled"
-            await self._in_loop(partial(self._bury, events, events[0].route.schema.description, reason))
+            await self._in_loop(
+                partial(self._dead_letter, events, events[0].route.schema.description, reason)
+            )
             self._planner = StepPlanner(None)
             return True
-        if step.trial is not None:
+        if step.probe is not None:
             await commit()
         if step.in_thread:
             await self._take_in_thread(events)
         else:
             await self._in_loop(partial(self._take_in_loop, events))
-        return step.trial is not None
+        return step.probe is not None
 
     def _take_in_loop(self, events: list[Event[Any]]) -> None:
         self._graph.advance()
@@ -190,7 +195,7 @@ class StepRunner:
         return count, self._scope.loop.time() - begun_s, graph.output_bytes - output_bytes
 
     def _done(self, count: int, seconds: float, output_bytes: int) -> None:
-        self._graph.head.trial = None
+        self._graph.head.probe = None
         self._last_error = ""
         self.taken += count
         self._longest_s = max(self._longest_s, seconds)

@@ -13,7 +13,7 @@ from meshfold_core.kernel.consumer_hooks import RemotePort
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch, SavedParts
-from meshfold_mesh.consumers.dead_letters import DeadLetters, Letter
+from meshfold_mesh.consumers.dead_letters import DeadLetterRecord, DeadLetters
 from meshfold_mesh.consumers.partitions.keys import Partitioner
 from meshfold_mesh.consumers.pipelines.reader_window import ReaderWindow
 from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
@@ -60,7 +60,7 @@ class Task(ABC):
         """
 
     def act(self, action: Callable[[], None]) -> bool:
-        """Call the action of a piece. Return whether it is done."""
+        """Call the action of a work item. Return whether it is done."""
         action()
         return True
 
@@ -108,7 +108,7 @@ class Task(ABC):
         :raises WiringError: if this kind of task cannot
         """
 
-    def bury(self, event: Event[Any], description: bytes, reason: str) -> None:
+    def add_dead_letter(self, event: Event[Any], description: bytes, reason: str) -> None:
         """Make a dead letter of an event whose value has the described schema."""
         self._context.dead.add(event, description, reason)
 
@@ -136,13 +136,13 @@ class Task(ABC):
         """See `TaskRunner.queue_details`."""
         return None
 
-    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+    def redrive(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """Have dead letters taken again. Their events can be converted. Return those for which that works."""
         self._context.dead.redrive(letters)
         return list(letters)
 
     def committed(self, outputs: list[OutputBatch]) -> None:
-        """Note that the last `save` was committed with these outputs."""
+        """Record that the last `save` was committed with these outputs."""
         return
 
 

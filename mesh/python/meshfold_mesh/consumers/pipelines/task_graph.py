@@ -25,14 +25,14 @@ from meshfold_mesh.consumers.commands import AppliedCommands
 from meshfold_mesh.consumers.dead_letters import DeadLetters
 from meshfold_mesh.consumers.partitions.assignment import has_run
 from meshfold_mesh.consumers.partitions.totals import SHARED_LETTERS
-from meshfold_mesh.consumers.pipelines.step_planner import Trial
+from meshfold_mesh.consumers.pipelines.step_planner import CrashProbe
 from meshfold_mesh.consumers.pipelines.task import Clearing, TaskContext, TaskSpec
 from meshfold_mesh.consumers.pipelines.task_clock import TaskClock
-from meshfold_mesh.log import Origin, Position
-from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.log import Origin, ReaderOffset
+from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_native import declare, guard_batch, known_routes, published, restore
 
-__all__ = ("TaskGraph", "TaskHead")
+__all__ = ("TaskGraph", "TaskHeader")
 
 #: Events that a task may publish on one route between two commits.
 OUTPUT_EVENTS_MAX: Final = 1 << 20
@@ -42,27 +42,27 @@ UNKNOWN_EVENT_BYTES: Final = 16 * 1024
 #: The room for the outputs of one step, if checkpoints have no limit.
 ROOM_BYTES: Final = 2 * 1024 * 1024
 _HEAD: Final = "head"
-_STAND_INS: Final = ("work", "removed")
+_STAND_INS: Final = ("consumers", "removed")
 
 
-class TaskHead(msgspec.Struct, array_like=True):
+class TaskHeader(msgspec.Struct, array_like=True):
     """The part of the state that every task has."""
 
     shape: str
     incarnation: bytes
     steady_ns: int
     #: in the inputs; empty before the first event
-    position: bytes = b""
+    offset: bytes = b""
     #: the last event number of each route, in the order in which the graph got to know them
     numbers: dict[str, int] = {}
     counters: dict[str, int] = {}
-    #: the addresses of the inputs that the position is about
+    #: the addresses of the inputs that the offset is about
     inputs: list[str] = []
-    #: the step that follows this commit, if it is a trial
-    trial: Trial | None = None
+    #: the step that follows this commit, if it is a probe
+    probe: CrashProbe | None = None
 
     @classmethod
-    def of(cls, spec: TaskSpec, saved: Mapping[str, bytes], wall_ns: int) -> TaskHead:
+    def of(cls, spec: TaskSpec, saved: Mapping[str, bytes], wall_ns: int) -> TaskHeader:
         """Return the head of a saved state, or that of a new task.
 
         :raises WiringError: if the state is that of another kind of consumer
@@ -80,7 +80,7 @@ class TaskHead(msgspec.Struct, array_like=True):
         try:
             head = msgspec.msgpack.decode(saved[_HEAD], type=cls)
         except msgspec.MsgspecError as error:
-            path = spec.name.journal.text
+            path = spec.name.changelog.text
             raise StoreDamaged(f"the state in {path} is not valid: {error}", path=path, offset=0) from None
         if head.shape != spec.shape:
             raise WiringError(
@@ -95,19 +95,19 @@ class TaskHead(msgspec.Struct, array_like=True):
         """Its part of a checkpoint."""
         return {_HEAD: msgspec.msgpack.encode(self)}
 
-    def position_in(self, inputs: Sequence[Route[Any]], since_ns: int | None) -> Position:
+    def offset_in(self, inputs: Sequence[Route[Any]], since_ns: int | None) -> ReaderOffset:
         """Return where to read on.
 
         With a new input that is the first stored event; those that were read are left out.
 
-        :param since_ns: where a new task begins, as in `Position`
+        :param since_ns: where a new task begins, as in `ReaderOffset`
         """
-        position = Position.decode(self.position) if self.position else Position(since_ns=since_ns)
+        offset = ReaderOffset.decode(self.offset) if self.offset else ReaderOffset(since_ns=since_ns)
         addresses = [route.address for route in inputs]
         if not set(addresses) <= set(self.inputs):
-            position.anchor = Anchor()
+            offset.stream_offset = StreamOffset()
         self.inputs = addresses
-        return position
+        return offset
 
 
 class TaskGraph:
@@ -119,7 +119,7 @@ class TaskGraph:
     def __init__(
         self,
         spec: TaskSpec,
-        head: TaskHead,
+        head: TaskHeader,
         checkpoints: Checkpoints,
         clock: Clock,
         problems: Problems | None = None,
@@ -233,11 +233,11 @@ class TaskGraph:
         return self.paused_s or ((min(due) - now_ns) / 1e9 if due else None)
 
     def leave_room(self, state_bytes: int) -> None:
-        """Note how large the state is, without increments."""
+        """Record how large the state is, without increments."""
         limit_bytes = self._checkpoints.limit_bytes
         self.room_bytes = ROOM_BYTES if limit_bytes is None else max(0, limit_bytes - state_bytes) // 4
 
-    def capture(self, position: bytes, *, whole: bool) -> tuple[SavedParts, list[OutputBatch]]:
+    def capture(self, offset: bytes, *, whole: bool) -> tuple[SavedParts, list[OutputBatch]]:
         """Return the state, and take the outputs that belong to it.
 
         :param whole: return no increments
@@ -248,7 +248,7 @@ class TaskGraph:
         head = self.head
         outputs = [batch for route, tap in self._taps.items() for batch in self._drain(route, tap)]
         head.steady_ns = self._clock.now()[1]
-        head.position = position
+        head.offset = offset
         if self.spec.partitioner is not None:
             self.counters[SHARED_LETTERS] = self.dead.shared_events
         head.counters = dict(self.counters)

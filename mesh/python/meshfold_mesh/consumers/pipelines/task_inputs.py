@@ -1,9 +1,11 @@
-"""`TaskInputs`: what a task has to do next. It turns stored batches into pieces, and accounts for each event.
+"""`TaskInputs`: what a task has to do next.
 
-Invariant: the saved position has exactly the events that are done.
+It turns stored batches into work items, and accounts for each event.
+
+Invariant: the saved offset has exactly the events that are done.
 So a commit can happen after any event, and a successor need not get the same batches.
 
-Live and durable inputs take turns: the live pieces that wait when a batch is read come before it,
+Live and durable inputs take turns: the live work items that wait when a batch is read come before it,
 and later ones after it.
 """
 
@@ -22,20 +24,20 @@ from meshfold_core.model.ids import parse_event_id
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.consumers.batch_decoder import DecodedBatch
 from meshfold_mesh.consumers.checkpoints.records import FRAME_BYTES
-from meshfold_mesh.consumers.dead_letters import Letter
-from meshfold_mesh.consumers.packed import converted_pieces
+from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
+from meshfold_mesh.consumers.packed import converted_items
 from meshfold_mesh.consumers.partitions.partition_reader import PartitionReader
 from meshfold_mesh.consumers.pipelines.live_inputs import LiveInputs
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
 from meshfold_mesh.consumers.runner import RunContext
-from meshfold_mesh.consumers.work_item import Piece
+from meshfold_mesh.consumers.work_item import WorkItem
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.log import Follower, Position
+from meshfold_mesh.log import LogReader, ReaderOffset
 from meshfold_mesh.log.subscriptions.accounts import Accounts
 from meshfold_mesh.protocol.route_rows import FlowRow
-from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.protocol.store import StreamOffset
 
-__all__ = ("BatchInHand", "TaskInputs")
+__all__ = ("CurrentBatch", "TaskInputs")
 
 #: Seconds between two checks of a full dead-letter store.
 FULL_S: Final = 0.2
@@ -46,7 +48,7 @@ TOO_LATE: Final = (
 
 
 class _Redriven(NamedTuple):
-    letter: Letter
+    letter: DeadLetterRecord
     event: Event[Any]
     description: bytes
     #: `Task.late_events` before it was taken
@@ -54,33 +56,33 @@ class _Redriven(NamedTuple):
 
 
 @dataclass(slots=True)
-class BatchInHand:
+class CurrentBatch:
     """A batch that was read, and is not done."""
 
     batch: Batch
-    #: of the position before it was read
-    anchor: Anchor
+    #: of the offset before it was read
+    stream_offset: StreamOffset
     #: None until it is decoded
-    pieces: deque[Piece] | None = None
+    items: deque[WorkItem] | None = None
     #: the task's part of its bytes
     size_bytes: int = 0
 
     @property
     def unfinished(self) -> tuple[int, int]:
         """The numbers of the first and the last event that the task has yet to take."""
-        if not self.pieces:
+        if not self.items:
             return self.batch.first_seq + self.batch.seen, self.batch.last_seq
-        return self.pieces[0].events[0].seq, self.pieces[-1].events[-1].seq
+        return self.items[0].events[0].seq, self.items[-1].events[-1].seq
 
 
 class TaskInputs(ABC):
     """The inputs of a task in one run. Close it with `aclose`."""
 
-    def __init__(self, context: RunContext, graph: TaskGraph, reader: Follower | PartitionReader) -> None:
+    def __init__(self, context: RunContext, graph: TaskGraph, reader: LogReader | PartitionReader) -> None:
         inputs = graph.spec.inputs
         self.reader = reader
         self.live = LiveInputs(graph.graph)
-        #: whether the last piece is from there
+        #: whether the last work item is from there
         self._is_live = False
         #: of all batches that are done
         self.done_bytes = 0
@@ -88,8 +90,8 @@ class TaskInputs(ABC):
         self._clock = context.me.clock
         self._routes = RouteFinder(inputs)
         self._accounts = {route: Accounts(route, self._clock.mono_ns()) for route in inputs}
-        self._in_hand: BatchInHand | None = None
-        #: the dead letter that the last piece is from
+        self._in_hand: CurrentBatch | None = None
+        #: the dead letter that the last work item is from
         self._redriven: _Redriven | None = None
         #: events without a key that are counted already
         self._unreadable = 0
@@ -109,7 +111,7 @@ class TaskInputs(ABC):
     async def _poll(self) -> None:
         """Read on, and perhaps put a batch in hand. Cancelling it loses nothing."""
 
-    async def _decode(self, in_hand: BatchInHand) -> None:
+    async def _decode(self, in_hand: CurrentBatch) -> None:
         """Call `_begin`, if `_poll` has not."""
         return
 
@@ -118,24 +120,24 @@ class TaskInputs(ABC):
         """Return when the task has done what it should before it closes."""
 
     @abstractmethod
-    def _position_before(self, in_hand: BatchInHand, read: Position) -> Position:
-        """Return the position without the unfinished events."""
+    def _offset_before(self, in_hand: CurrentBatch, read: ReaderOffset) -> ReaderOffset:
+        """Return the offset without the unfinished events."""
 
-    def position(self) -> Position:
+    def offset(self) -> ReaderOffset:
         """Return where a successor has to read on."""
-        position = self.reader.position
-        if position.missed:
-            self._graph.counters["missed"] = position.missed
-        return position if self._in_hand is None else self._position_before(self._in_hand, position)
+        offset = self.reader.offset
+        if offset.missed:
+            self._graph.counters["missed"] = offset.missed
+        return offset if self._in_hand is None else self._offset_before(self._in_hand, offset)
 
-    def encoded_position(self) -> bytes:
-        """Return the position for a checkpoint. It is empty until the first event is found."""
-        return b"" if self.is_seeking else self.position().encode()
+    def encoded_offset(self) -> bytes:
+        """Return the offset for a checkpoint. It is empty until the first event is found."""
+        return b"" if self.is_seeking else self.offset().encode()
 
-    async def next(self) -> Piece | None:
+    async def next(self) -> WorkItem | None:
         """Return what is to be done, until `done` says that it is. None if there is nothing to do yet.
 
-        Raises as `Follower.poll` and `BatchDecoder.decode`.
+        Raises as `LogReader.poll` and `BatchDecoder.decode`.
         """
         self._redriven = None
         self._is_live = False
@@ -145,25 +147,25 @@ class TaskInputs(ABC):
         ) is not None:
             description = dead.description_of(letter)
             self._redriven = _Redriven(letter, event, description, self._graph.task.late_events())
-            return self._redriven_piece(letter, converted_pieces([event], description)[0])
+            return self._redriven_item(letter, converted_items([event], description)[0])
         if dead.is_full:
             await asyncio.sleep(FULL_S)
             return None
         if self._in_hand is None and not self.live.turn:
-            if (piece := self._piece_between_batches()) is not None:
-                return piece
+            if (item := self._item_between_batches()) is not None:
+                return item
             await (self._poll_until_live() if self._graph.spec.live_inputs else self._poll())
         if self.live.turn:
             self._is_live = True
-            return self.live.pieces[0]
-        if (in_hand := self._in_hand) is not None and in_hand.pieces is None:
+            return self.live.items[0]
+        if (in_hand := self._in_hand) is not None and in_hand.items is None:
             await self._decode(in_hand)
-        return in_hand.pieces[0] if in_hand is not None and in_hand.pieces else None
+        return in_hand.items[0] if in_hand is not None and in_hand.items else None
 
-    def _redriven_piece(self, letter: Letter, piece: Piece) -> Piece:
-        return piece
+    def _redriven_item(self, letter: DeadLetterRecord, item: WorkItem) -> WorkItem:
+        return item
 
-    def _piece_between_batches(self) -> Piece | None:
+    def _item_between_batches(self) -> WorkItem | None:
         return None
 
     def start(self, scope: Scope) -> None:
@@ -171,7 +173,7 @@ class TaskInputs(ABC):
         return
 
     async def _poll_until_live(self) -> None:
-        """Poll until there is a live piece, and begin their turn.
+        """Poll until there is a live work item, and begin their turn.
 
         A poll that need not wait is not interrupted.
         """
@@ -183,7 +185,7 @@ class TaskInputs(ABC):
                 timeout.reschedule(loop.time())
 
         try:
-            async with asyncio.timeout(0 if self.live.pieces else None) as timeout:
+            async with asyncio.timeout(0 if self.live.items else None) as timeout:
                 self.live.on_arrival = interrupt
                 await self._poll()
         except TimeoutError:
@@ -192,15 +194,15 @@ class TaskInputs(ABC):
             self.live.on_arrival = int
             self.live.begin_turn()
 
-    def _begin(self, in_hand: BatchInHand, decoded: DecodedBatch, *, counts_all: bool = True) -> None:
-        """Account for the batch in hand, and let its pieces follow.
+    def _begin(self, in_hand: CurrentBatch, decoded: DecodedBatch, *, counts_all: bool = True) -> None:
+        """Account for the batch in hand, and let its work items follow.
 
         :param counts_all: False if another partition counts the events that cannot be used
         """
         batch = in_hand.batch
         graph = self._graph
-        usable = sum(piece.size for piece in decoded.pieces if not piece.unusable)
-        events = sum(piece.size for piece in decoded.pieces)
+        usable = sum(item.size for item in decoded.items if not item.unusable)
+        events = sum(item.size for item in decoded.items)
         if decoded.error:
             graph.dead.add_undecodable(batch, decoded.error, is_shared=graph.spec.partitioner is not None)
             events = batch.count - batch.seen
@@ -208,18 +210,18 @@ class TaskInputs(ABC):
             self._account(batch, usable, (events - usable) * counts_all)
         elif counts_all:
             graph.counters["refused"] += batch.count
-        for piece in decoded.pieces:
-            graph.dead.remove_those_of(piece.events)
+        for item in decoded.items:
+            graph.dead.remove_those_of(item.events)
         size_bytes = len(batch.meta) + len(batch.payload or b"") + FRAME_BYTES
         in_hand.size_bytes = 1 + size_bytes * events // max(1, batch.count - batch.seen)
-        in_hand.pieces = deque(decoded.pieces)
+        in_hand.items = deque(decoded.items)
         self._advance(in_hand, 0)
 
     def done(self, count: int) -> None:
-        """Note that so much of the last piece is done."""
+        """Record that so much of the last work item is done."""
         if (redriven := self._redriven) is not None:
             if self._graph.task.late_events() > redriven.late_before:
-                self._graph.task.bury(redriven.event, redriven.description, TOO_LATE)
+                self._graph.task.add_dead_letter(redriven.event, redriven.description, TOO_LATE)
             self._graph.dead.remove([redriven.letter])
         elif self._is_live:
             self.live.done(count)
@@ -232,15 +234,15 @@ class TaskInputs(ABC):
     def _done_between_batches(self) -> None:
         return
 
-    def _advance(self, in_hand: BatchInHand, count: int) -> None:
-        pieces = in_hand.pieces
-        while pieces and count >= pieces[0].size:
-            count -= pieces.popleft().size
-        if not pieces:
+    def _advance(self, in_hand: CurrentBatch, count: int) -> None:
+        items = in_hand.items
+        while items and count >= items[0].size:
+            count -= items.popleft().size
+        if not items:
             self._in_hand = None
             self.done_bytes += in_hand.size_bytes
         elif count:
-            pieces[0] = replace(pieces[0], events=pieces[0].events[count:])
+            items[0] = replace(items[0], events=items[0].events[count:])
 
     def _account(self, batch: Batch, usable: int, unusable: int) -> None:
         """Count the events of a batch, and what is missing before it."""
@@ -255,7 +257,7 @@ class TaskInputs(ABC):
         account.drop("dead_letter", unusable)
         account.offered += usable
         account.delivered += usable
-        accounts.rate.note(self._clock.mono_ns(), usable, None)
+        accounts.rate.record(self._clock.mono_ns(), usable, None)
 
     def _account_failure(self, event: Event[Any]) -> None:
         """The event is an input, or its copy in the queue of an actor.
@@ -288,7 +290,7 @@ class TaskInputs(ABC):
 
     @property
     def has_moved(self) -> bool:
-        """Whether its position has changed without a piece."""
+        """Whether its offset has changed without a work item."""
         return False
 
     @property
@@ -300,11 +302,11 @@ class TaskInputs(ABC):
         """Return its parts of the checkpoint that follows one with these parts."""
         return {}
 
-    def committed(self, position: bytes) -> None:
-        """Learn that a checkpoint with an `encoded_position` is stored."""
+    def committed(self, offset: bytes) -> None:
+        """Learn that a checkpoint with an `encoded_offset` is stored."""
         return
 
-    def rewound(self) -> None:
+    def moved_back(self) -> None:
         """Learn that the next run reads events again."""
         return
 

@@ -1,4 +1,4 @@
-"""`WholeInputs`: the inputs of a task that gets all their events, from a follower of its own."""
+"""`UnpartitionedInputs`: the inputs of a task that gets all their events, from a log reader of its own."""
 
 from __future__ import annotations
 
@@ -11,34 +11,34 @@ from meshfold_core.errors import MeshfoldError
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.consumers.batch_decoder import BatchDecoder
 from meshfold_mesh.consumers.pipelines.task_graph import TaskGraph
-from meshfold_mesh.consumers.pipelines.task_inputs import BatchInHand, TaskInputs
+from meshfold_mesh.consumers.pipelines.task_inputs import CurrentBatch, TaskInputs
 from meshfold_mesh.consumers.runner import RunContext
-from meshfold_mesh.log import Follower, Position
-from meshfold_mesh.log.reading.seeker import Seeking
+from meshfold_mesh.log import LogReader, ReaderOffset
+from meshfold_mesh.log.reading.seeker import Seeker
 
-__all__ = ("WholeInputs",)
+__all__ = ("UnpartitionedInputs",)
 
 #: Seconds between two checks for redrives in a task whose only sources are actors.
 NO_INPUTS_S: Final = 1.0
 
 
-class WholeInputs(TaskInputs):
+class UnpartitionedInputs(TaskInputs):
     """Those of a pipeline without partitions, or of a queue.
 
-    :param seeking: the search for its first event, if it has not begun yet
+    :param seeker: the search for its first event, if it has not begun yet
     """
 
     def __init__(
-        self, context: RunContext, graph: TaskGraph, follower: Follower, seeking: Seeking | None
+        self, context: RunContext, graph: TaskGraph, log_reader: LogReader, seeker: Seeker | None
     ) -> None:
-        super().__init__(context, graph, follower)
-        self._follower = follower
-        self._seeking = seeking
+        super().__init__(context, graph, log_reader)
+        self._log_reader = log_reader
+        self._seeker = seeker
         self._log = context.log
         self._decoder = BatchDecoder(context.log, graph.spec.inputs, context.diagnostics.refusals.reject)
         self._saved_mark = self._mark()
         #: with live inputs: set while the background task is to poll,
-        #: and when it has or a live piece has come
+        #: and when it has or a live work item has come
         self._wants_poll = asyncio.Event()
         self._has_news = asyncio.Event()
         self._error: MeshfoldError | None = None
@@ -46,16 +46,16 @@ class WholeInputs(TaskInputs):
     @property
     def caught_up(self) -> bool:
         """See `TaskInputs.caught_up`."""
-        return not self._graph.spec.inputs or (self._in_hand is None and self._follower.is_drained)
+        return not self._graph.spec.inputs or (self._in_hand is None and self._log_reader.is_drained)
 
     @property
     def is_seeking(self) -> bool:
         """See `TaskInputs.is_seeking`."""
-        return self._seeking is not None
+        return self._seeker is not None
 
     def _mark(self) -> tuple[bool, int]:
-        """What can change in the position without an event, and would not be the same after a restart."""
-        return self.is_seeking, self._follower.position.missed
+        """What can change in the offset without an event, and would not be the same after a restart."""
+        return self.is_seeking, self._log_reader.offset.missed
 
     @property
     def needs_checkpoint(self) -> bool:
@@ -69,11 +69,11 @@ class WholeInputs(TaskInputs):
 
     async def drain(self) -> None:
         """Wait for the events that its own node has just published."""
-        if self._follower.reads_outboxes:
-            await poll_until(lambda: self._in_hand is None and not self._follower.has_own_rows)
+        if self._log_reader.reads_outboxes:
+            await poll_until(lambda: self._in_hand is None and not self._log_reader.has_own_rows)
 
-    def _position_before(self, in_hand: BatchInHand, read: Position) -> Position:
-        return read.before(in_hand.anchor, in_hand.batch.source, *in_hand.unfinished)
+    def _offset_before(self, in_hand: CurrentBatch, read: ReaderOffset) -> ReaderOffset:
+        return read.before(in_hand.stream_offset, in_hand.batch.source, *in_hand.unfinished)
 
     def start(self, scope: Scope) -> None:
         """With live inputs, poll in the background.
@@ -100,23 +100,23 @@ class WholeInputs(TaskInputs):
         if self._error is None:
             self._has_news.clear()
             self._wants_poll.set()
-            await (asyncio.sleep(0) if self.live.pieces else self._has_news.wait())
+            await (asyncio.sleep(0) if self.live.items else self._has_news.wait())
         if self._error is not None:
             raise self._error
         if self._in_hand is None:
             self.live.begin_turn()
 
     async def _poll(self) -> None:
-        follower = self._follower
-        anchor = follower.position.anchor
+        log_reader = self._log_reader
+        stream_offset = log_reader.offset.stream_offset
         if not self._graph.spec.inputs:
             await asyncio.sleep(NO_INPUTS_S)
-        elif (seeking := self._seeking) is not None:
-            if await seeking.poll(follower):
-                self._seeking = None
-                self._in_hand = None if seeking.start is None else BatchInHand(*seeking.start)
-        elif (batch := await follower.poll(join=not self._log.jetstream.uplink.is_slow)) is not None:
-            self._in_hand = BatchInHand(batch, anchor)
+        elif (seeker := self._seeker) is not None:
+            if await seeker.poll(log_reader):
+                self._seeker = None
+                self._in_hand = None if seeker.start is None else CurrentBatch(*seeker.start)
+        elif (batch := await log_reader.poll(join=not self._log.jetstream.uplink.is_slow)) is not None:
+            self._in_hand = CurrentBatch(batch, stream_offset)
 
-    async def _decode(self, in_hand: BatchInHand) -> None:
+    async def _decode(self, in_hand: CurrentBatch) -> None:
         self._begin(in_hand, await self._decoder.decode(in_hand.batch))

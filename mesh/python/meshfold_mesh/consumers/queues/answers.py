@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-__all__ = ("QueueAnswers",)
+__all__ = ("ResponseCache",)
 
 Answer = TypeVar("Answer")
 
@@ -20,7 +20,7 @@ NAME_BYTES: Final = 512
 _PREFIX: Final = "answer "
 
 
-class QueueAnswers:
+class ResponseCache:
     """The last answer to each asker, as parts of the state. An asker's name begins with `NODE/`."""
 
     def __init__(self, saved: Mapping[str, bytes]) -> None:

@@ -19,7 +19,7 @@ from meshfold_mesh.consumers.queues.host_client import HostClient
 from meshfold_mesh.consumers.queues.job import Job
 from meshfold_mesh.consumers.queues.leases import Leases
 from meshfold_mesh.consumers.queues.settings import QueueSettings
-from meshfold_mesh.consumers.queues.settlements import Settlements, refuse_in_loop
+from meshfold_mesh.consumers.queues.settlements import Settlements, reject_in_loop
 from meshfold_mesh.protocol.queues import (
     JOBS_MAX,
     QUEUE_LEASE,
@@ -99,7 +99,7 @@ class QueueConsumer(Generic[T]):
         timeout = None if timeout is None else to_seconds(timeout, "timeout")
         if (job := self._take()) is not None:
             return job
-        refuse_in_loop(self._loop, "use areceive, or `async for`")
+        reject_in_loop(self._loop, "use areceive, or `async for`")
         with self._changed, self._wanting():
             return self._changed.wait_for(self._take, timeout)
 
@@ -239,7 +239,7 @@ class QueueConsumer(Generic[T]):
             raise
 
     def __enter__(self) -> Self:
-        refuse_in_loop(self._loop, "use `async with`")
+        reject_in_loop(self._loop, "use `async with`")
         return self
 
     def __exit__(

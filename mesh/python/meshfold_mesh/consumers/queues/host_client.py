@@ -17,7 +17,7 @@ from meshfold_mesh.protocol.queues import (
     QUEUE_CANCEL,
     QUEUE_PURGE,
     TASK,
-    Cancel,
+    CancelJobs,
     PurgeQueue,
     QueueSnapshot,
 )
@@ -48,7 +48,7 @@ class HostClient(TaskClient):
         ids = [jobs] if isinstance(jobs, str) else list(jobs)
         count = 0
         for first in range(0, len(ids), JOBS_MAX):
-            query = Cancel(self._name.consumer, secrets.token_hex(8), ids[first : first + JOBS_MAX])
+            query = CancelJobs(self._name.consumer, secrets.token_hex(8), ids[first : first + JOBS_MAX])
             count += (await self.ask(QUEUE_CANCEL, query, timeout_s)).cancelled
         return count
 

@@ -22,7 +22,7 @@ from meshfold_mesh.consumers.queues.conversion import converted, obstacle
 from meshfold_mesh.consumers.queues.job import Job, Lease
 from meshfold_mesh.consumers.queues.settings import QueueSettings
 from meshfold_mesh.consumers.queues.settlements import Settlement, Settlements
-from meshfold_mesh.protocol.queues import SILENT_S, Leased, Outcome
+from meshfold_mesh.protocol.queues import SILENT_S, LeaseResponse, Outcome
 from meshfold_native import unpack_events
 
 __all__ = ("Leases",)
@@ -91,7 +91,7 @@ class Leases(Generic[T]):
             self._running.pop(ticket, None)
         return [ticket for ticket in self._all if ticket not in self._running], list(self._running)
 
-    def update(self, leased: Leased) -> None:
+    def update(self, leased: LeaseResponse) -> None:
         """Take in an answer of the host."""
         now_s = time.monotonic()
         self._sure_until_s = now_s + SILENT_S

@@ -47,7 +47,7 @@ class QueueMembers:
         return {_PART: msgspec.msgpack.encode(sorted(self._started))}
 
     def committed(self, now: int) -> None:
-        """Note the end of that commit. If it was stalled, all consumers get their time anew."""
+        """Record the end of that commit. If it was stalled, all consumers get their time anew."""
         if self._is_stalled(now):
             self._heard = dict.fromkeys(self._heard, now)
         self._committing_since = None
@@ -56,7 +56,7 @@ class QueueMembers:
         return self._committing_since is not None and now - self._committing_since > STALLED_NS
 
     def hear(self, consumer: tuple[str, str], now: int) -> None:
-        """Note that a consumer is alive.
+        """Record that a consumer is alive.
 
         :raises WiringError: if it is new, and the queue allows no further one
         """
@@ -65,15 +65,15 @@ class QueueMembers:
         self._heard[consumer] = now
 
     def start(self, tickets: Iterable[int]) -> None:
-        """Note that the user's code has the jobs of these leases."""
+        """Record that the user's code has the jobs of these leases."""
         self._started.update(tickets)
 
     def end(self, ticket: int) -> None:
-        """Note that a lease has ended."""
+        """Record that a lease has ended."""
         self._started.discard(ticket)
 
     def forget_ended(self) -> None:
-        """Note that any leases may have ended."""
+        """Record that any leases may have ended."""
         self._started &= {row[0] for consumer in self._heard for row in self._table.held(*consumer)}
 
     def leave(self, consumer: tuple[str, str], running: Collection[int], now: int) -> None:

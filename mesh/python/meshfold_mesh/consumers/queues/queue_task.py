@@ -11,9 +11,9 @@ from meshfold_core.flow.mailbox import GroupSnapshot
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
 from meshfold_mesh.consumers.checkpoints.records import OutputBatch
-from meshfold_mesh.consumers.dead_letters import Letter
+from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec
-from meshfold_mesh.consumers.queues.answers import QueueAnswers
+from meshfold_mesh.consumers.queues.answers import ResponseCache
 from meshfold_mesh.consumers.queues.cancellations import Cancellations
 from meshfold_mesh.consumers.queues.conversion import converted, obstacle
 from meshfold_mesh.consumers.queues.members import QueueMembers
@@ -25,13 +25,13 @@ from meshfold_mesh.protocol.queues import (
     REASON_CHARS_MAX,
     TASK,
     JobLease,
-    Leased,
     LeaseQuery,
+    LeaseResponse,
     LeaveQuery,
     MemberQuery,
     Outcome,
-    Settled,
     SettleQuery,
+    SettleResponse,
 )
 from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold_native import (
@@ -90,7 +90,7 @@ class QueueTask(Task):
         self._batch = b""
         self._entering: list[Event[Any]] = []
         self._blocks: dict[tuple[int, int], bytes] = {}
-        self._answers = QueueAnswers(context.saved)
+        self._answers = ResponseCache(context.saved)
         self._cancellations = Cancellations(context.saved)
         self._changes = 0, False
         #: by job and group: the attempt in which it was rejected, until it is a dead letter
@@ -156,7 +156,7 @@ class QueueTask(Task):
                     table.replace_payload(arrival, payload)
             except DecodeError as error:
                 for group in table.remove(arrival):
-                    self._bury(job, group, error.what, description)
+                    self._dead_letter(job, group, error.what, description)
         self._members.forget_ended()
         entering: list[Event[Any]] = []
         for job in self._entering:
@@ -164,7 +164,7 @@ class QueueTask(Task):
                 entering.append(converted(job, description, route))
             except DecodeError as error:
                 for group, *_ in table.groups():
-                    self._bury(job, group, error.what, description)
+                    self._dead_letter(job, group, error.what, description)
         self._set_entering(entering)
 
     def _set_entering(self, jobs: list[Event[Any]]) -> None:
@@ -173,7 +173,7 @@ class QueueTask(Task):
 
     def save(self, *, whole: bool) -> dict[str, bytes]:
         """Return the state."""
-        self._bury_poisoned()
+        self._dead_letter_exhausted()
         self._result_bytes = 0
         table = self._table
         self._blocks = {key: self._blocks.get(key) or table.save_block(key[0]) for key in table.blocks()}
@@ -193,7 +193,7 @@ class QueueTask(Task):
         }
 
     def committed(self, outputs: list[OutputBatch]) -> None:
-        """Note that the broker answers."""
+        """Record that the broker answers."""
         self._members.committed(self._now)
 
     @property
@@ -224,7 +224,9 @@ class QueueTask(Task):
                 if len(pack_event(job)) <= limit:
                     fitting.append(job)
                 else:
-                    self._bury(redact(job), "", f"the job has more than {limit} bytes; use a lazy payload")
+                    self._dead_letter(
+                        redact(job), "", f"the job has more than {limit} bytes; use a lazy payload"
+                    )
             self._set_entering(fitting)
         self.advance()
         return len(events)
@@ -235,7 +237,7 @@ class QueueTask(Task):
         table = self._table
         self._members.remove_silent(now)
         table.tick(now)
-        self._bury_poisoned()
+        self._dead_letter_exhausted()
         if self._entering and (room := self._room) > 0:
             del self._entering[: table.offer(self._entering[:room], now, wall_ns(self._graph))]
         if (changes := (table.changes, self._dead.is_full)) != self._changes:
@@ -245,17 +247,17 @@ class QueueTask(Task):
         due = table.tick(now)
         return due if due is None or due > now else now + RECHECK_NS
 
-    def _bury_poisoned(self) -> None:
+    def _dead_letter_exhausted(self) -> None:
         for job, group, reason in self._table.take_poisoned():
             attempts = self._rejected.pop((job.id, group), self.settings.attempts_max)
-            self._bury(job, group, reason, attempts=attempts)
+            self._dead_letter(job, group, reason, attempts=attempts)
         if (expired := self._table.expired) > self._expired:
             self._counters["expired"] += expired - self._expired
             self._expired = expired
 
-    def bury(self, event: Event[Any], description: bytes, reason: str) -> None:
+    def add_dead_letter(self, event: Event[Any], description: bytes, reason: str) -> None:
         """Make a dead letter of a job that cannot be read."""
-        self._bury(event, "", reason, description or self.settings.jobs.schema.description)
+        self._dead_letter(event, "", reason, description or self.settings.jobs.schema.description)
 
     def clear(self, clearing: Clearing) -> None:
         """Refuse: consumers may hold its jobs."""
@@ -263,7 +265,7 @@ class QueueTask(Task):
             f"{self.settings.name} is a queue", fix="use `meshfold queue purge`", item=self.settings.name
         )
 
-    def _bury(
+    def _dead_letter(
         self, job: Event[Any], group: str, reason: str, other_schema: bytes | None = None, attempts: int = 0
     ) -> None:
         """Make a dead letter.
@@ -281,7 +283,7 @@ class QueueTask(Task):
             )
 
     def join(self, query: MemberQuery) -> bool:
-        """Note that a consumer is alive. Return whether it is new.
+        """Record that a consumer is alive. Return whether it is new.
 
         :raises WiringError: if the queue has no such group, or allows no further consumer
         """
@@ -300,7 +302,7 @@ class QueueTask(Task):
         self._answers.forget(query.member)
         self._members.leave((query.group, query.member), set(query.running), self._now)
 
-    def lease(self, query: LeaseQuery) -> Leased:
+    def lease(self, query: LeaseQuery) -> LeaseResponse:
         """Lease jobs to a consumer. Jobs whose answer it did not get come first."""
         consumer = (query.group, query.member)
         table = self._table
@@ -327,19 +329,19 @@ class QueueTask(Task):
         while len(jobs := pack_events([row[3] for row in new])) > VALUE_BYTES_MAX:
             del new[len(new) // 2 :]
         leases = [JobLease(ticket, attempt, doubtful) for ticket, attempt, doubtful, _ in new]
-        return Leased(incarnation, leases, jobs, sorted(known - tickets), other_schema, mismatch)
+        return LeaseResponse(incarnation, leases, jobs, sorted(known - tickets), other_schema, mismatch)
 
     def _may_lease(self, consumer: tuple[str, str]) -> bool:
         """A job that fails would find no room in a full dead-letter store."""
-        self._bury_poisoned()
+        self._dead_letter_exhausted()
         return consumer in self._members and not self._dead.is_full
 
-    def settle(self, query: SettleQuery) -> Settled:
+    def settle(self, query: SettleQuery) -> SettleResponse:
         """Apply outcomes, and publish their results.
 
         :raises WouldBlock: if too many results wait for a commit; nothing was changed
         """
-        if (known := self._answers.recall(query.member, query.number, Settled)) is not None:
+        if (known := self._answers.recall(query.member, query.number, SettleResponse)) is not None:
             return known
         if self._result_bytes > RESULT_BYTES:
             raise WouldBlock(f"{self.settings.name} is busy with other results", route=self.settings.name)
@@ -347,7 +349,7 @@ class QueueTask(Task):
         now = self._now
         rows = table.held(query.group, query.member) if query.incarnation == self._graph.incarnation else []
         held = {ticket: (attempt, job) for ticket, attempt, _, job in rows}
-        answer = Settled([], [])
+        answer = SettleResponse([], [])
         results: list[Event[Any]] = []
         for outcome in query.outcomes:
             ticket = outcome.ticket
@@ -414,7 +416,7 @@ class QueueTask(Task):
         self._result_bytes += len(payload)
         return with_payload(job, route, payload)
 
-    def redrive(self, letters: Sequence[Letter]) -> list[Letter]:
+    def redrive(self, letters: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
         """Give dead letters back to the groups in which they failed.
 
         :raises WouldBlock: while the jobs of an earlier redrive exceed the capacity
@@ -426,7 +428,7 @@ class QueueTask(Task):
         self._dead.remove(requeued)
         return requeued
 
-    def _requeue(self, letter: Letter) -> bool:
+    def _requeue(self, letter: DeadLetterRecord) -> bool:
         if (job := self._dead.event_of(letter)) is None:
             return False
         try:
@@ -476,7 +478,7 @@ class QueueTask(Task):
         return removed
 
     def _remove_dead(self, chosen: Callable[[str], bool]) -> set[str]:
-        self._bury_poisoned()
+        self._dead_letter_exhausted()
         letters = [letter for letter in self._dead.find() if chosen(letter.id)]
         self._dead.remove(letters)
         return {letter.id for letter in letters}

@@ -14,7 +14,7 @@ from meshfold_mesh.consumers.pipelines.graph_runner import GraphRunner
 from meshfold_mesh.consumers.queues.queue_task import QueueTask
 from meshfold_mesh.consumers.task_consumer import TaskConsumer
 from meshfold_mesh.member.consumer_names import require_consumer_grant
-from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.queues import (
     QUEUE_CANCEL,
     QUEUE_LEASE,
@@ -22,16 +22,16 @@ from meshfold_mesh.protocol.queues import (
     QUEUE_PURGE,
     QUEUE_SETTLE,
     TASK,
-    Cancel,
-    Cancelled,
-    Leased,
+    CancelJobs,
+    CancelResponse,
     LeaseQuery,
+    LeaseResponse,
     LeaveQuery,
     MemberQuery,
     PurgeQueue,
     QueuePurged,
-    Settled,
     SettleQuery,
+    SettleResponse,
 )
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_security import GrantStore, Identity
@@ -92,7 +92,7 @@ class QueueServer:
                 route=jobs.text,
             )
 
-    async def _lease(self, sender: Identity, asked: LeaseQuery) -> Leased:
+    async def _lease(self, sender: Identity, asked: LeaseQuery) -> LeaseResponse:
         query = self._of_consumer(sender, asked)
         runner, task = self._running(query.queue)
         self._require_jobs(sender, task)
@@ -114,26 +114,26 @@ class QueueServer:
             await runner.commit()
         return leased
 
-    async def _settle(self, sender: Identity, asked: SettleQuery) -> Settled:
+    async def _settle(self, sender: Identity, asked: SettleQuery) -> SettleResponse:
         query = self._of_consumer(sender, asked)
         runner, task = self._running(query.queue)
         settled = task.settle(query)
         await runner.commit()
         return settled
 
-    async def _leave(self, sender: Identity, asked: LeaveQuery) -> Nothing:
+    async def _leave(self, sender: Identity, asked: LeaveQuery) -> Empty:
         query = self._of_consumer(sender, asked)
         runner, task = self._running(query.queue)
         task.leave(query)
         await runner.commit()
         return NOTHING
 
-    async def _cancel(self, sender: Identity, query: Cancel) -> Cancelled:
+    async def _cancel(self, sender: Identity, query: CancelJobs) -> CancelResponse:
         require_consumer_grant(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
         runner, task = self._running(query.queue)
         count = task.cancel(f"{sender.name}/cancel/{query.request}", query.jobs)
         await runner.commit()
-        return Cancelled(count)
+        return CancelResponse(count)
 
     async def _purge(self, sender: Identity, query: PurgeQueue) -> QueuePurged:
         require_consumer_grant(self._book, sender, query.queue, Action.OWN, Action.KEY_ADMIN)
@@ -149,7 +149,7 @@ class QueueServer:
         return QueuePurged(before, after, finished)
 
 
-def _lease_or_refill(runner: GraphRunner, task: QueueTask, query: LeaseQuery) -> Leased:
+def _lease_or_refill(runner: GraphRunner, task: QueueTask, query: LeaseQuery) -> LeaseResponse:
     """An attempt to lease sets aside the jobs that have to wait. That makes room for the ones behind them."""
     while True:
         leased = task.lease(query)

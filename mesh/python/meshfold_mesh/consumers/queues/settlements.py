@@ -21,16 +21,16 @@ from meshfold_mesh.protocol.queues import (
     QUEUE_SETTLE,
     MemberQuery,
     Outcome,
-    Settled,
     SettleQuery,
+    SettleResponse,
 )
 
-__all__ = ("Settlement", "Settlements", "refuse_in_loop")
+__all__ = ("Settlement", "Settlements", "reject_in_loop")
 
-_Answer = concurrent.futures.Future[Settled]
+_Answer = concurrent.futures.Future[SettleResponse]
 
 
-def refuse_in_loop(loop: asyncio.AbstractEventLoop, instead: str) -> None:
+def reject_in_loop(loop: asyncio.AbstractEventLoop, instead: str) -> None:
     """Return if this thread may wait for the node.
 
     :raises WiringError: if it runs the node's event loop
@@ -63,7 +63,7 @@ class Settlement:
     def too_late(cls, ticket: int, event: Event[Any], loop: asyncio.AbstractEventLoop) -> Settlement:
         """Return the settlement of a lease that is known to have ended."""
         answer = _Answer()
-        answer.set_result(Settled([ticket]))
+        answer.set_result(SettleResponse([ticket]))
         return cls(answer, ticket, event, loop)
 
     @property
@@ -94,13 +94,13 @@ class Settlement:
         :raises WiringError: in the node's event loop
         """
         timeout = None if timeout is None else to_seconds(timeout, "timeout")
-        refuse_in_loop(self._loop, "await the settlement")
+        reject_in_loop(self._loop, "await the settlement")
         try:
             self._check(self._answer.result(timeout))
         except concurrent.futures.TimeoutError:
             raise TransportTimeout(f"no answer of the queue within {timeout} s", timeout_s=timeout) from None
 
-    def _check(self, settled: Settled) -> None:
+    def _check(self, settled: SettleResponse) -> None:
         if self._ticket in settled.refused:
             raise EncodeError(
                 f"the queue has refused the result of {self._event.id}, because it does not fit its schema",

@@ -104,7 +104,7 @@ class PayloadServer:
             self._waiting -= 1
         part = self._within_budget(decision, data[query.offset :], route)
         if query.number == INDEX and not query.offset:
-            self._audit.note(sender.name, "open payload", route.text, True, query.reference)
+            self._audit.record(sender.name, "open payload", route.text, True, query.reference)
         return ChunkPart(part, query.offset + len(part) < len(data))
 
     def _read(self, route: Route[Any], query: ChunkQuery, decision: Decision) -> bytes:

@@ -136,8 +136,8 @@ class CongestionWindow:
             self._measure_at = _now() + max(MEASURE_S, MEASURE_ROUND_TRIPS * self.round_trip_s)
         return transfer
 
-    def note_round_trip(self, transfer: Transfer) -> None:
-        """Note the answer to a small message that was sent just before a transfer.
+    def record_round_trip(self, transfer: Transfer) -> None:
+        """Record the answer to a small message that was sent just before a transfer.
 
         Only transfers that were alone can show that the round trip has become longer.
         """

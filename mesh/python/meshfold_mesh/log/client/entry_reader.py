@@ -32,7 +32,7 @@ from meshfold_mesh.log.client.puller import Downlink, Puller
 from meshfold_mesh.log.entry import unpack
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.store import Anchor, Following
+from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
 from meshfold_security import Header
 
 __all__ = ("HEARTBEAT_S", "RETRY_S", "UNHEARD_S", "WINDOW_MESSAGES", "EntryReader", "Lag", "StreamMessage")
@@ -81,9 +81,9 @@ class StreamMessage(NamedTuple):
     headers_bytes: int = 0
 
     @property
-    def anchor(self) -> Anchor:
+    def stream_offset(self) -> StreamOffset:
         """Its place in the stream."""
-        return Anchor(self.seq, self.time_ns)
+        return StreamOffset(self.seq, self.time_ns)
 
     def written_ms(self, frame: int) -> int:
         """When its writer sealed the frame at an index, in ms since 1970.
@@ -114,7 +114,13 @@ class _Consumer:
     """
 
     def __init__(
-        self, following: Following, after: Anchor, outages: int, arrived: asyncio.Event, *, windowed: bool
+        self,
+        following: FollowResponse,
+        after: StreamOffset,
+        outages: int,
+        arrived: asyncio.Event,
+        *,
+        windowed: bool,
     ) -> None:
         self.following = following
         self.outages = outages
@@ -154,7 +160,7 @@ class _Consumer:
             seq, number, time_ns, left = map(int, match.groups())
             self.broken |= number != self.delivered + 1
             if not self.broken:
-                self._add(message, Anchor(seq, time_ns), left, now_s)
+                self._add(message, StreamOffset(seq, time_ns), left, now_s)
             if self.puller is not None:
                 self.puller.on_entry(message, left)
         elif self.puller is not None:
@@ -162,14 +168,14 @@ class _Consumer:
         elif not self.broken:
             self._on_status(message)
 
-    def _add(self, message: Message, anchor: Anchor, left: int, now_s: float) -> None:
+    def _add(self, message: Message, stream_offset: StreamOffset, left: int, now_s: float) -> None:
         self.delivered += 1
-        self.last = anchor
+        self.last = stream_offset
         self.size_bytes += len(message.data) + len(message.subject)
         self.queue.append(
             StreamMessage(
-                anchor.seq,
-                anchor.time_ns,
+                stream_offset.seq,
+                stream_offset.time_ns,
                 message.subject,
                 message.data,
                 message.headers,
@@ -180,7 +186,7 @@ class _Consumer:
         if self._windowed and not self.delivered % WINDOW_STEP:
             self.queue.append(message.reply)
         if self.transit_s is not None:
-            transit_s = now_s - anchor.time_ns / 1e9
+            transit_s = now_s - stream_offset.time_ns / 1e9
             self.transit_s = min(self.transit_s, transit_s)
             self.is_late = transit_s - self.transit_s > LATE_S
 
@@ -209,7 +215,7 @@ class EntryReader:
     """Reads messages from the stream. One task at a time may use it.
 
     :param create: creates a consumer that delivers to this token of the node's inbox,
-        and begins after the anchor
+        and begins after the stream offset
     :param windowed: whether those consumers have a window
     :param downlink: lets `create` return a pull consumer
     """
@@ -220,8 +226,8 @@ class EntryReader:
         connection: BrokerConnection,
         problems: Problems,
         jetstream: JetStream,
-        create: Callable[[str, Anchor], Awaitable[Following]],
-        after: Anchor,
+        create: Callable[[str, StreamOffset], Awaitable[FollowResponse]],
+        after: StreamOffset,
         *,
         windowed: bool = False,
         downlink: Downlink | None = None,
@@ -246,7 +252,7 @@ class EntryReader:
         #: whether nothing was stored behind the last message taken
         self.caught_up = False
         #: the answer that created the present consumer
-        self.following = Following(0)
+        self.following = FollowResponse(0)
 
     @property
     def has_more(self) -> bool:
@@ -282,7 +288,7 @@ class EntryReader:
         message = consumer.queue.popleft()
         assert isinstance(message, StreamMessage)
         consumer.size_bytes -= len(message.data) + len(message.subject)
-        self._after = message.anchor
+        self._after = message.stream_offset
         self.caught_up = not message.left
         self._last = message
         if consumer.puller is not None:
@@ -358,7 +364,7 @@ class EntryReader:
         self._pong = None
         self.caught_up = not self.following.backlog
 
-    async def _new_consumer(self, after: Anchor) -> _Consumer:
+    async def _new_consumer(self, after: StreamOffset) -> _Consumer:
         token = os.urandom(16).hex()
         outages = self._jetstream.outages
         # A push consumer sends nothing before the subscription,

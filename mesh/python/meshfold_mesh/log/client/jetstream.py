@@ -20,10 +20,10 @@ import msgspec
 from meshfold_core.errors import ConfigError, MeshfoldError, StoreDamaged, StoreUnavailable, TransportTimeout
 from meshfold_core.ports.transport import Message, TransportEvent
 from meshfold_mesh.log.client.uplink import Uplink
-from meshfold_mesh.log.entry import LABEL_HEADER, Label
+from meshfold_mesh.log.entry import LABEL_HEADER, EntryLabel
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.store import Declared
+from meshfold_mesh.protocol.store import DeclareResponse
 from meshfold_mesh.transport.patient_timer import PatientTimer
 
 __all__ = (
@@ -216,7 +216,7 @@ class JetStream:
         raise _error(refusal.err_code, refusal.description[:200])
 
     async def store(
-        self, subject: str, data: bytes, events: int, declared: Declared, timeout_s: float
+        self, subject: str, data: bytes, events: int, declared: DeclareResponse, timeout_s: float
     ) -> tuple[int, bytes]:
         """Store a message with a label. Return its number in the stream and its SHA-256. Raises as `request`.
 
@@ -230,7 +230,9 @@ class JetStream:
             # Another copy of this node has started later, and was refused or has ended.
             # Lower labels count as repeats.
             self._run = min(declared.last_run + 1, RUN_MAX)
-        label = Label(me.identity.tag, self._run, next(self._labels), events, digest, me.graph.incarnation)
+        label = EntryLabel(
+            me.identity.tag, self._run, next(self._labels), events, digest, me.graph.incarnation
+        )
         headers = {
             "Nats-Expected-Stream": declared.stream,
             LABEL_HEADER: label.encode(declared.ticket, subject, len(data)),

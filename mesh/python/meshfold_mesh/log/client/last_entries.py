@@ -37,7 +37,7 @@ class LastEntries:
         self._entries: dict[str, deque[_Entry]] = {}
 
     def add(self, route: Route[Any], seq: int, digest: bytes) -> None:
-        """Note that the broker has just acknowledged an entry."""
+        """Record that the broker has just acknowledged an entry."""
         entries = self._entries.setdefault(route.address, deque(maxlen=OUTAGES_MAX))
         if entries and entries[-1].outages == self._jetstream.outages:
             entries.pop()

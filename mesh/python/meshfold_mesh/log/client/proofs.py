@@ -21,10 +21,10 @@ from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.protocol.store import (
     DURABLE_PROVE,
     DURABLE_STATE,
-    AskState,
     Proof,
-    Prove,
+    ProofQuery,
     RouteState,
+    RouteStateQuery,
     Writer,
 )
 from meshfold_mesh.rpc.voter_client import VoterClient
@@ -97,11 +97,11 @@ class Proofs:
     ) -> Proof:
         """Ask the voters for the attestation of an entry.
 
-        See `Prove` for the options. Raises as `VoterClient.ask`.
+        See `ProofQuery` for the options. Raises as `VoterClient.ask`.
         """
         proof = Proof("more", after=seq)
         while proof.result == "more":
-            query = Prove(address.text, writer, seq, proof.after, digest, is_urgent)
+            query = ProofQuery(address.text, writer, seq, proof.after, digest, is_urgent)
             proof = await self._voters.ask(DURABLE_PROVE, query)
         if proof.writer is not None:
             self.learn(proof.writer)
@@ -113,7 +113,9 @@ class Proofs:
         :param gap_after: tells them that events are missing behind this entry, so that they check the route
         """
         with contextlib.suppress(MeshfoldError):
-            return (await self._voters.ask_once(DURABLE_STATE, AskState(address, gap_after), timeout_s)).state
+            return (
+                await self._voters.ask_once(DURABLE_STATE, RouteStateQuery(address, gap_after), timeout_s)
+            ).state
         return None
 
     async def attestation(self, address: Address, writer: bytes, entry: StreamMessage) -> Attestation | None:

@@ -53,7 +53,7 @@ class Downlink:
         self.window = CongestionWindow(QUEUE_S, QUEUE_ROUND_TRIPS)
 
 
-class Prefetched(Protocol):
+class PrefetchBuffer(Protocol):
     """What has arrived from the consumer."""
 
     #: of the messages that the reader has not taken
@@ -62,10 +62,10 @@ class Prefetched(Protocol):
     broken: bool
 
     def finish(self) -> None:
-        """Note that this consumer should be followed by another one."""
+        """Record that this consumer should be followed by another one."""
 
     def fail(self) -> None:
-        """Note that messages are missing."""
+        """Record that messages are missing."""
 
 
 @dataclass(slots=True)
@@ -83,7 +83,7 @@ class Puller:
     """
 
     def __init__(
-        self, downlink: Downlink, prefetched: Prefetched, stream: str, inbox: str, backlog: int
+        self, downlink: Downlink, prefetched: PrefetchBuffer, stream: str, inbox: str, backlog: int
     ) -> None:
         self._downlink = downlink
         self._window = downlink.window
@@ -198,7 +198,7 @@ class Puller:
             return
         status = message.headers.get("Status")
         if status is None:
-            self._window.note_round_trip(batch.transfer)
+            self._window.record_round_trip(batch.transfer)
             return
         del self._batches[number]
         if batch.timer is not None:

@@ -1,4 +1,4 @@
-"""`Allowance`: keeps the writers of a node within its quota of the store.
+"""`QuotaTracker`: keeps the writers of a node within its quota of the store.
 
 The voters tell the quota, how much of it is used up to some message, and a credit. What this node has stored
 behind that message is *uncounted*. Invariant: the uncounted bytes fit into the rest of the quota, and exceed
@@ -15,7 +15,7 @@ from typing import Final
 from meshfold_core.errors import StoreUnavailable
 from meshfold_mesh.protocol.store import CREDIT_BYTES, Quota
 
-__all__ = ("Allowance",)
+__all__ = ("QuotaTracker",)
 
 #: Entries that are remembered one by one. Further ones are added to the last.
 UNCOUNTED_MAX: Final = 4096
@@ -26,7 +26,7 @@ BEHIND_S: Final = 0.05
 BEHIND_S_MAX: Final = 10.0
 
 
-class Allowance:
+class QuotaTracker:
     """The quota of this node, as it knows it.
 
     :param ask: asks the voters for it, naming a route that this node owns
@@ -98,7 +98,7 @@ class Allowance:
         self._uncounted_bytes += size_bytes
 
     def end(self, size_bytes: int, seq: int) -> None:
-        """Note the number of that entry in the stream, or 0 if the broker has not acknowledged it."""
+        """Record the number of that entry in the stream, or 0 if the broker has not acknowledged it."""
         if not seq:
             self._uncounted_bytes -= size_bytes
             return

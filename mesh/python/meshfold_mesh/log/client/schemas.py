@@ -1,4 +1,4 @@
-"""`StoredSchemas`: the descriptions of the schemas that stored events have.
+"""`SchemaCache`: the descriptions of the schemas that stored events have.
 
 The voters record them when a route is declared.
 """
@@ -12,16 +12,16 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.client.proofs import PENDING_S
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
-from meshfold_mesh.protocol.store import DURABLE_SCHEMA, AskSchema
+from meshfold_mesh.protocol.store import DURABLE_SCHEMA, SchemaQuery
 from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
 
-__all__ = ("StoredSchemas",)
+__all__ = ("SchemaCache",)
 
 #: Answers that one node remembers.
 DESCRIPTIONS_MAX: Final = 4096
 
 
-class StoredSchemas:
+class SchemaCache:
     """Asks for all readers of one node."""
 
     def __init__(self, voters: VoterClient) -> None:
@@ -42,14 +42,14 @@ class StoredSchemas:
         if (accepted := route.schema.upcasters.get(schema_id)) is not None:
             return accepted.schema.description
         key = route.address, schema_id
-        description = self._known.get(key) or await self._ask(AskSchema(*key))
+        description = self._known.get(key) or await self._ask(SchemaQuery(*key))
         if description:
             self._known[key] = description
             if len(self._known) > DESCRIPTIONS_MAX:
                 del self._known[next(iter(self._known))]
         return description
 
-    async def _ask(self, query: AskSchema) -> bytes:
+    async def _ask(self, query: SchemaQuery) -> bytes:
         while True:
             try:
                 return (await self._voters.ask(DURABLE_SCHEMA, query)).description

@@ -62,7 +62,7 @@ class Uplink:
         """Whether a task has lately found the connection slow."""
         return asyncio.get_running_loop().time() < self._slow_commits_until
 
-    def note_slow_commit(self) -> None:
+    def record_slow_commit(self) -> None:
         """See `has_slow_commits`."""
         self._slow_commits_until = asyncio.get_running_loop().time() + SLOW_COMMIT_S
 
@@ -100,4 +100,4 @@ class Uplink:
 
     def _on_pong(self, transfer: Transfer, pong: asyncio.Future[bool]) -> None:
         if not pong.cancelled() and pong.result():
-            self._window.note_round_trip(transfer)
+            self._window.record_round_trip(transfer)

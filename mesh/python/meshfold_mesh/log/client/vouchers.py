@@ -11,7 +11,14 @@ from typing import Any, Final, TypeVar
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.log.client.proofs import PENDING_S
 from meshfold_mesh.protocol.call import Call
-from meshfold_mesh.protocol.vouchers import SITE_OPEN, SITE_VOUCH, Keys, OpenVoucher, Vouch, Vouched
+from meshfold_mesh.protocol.vouchers import (
+    SITE_OPEN,
+    SITE_VOUCH,
+    OpenVoucher,
+    VoucherKeys,
+    VouchRequest,
+    VouchResponse,
+)
 from meshfold_mesh.rpc.voter_client import TRANSIENT, VoterClient
 from meshfold_security.voucher import Voucher
 
@@ -24,8 +31,8 @@ ANSWER_NS: Final = 10 * 10**9
 #: Seconds that they have for that. If they are away, their last answer holds.
 AGAIN_S: Final = 1.0
 
-Q = TypeVar("Q", bound=Vouch | OpenVoucher)
-T = TypeVar("T", Vouched, Keys)
+Q = TypeVar("Q", bound=VouchRequest | OpenVoucher)
+T = TypeVar("T", VouchResponse, VoucherKeys)
 
 
 class Vouchers:
@@ -33,12 +40,12 @@ class Vouchers:
 
     def __init__(self, voters: VoterClient) -> None:
         self._voters = voters
-        self._answers: dict[Vouch | OpenVoucher, Any] = {}
+        self._answers: dict[VouchRequest | OpenVoucher, Any] = {}
         #: when the voters last opened a voucher
-        self._asked_ns: dict[Vouch | OpenVoucher, int] = {}
+        self._asked_ns: dict[VouchRequest | OpenVoucher, int] = {}
         self.check = lru_cache(VOUCHERS_MAX)(Voucher.check)
 
-    async def write(self, query: Vouch) -> bytes:
+    async def write(self, query: VouchRequest) -> bytes:
         """Return a voucher for the other site of a link.
 
         :raises FrameRejected: if the producer never owned the route, or the epoch or the voucher is invalid

@@ -58,7 +58,7 @@ class SharedOutput(Protocol):
 
 class _Write(NamedTuple):
     rows: Sequence[Row]
-    notes: Mapping[str, bytes]
+    values: Mapping[str, bytes]
     on_written: Callable[[], object]
     done: asyncio.Event
 
@@ -87,13 +87,13 @@ class Committer:
         self._wake.set()
 
     def write(
-        self, rows: Sequence[Row], notes: Mapping[str, bytes], on_written: Callable[[], object] = int
+        self, rows: Sequence[Row], values: Mapping[str, bytes], on_written: Callable[[], object] = int
     ) -> asyncio.Event:
-        """Add rows and notes to the next transaction. Return an event that is set when they are on the disk.
+        """Add rows and values to the next transaction. Return an event that is set when they are on the disk.
 
         :param on_written: called then, also if nobody waits any more
         """
-        self._writes.append(_Write(rows, notes, on_written, asyncio.Event()))
+        self._writes.append(_Write(rows, values, on_written, asyncio.Event()))
         self.wake()
         return self._writes[-1].done
 
@@ -147,8 +147,8 @@ class Committer:
         writes = list(self._writes)
         if taken or writes:
             rows = [row for own in (*taken.values(), *(write.rows for write in writes)) for row in own]
-            notes = {key: note for write in writes for key, note in write.notes.items()}
-            written = self.store.write(rows, notes)
+            values = {key: value for write in writes for key, value in write.values.items()}
+            written = self.store.write(rows, values)
             # A backlog is sealed while the disk works.
             for output, own in taken.items():
                 if output.pending:

@@ -38,7 +38,7 @@ class RowListener(Protocol):
         ...
 
     def written(self) -> None:
-        """Note that more rows are on the disk."""
+        """Record that more rows are on the disk."""
         ...
 
     def reopened(self) -> None:
@@ -46,7 +46,7 @@ class RowListener(Protocol):
         ...
 
 
-class _RowsNote(msgspec.Struct):
+class _RowsMetadata(msgspec.Struct):
     #: the last row that was evicted, and when it was written
     evicted: int = 0
     evicted_ms: int = 0
@@ -82,7 +82,7 @@ class LocalRows:
         #: how long the broker keeps the route; None is for ever
         self.age_s: float | None = None
         self.listeners: set[RowListener] = set()
-        self._note = _RowsNote()
+        self._metadata = _RowsMetadata()
         #: the key epochs and the schema id of the last row
         self._in_use = (b"", b"")
         self._is_unsaved = False
@@ -90,48 +90,48 @@ class LocalRows:
         self._loading = asyncio.Lock()
 
     @property
-    def _note_key(self) -> str:
+    def _metadata_key(self) -> str:
         return f"outbox rows/{self.name}"
 
     @property
     def evicted(self) -> tuple[int, int]:
         """The number of the last row that was evicted, and a time in ms at which it had been written."""
-        return self._note.evicted, self._note.evicted_ms
+        return self._metadata.evicted, self._metadata.evicted_ms
 
     async def load(self) -> None:
         """Read what earlier runs have left. Idempotent."""
         async with self._loading:
             if self._is_loaded:
                 return
-            saved = await self.store.note(self._note_key)
-            note = msgspec.msgpack.decode(saved, type=_RowsNote) if saved else _RowsNote()
+            saved = await self.store.get(self._metadata_key)
+            metadata = msgspec.msgpack.decode(saved, type=_RowsMetadata) if saved else _RowsMetadata()
             first = await self.store.rows(self.name, 0, 1)
-            if first and first[0].number - 1 != note.evicted:
-                note.evicted = first[0].number - 1
-                note.evicted_ms = first[0].at_ms
-            self.written = max(note.evicted, await self.store.last_number(self.name))
-            self.keys.restore(note.keys)
-            self._note = note
+            if first and first[0].number - 1 != metadata.evicted:
+                metadata.evicted = first[0].number - 1
+                metadata.evicted_ms = first[0].at_ms
+            self.written = max(metadata.evicted, await self.store.last_number(self.name))
+            self.keys.restore(metadata.keys)
+            self._metadata = metadata
             self._is_loaded = True
 
     def reopen(self, written: int, *, is_empty: bool) -> None:
-        """Note that a writer has opened the outbox."""
-        if is_empty and written != self._note.evicted:
-            self._note.evicted = written
-            self._note.evicted_ms = self._now_ms()
+        """Record that a writer has opened the outbox."""
+        if is_empty and written != self._metadata.evicted:
+            self._metadata.evicted = written
+            self._metadata.evicted_ms = self._now_ms()
         for listener in self.listeners:
             listener.reopened()
         self.set_written(written)
 
     def add(self, row: Row, route: Route[Any]) -> None:
-        """Note a new row. The next write takes along what is needed to read it."""
+        """Record a new row. The next write takes along what is needed to read it."""
         in_use = (b"" if route.secrecy == "none" else row.frames[ROW_EPOCHS], route.schema.id)
         if in_use != self._in_use:
-            note = self._note
+            metadata = self._metadata
             self._in_use = in_use
-            note.needed_until = {name: last or row.number for name, last in note.needed_until.items()}
-            note.needed_until |= dict.fromkeys(filter(None, in_use), 0)
-            note.descriptions[route.schema.id] = route.schema.description
+            metadata.needed_until = {name: last or row.number for name, last in metadata.needed_until.items()}
+            metadata.needed_until |= dict.fromkeys(filter(None, in_use), 0)
+            metadata.descriptions[route.schema.id] = route.schema.description
             if in_use[0]:
                 self.keys.keep(in_use[0])
             self._save_late()
@@ -141,7 +141,7 @@ class LocalRows:
 
     async def replace(self, rows: list[Row]) -> None:
         """Write resealed rows, after their keys."""
-        needed_until = self._note.needed_until
+        needed_until = self._metadata.needed_until
         for row in rows:
             epochs = row.frames[ROW_EPOCHS]
             self.keys.keep(epochs)
@@ -152,72 +152,72 @@ class LocalRows:
         await self.store.replace(rows)
 
     def set_written(self, number: int) -> None:
-        """Note that the rows up to a number are on the disk."""
+        """Record that the rows up to a number are on the disk."""
         self.written = number
         for listener in self.listeners:
             listener.written()
 
-    def note_sent(self, row: Row) -> None:
-        """Note that the broker gets a row now."""
+    def mark_sent(self, row: Row) -> None:
+        """Record that the broker gets a row now."""
         now_ms = self._now_ms()
-        if row.at_ms < now_ms - DELAYED_MS and now_ms > self._note.delayed_ms:
-            self._note.delayed_ms = now_ms + DELAYED_MS
+        if row.at_ms < now_ms - DELAYED_MS and now_ms > self._metadata.delayed_ms:
+            self._metadata.delayed_ms = now_ms + DELAYED_MS
             self._save_late()
 
-    def note_evicted(self, gone: OutboxTotals) -> None:
-        """Note that the oldest rows were deleted."""
+    def record_evicted(self, gone: OutboxTotals) -> None:
+        """Record that the oldest rows were deleted."""
         if gone.last:
-            self._note.evicted = gone.last
-            self._note.evicted_ms = gone.at_ms
+            self._metadata.evicted = gone.last
+            self._metadata.evicted_ms = gone.at_ms
             self._save_late()
 
     def has_expired(self, written_ms: int) -> bool:
         """Return whether the retention has ended for the confirmed rows that were written up to a time."""
-        stored_ms = max(written_ms + DELAYED_MS, self._note.delayed_ms)
+        stored_ms = max(written_ms + DELAYED_MS, self._metadata.delayed_ms)
         return self.age_s is not None and stored_ms + self.age_s * 1000 < self._now_ms()
 
     def description(self, schema_id: bytes) -> bytes:
         """Return the description of a schema of the rows, or nothing."""
-        return self._note.descriptions.get(schema_id, b"")
+        return self._metadata.descriptions.get(schema_id, b"")
 
     async def tidy(self, *, is_owner: bool) -> None:
         """Erase the keys and descriptions that no row needs,
         and all keys if this node no longer owns the route.
         """
-        note = self._note
-        note.needed_until = {
-            name: last for name, last in note.needed_until.items() if not 0 < last <= note.evicted
+        metadata = self._metadata
+        metadata.needed_until = {
+            name: last for name, last in metadata.needed_until.items() if not 0 < last <= metadata.evicted
         }
-        note.descriptions = {
-            name: text for name, text in note.descriptions.items() if name in note.needed_until
+        metadata.descriptions = {
+            name: text for name, text in metadata.descriptions.items() if name in metadata.needed_until
         }
-        self.keys.retain(set(note.needed_until) if is_owner else set())
+        self.keys.retain(set(metadata.needed_until) if is_owner else set())
         if not is_owner:
             self._in_use = (b"", b"")
         await self._save_if_changed()
 
     def release(self, last: int) -> None:
-        """Note that the outbox is empty, and that no row up to a number needs a key any more."""
+        """Record that the outbox is empty, and that no row up to a number needs a key any more."""
         self._in_use = (b"", b"")
-        self._note.needed_until = dict.fromkeys(self._note.needed_until, last)
+        self._metadata.needed_until = dict.fromkeys(self._metadata.needed_until, last)
 
     def _encode(self) -> bytes:
         if self.keys.needs_export:
-            self._note.keys = self.keys.export()
-        return msgspec.msgpack.encode(self._note)
+            self._metadata.keys = self.keys.export()
+        return msgspec.msgpack.encode(self._metadata)
 
     def _save_late(self) -> None:
         self._is_unsaved |= self.keys.needs_export
-        self.store.note_late(self._note_key, self._encode())
+        self.store.put_lazily(self._metadata_key, self._encode())
 
     async def _save_if_changed(self) -> None:
-        """A late note is lost if the write that takes it along fails,
+        """A late value is lost if the write that takes it along fails,
         so one with new keys is written once more.
         """
         if self._is_unsaved or self.keys.needs_export:
             self._is_unsaved = False
             try:
-                await self.store.write((), {self._note_key: self._encode()})
+                await self.store.write((), {self._metadata_key: self._encode()})
             except BaseException:
                 self._is_unsaved = True
                 raise
@@ -250,7 +250,7 @@ class LocalOutboxes:
             self._notify()
 
     def finish_loading(self) -> None:
-        """Note that all outboxes of earlier runs were offered."""
+        """Record that all outboxes of earlier runs were offered."""
         self.is_loading = False
         self._notify()
 

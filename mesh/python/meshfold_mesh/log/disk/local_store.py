@@ -1,8 +1,8 @@
-"""`LocalStore`: the SQLite file in a node's folder with its outboxes, the positions of its sources, and the
+"""`LocalStore`: the SQLite file in a node's folder with its outboxes, the offsets of its sources, and the
 checkpoints of its consumers.
 
 They share one file, so that one transaction can change them all.
-Small writes go to a `RowLog` first, and the next transaction takes them along.
+Small writes go to a `WriteAheadLog` first, and the next transaction takes them along.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from meshfold_core.concurrency.tasks import settle
 from meshfold_core.errors import StoreUnavailable
 from meshfold_core.formats import Format
 from meshfold_mesh.log.disk.sqlite import connect, typed_errors, unavailable
-from meshfold_mesh.log.disk.write_ahead_log import SALT_BYTES, Row, RowLog
+from meshfold_mesh.log.disk.write_ahead_log import SALT_BYTES, Row, WriteAheadLog
 
 __all__ = ("REMOVED", "LocalStore", "OutboxTotals")
 
@@ -41,19 +41,19 @@ _TABLES: Final = """
 CREATE TABLE IF NOT EXISTS outbox (
     route TEXT, number INT, at_ms INT, events INT, frames BLOB, PRIMARY KEY (route, number)
 );
-CREATE TABLE IF NOT EXISTS notes (key TEXT PRIMARY KEY, value BLOB);
+CREATE TABLE IF NOT EXISTS key_values (key TEXT PRIMARY KEY, value BLOB);
 """
 _INSERT: Final = "INSERT OR REPLACE INTO outbox VALUES (?, ?, ?, ?, ?)"
-_NOTE: Final = "INSERT OR REPLACE INTO notes VALUES (?, ?)"
-#: Writing this as a note removes the note.
+_PUT: Final = "INSERT OR REPLACE INTO key_values VALUES (?, ?)"
+#: Writing this as a value removes the key.
 REMOVED: Final = b""
 _SALT: Final = "salt of the row log"
-#: Seconds after which late notes are written by themselves, if nothing else has been.
+#: Seconds after which late values are written by themselves, if nothing else has been.
 LATE_S: Final = 60.0
 #: Expired rows stay until they have this size, unless they are all, or the oldest is overdue for so many ms.
 EVICTED_BYTES_MIN: Final = 64 * 1024
 OVERDUE_MS: Final = 3_600_000
-_IF_DAMAGED: Final = "restore it, or remove it and lose the events and positions in it"
+_IF_DAMAGED: Final = "restore it, or remove it and lose the events and offsets in it"
 
 
 class OutboxTotals(NamedTuple):
@@ -80,10 +80,10 @@ class LocalStore:
         self._thread: threading.Thread | None = None
         self._closed = False
         self._db: sqlite3.Connection | None = None
-        self._log = RowLog(path.with_name(f"{path.name}-rows"))
+        self._log = WriteAheadLog(path.with_name(f"{path.name}-rows"))
         #: what the next write takes along, and since when the oldest of that waits.
         #: Only the event loop uses them
-        self._late_notes: dict[str, bytes] = {}
+        self._late_values: dict[str, bytes] = {}
         self._late_since = 0.0
 
     def _call(self, work: Callable[[sqlite3.Connection], T] | None) -> asyncio.Future[T]:
@@ -120,7 +120,7 @@ class LocalStore:
                 if self._db is None:
                     self._db = connect(self._path, Format.LOCAL_STORE, first=_SETTINGS, autocommit=True)
                     self._db.executescript(_TABLES)
-                    self._log.recover(_note(self._db, _SALT))
+                    self._log.recover(_get(self._db, _SALT))
                 return work(self._db)
             except Exception as error:
                 # Opening it again reads what is really on the disk.
@@ -138,7 +138,7 @@ class LocalStore:
 
     def _finish(self) -> None:
         """Leave all rows in the database, if the disk allows it."""
-        if self._db is not None and (self._log.rows or self._log.notes):
+        if self._db is not None and (self._log.rows or self._log.values):
             with contextlib.suppress(sqlite3.Error), self._transaction(self._db):
                 pass
         self._disconnect()
@@ -150,7 +150,7 @@ class LocalStore:
         db.execute("BEGIN")
         if salt is not None:
             db.executemany(_INSERT, self._log.rows)
-            _write_notes(db, {**self._log.notes, _SALT: salt})
+            _write_values(db, {**self._log.values, _SALT: salt})
         yield
         db.execute("COMMIT")
         if salt is not None:
@@ -160,31 +160,31 @@ class LocalStore:
         """Reading does not move rows to the database, so that it works on a full disk."""
         return [row for row in self._log.rows if row.route == route and row.number > after]
 
-    def write(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> asyncio.Future[None]:
+    def write(self, rows: Sequence[Row], values: Mapping[str, bytes]) -> asyncio.Future[None]:
         """Begin to write all or nothing.
 
         It is on the disk when the result is there. A failed call may be repeated.
         """
-        notes = {**self._late_notes, **notes}
-        self._late_notes = {}
+        values = {**self._late_values, **values}
+        self._late_values = {}
 
         def work(db: sqlite3.Connection) -> None:
-            if not self._log.append(rows, notes):
+            if not self._log.append(rows, values):
                 with self._transaction(db):
                     db.executemany(_INSERT, rows)
-                    _write_notes(db, notes)
+                    _write_values(db, values)
 
         return self._call(work)
 
-    def note_late(self, key: str, value: bytes) -> None:
-        """Have the next write take a note along. It is lost if that fails, or if the process ends before."""
-        if not self._late_notes:
+    def put_lazily(self, key: str, value: bytes) -> None:
+        """Have the next write take a value along. It is lost if that fails, or if the process ends before."""
+        if not self._late_values:
             self._late_since = time.monotonic()
-        self._late_notes[key] = value
+        self._late_values[key] = value
 
     async def write_overdue(self) -> None:
-        """Write the late notes, if they have waited for `LATE_S`."""
-        if self._late_notes and time.monotonic() - self._late_since >= LATE_S:
+        """Write the late values, if they have waited for `LATE_S`."""
+        if self._late_values and time.monotonic() - self._late_since >= LATE_S:
             await self.write((), {})
 
     async def replace(self, rows: Sequence[Row]) -> None:
@@ -199,18 +199,18 @@ class LocalStore:
 
         await self._call(work)
 
-    async def note(self, key: str) -> bytes | None:
-        """Return a note, or None."""
+    async def get(self, key: str) -> bytes | None:
+        """Return a value, or None."""
         return await self._call(
-            lambda db: (self._log.notes[key] or None) if key in self._log.notes else _note(db, key)
+            lambda db: (self._log.values[key] or None) if key in self._log.values else _get(db, key)
         )
 
-    async def notes(self, prefix: str) -> list[bytes]:
-        """Return the notes whose keys begin with a text, in the order in which they were written."""
-        query = "SELECT key, value FROM notes WHERE key >= ? AND key < ? ORDER BY rowid"
+    async def scan(self, prefix: str) -> list[bytes]:
+        """Return the values whose keys begin with a text, in the order in which they were written."""
+        query = "SELECT key, value FROM key_values WHERE key >= ? AND key < ? ORDER BY rowid"
 
         def work(db: sqlite3.Connection) -> list[bytes]:
-            logged = self._log.notes
+            logged = self._log.values
             stored = db.execute(query, (prefix, prefix + chr(sys.maxunicode))).fetchall()
             older = [bytes(value) for key, value in stored if key not in logged]
             return older + [
@@ -320,11 +320,13 @@ class LocalStore:
         self._thread.join()
 
 
-def _note(db: sqlite3.Connection, key: str) -> bytes | None:
-    rows = db.execute("SELECT value FROM notes WHERE key = ?", (key,)).fetchall()
+def _get(db: sqlite3.Connection, key: str) -> bytes | None:
+    rows = db.execute("SELECT value FROM key_values WHERE key = ?", (key,)).fetchall()
     return bytes(rows[0][0]) if rows else None
 
 
-def _write_notes(db: sqlite3.Connection, notes: Mapping[str, bytes]) -> None:
-    db.executemany(_NOTE, (note for note in notes.items() if note[1] != REMOVED))
-    db.executemany("DELETE FROM notes WHERE key = ?", ((key,) for key in notes if notes[key] == REMOVED))
+def _write_values(db: sqlite3.Connection, values: Mapping[str, bytes]) -> None:
+    db.executemany(_PUT, (pair for pair in values.items() if pair[1] != REMOVED))
+    db.executemany(
+        "DELETE FROM key_values WHERE key = ?", ((key,) for key in values if values[key] == REMOVED)
+    )

@@ -22,7 +22,7 @@ from meshfold_mesh.log.disk.local_rows import LocalRows
 from meshfold_mesh.log.disk.local_store import OutboxTotals
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.entry import ENTRY_BYTES_MAX, pack
-from meshfold_mesh.protocol.store import Declared, Retention
+from meshfold_mesh.protocol.store import DeclareResponse, Retention
 from meshfold_security.linked_frames import link_to
 
 __all__ = ("BrokerReceipt", "Outbox", "load_rows", "longest_age_s")
@@ -48,14 +48,14 @@ class BrokerReceipt(NamedTuple):
 
 
 class _Progress(msgspec.Struct):
-    declared: Declared | None = None
+    declared: DeclareResponse | None = None
     confirmed: int = 0
     receipts: list[BrokerReceipt] = []
     #: for when every row was evicted
     stamp: int = 0
 
 
-def longest_age_s(retention: Retention, declared: Declared | None) -> float | None:
+def longest_age_s(retention: Retention, declared: DeclareResponse | None) -> float | None:
     """Return how long the broker keeps a route. The voters may keep it longer than its writer has asked."""
     return retention.longest((declared and declared.retention) or retention).age_s
 
@@ -63,8 +63,8 @@ def longest_age_s(retention: Retention, declared: Declared | None) -> float | No
 async def load_rows(rows: LocalRows, retention: Retention) -> None:
     """Make an outbox readable before a writer has opened it. Raises as `LocalStore`."""
     await rows.load()
-    if (note := await rows.store.note(f"outbox/{rows.name}")) and not rows.confirmed:
-        progress = msgspec.msgpack.decode(note, type=_Progress)
+    if (value := await rows.store.get(f"outbox/{rows.name}")) and not rows.confirmed:
+        progress = msgspec.msgpack.decode(value, type=_Progress)
         rows.confirmed = progress.confirmed
         rows.sent = progress.receipts[-1].number if progress.receipts else progress.confirmed
         rows.age_s = longest_age_s(retention, progress.declared)
@@ -86,7 +86,7 @@ class Outbox:
         self.last = self.confirmed = 0
         self.receipts: deque[BrokerReceipt] = deque()
         #: the generation of the stream that has the confirmed rows
-        self.declared: Declared | None = None
+        self.declared: DeclareResponse | None = None
         self.events = self.size_bytes = 0
         self._recent: deque[Row] = deque()
         self._recent_bytes = 0
@@ -95,7 +95,7 @@ class Outbox:
         #: for the next frame
         self.link = b""
         #: the progress that is known to be on the disk, and the one that was last given to the store
-        self._saved = self._noted = _Progress()
+        self._saved = self._pending_save = _Progress()
         self._waiting: dict[asyncio.Future[None], Callable[[], object]] = {}
         #: called by `notify`
         self.on_change: Callable[[], None] = lambda: None
@@ -112,8 +112,8 @@ class Outbox:
     async def open(self) -> None:
         """Continue where the last run stopped."""
         await self.rows.load()
-        if note := await self.rows.store.note(f"outbox/{self.rows.name}"):
-            self._saved = self._noted = msgspec.msgpack.decode(note, type=_Progress)
+        if value := await self.rows.store.get(f"outbox/{self.rows.name}"):
+            self._saved = self._pending_save = msgspec.msgpack.decode(value, type=_Progress)
         progress = self._saved
         self.declared = progress.declared
         self.confirmed = progress.confirmed
@@ -136,15 +136,15 @@ class Outbox:
         key = f"outbox/{self.rows.name}"
         receipts = list(islice(self.receipts, RECEIPTS_SAVED_MAX))
         progress = _Progress(self.declared, self.confirmed, receipts, self.stamp)
-        is_little = self.confirmed - self._noted.confirmed <= UNSAVED_ROWS_MAX
+        is_little = self.confirmed - self._pending_save.confirmed <= UNSAVED_ROWS_MAX
         if may_wait and is_little and self.size_bytes and self.declared == self._saved.declared:
-            if progress != self._noted:
-                self.rows.store.note_late(key, msgspec.msgpack.encode(progress))
+            if progress != self._pending_save:
+                self.rows.store.put_lazily(key, msgspec.msgpack.encode(progress))
             await self.rows.store.write_overdue()
-        elif progress != self._saved or progress != self._noted:
+        elif progress != self._saved or progress != self._pending_save:
             await self.rows.store.write((), {key: msgspec.msgpack.encode(progress)})
             self._saved = progress
-        self._noted = progress
+        self._pending_save = progress
 
     @property
     def sent(self) -> int:
@@ -271,7 +271,7 @@ class Outbox:
     def _evicted(self, gone: OutboxTotals) -> None:
         self.events -= gone.events
         self.size_bytes -= gone.size_bytes
-        self.rows.note_evicted(gone)
+        self.rows.record_evicted(gone)
         if gone.last and not self.size_bytes:
             self.rows.release(gone.last)
         self.notify()

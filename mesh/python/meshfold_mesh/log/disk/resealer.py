@@ -1,4 +1,4 @@
-"""`CurrentKeys`: rows leave an outbox under the key that their route has at that time.
+"""`Resealer`: rows leave an outbox under the key that their route has at that time.
 
 A row may have waited through an outage. A reader that was revoked meanwhile has the key with which it was
 sealed, and one that was admitted meanwhile does not. A row may also be a draft, which no reader can open. The
@@ -22,7 +22,7 @@ from meshfold_security.epochs import Vector, pack_vector, unpack_vector
 from meshfold_security.frame import KEY_EPOCHS
 from meshfold_security.reseal import DRAFT, reseal
 
-__all__ = ("ROW_EPOCHS", "CurrentKeys", "key_is_late")
+__all__ = ("ROW_EPOCHS", "Resealer", "key_is_late")
 
 _DRAFT: Final = pack_vector(DRAFT)
 #: Where a row has the key epochs of its first frame, which stands behind its length.
@@ -42,7 +42,7 @@ def key_is_late(route: Route[Any]) -> TransportTimeout:
     return TransportTimeout("the voters have not sent its current key", subject=route.text, timeout_s=0.0)
 
 
-class CurrentKeys:
+class Resealer:
     """Reseals the rows of one node."""
 
     def __init__(self, me: ThisNode, sealing: Sealing, earlier_keys: EarlierKeys) -> None:

@@ -1,7 +1,7 @@
-"""`RowLog`: a write-ahead log for small rows and notes, in front of the database of a `LocalStore`.
+"""`WriteAheadLog`: a write-ahead log for small rows and values, in front of the database of a `LocalStore`.
 
 It writes one block where a transaction of SQLite writes eight or more. A record is
-`salt 8 | length u32 | CRC-32 u32 | rows, notes`. It begins at a block, so a torn write damages no earlier
+`salt 8 | length u32 | CRC-32 u32 | rows, values`. It begins at a block, so a torn write damages no earlier
 one. Only records with the salt that is in the database count. So one transaction can take the rows and
 empty the log.
 """
@@ -21,7 +21,7 @@ import msgspec
 
 from meshfold_core.files import sync_path
 
-__all__ = ("SALT_BYTES", "Row", "RowLog")
+__all__ = ("SALT_BYTES", "Row", "WriteAheadLog")
 
 BLOCK_BYTES: Final = 4096
 #: No record begins beyond this size. The file is then written again from its start,
@@ -44,8 +44,8 @@ class Row(NamedTuple):
     frames: bytes
 
 
-class RowLog:
-    """The rows and notes that are not in the database yet. After an error, close it."""
+class WriteAheadLog:
+    """The rows and values that are not in the database yet. After an error, close it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -53,7 +53,7 @@ class RowLog:
         self._end = 0
         self.rows: list[Row] = []
         #: in the order in which they were last written
-        self.notes: dict[str, bytes] = {}
+        self.values: dict[str, bytes] = {}
 
     def recover(self, salt: bytes | None) -> None:
         """Create the file, or read its rows. Blocks, and raises `OSError`.
@@ -64,7 +64,7 @@ class RowLog:
         sync_path(self.path.parent)
         data = self.path.read_bytes()
         self.rows = []
-        self.notes = {}
+        self.values = {}
         for at in range(0, len(data) - _HEAD.size, BLOCK_BYTES):
             written_salt, size, checksum = _HEAD.unpack_from(data, at)
             body = data[at + _HEAD.size : at + _HEAD.size + size]
@@ -76,40 +76,40 @@ class RowLog:
         self._salt = salt
         self._end = 0
         self.rows = []
-        self.notes = {}
+        self.values = {}
 
     @property
     def is_fresh(self) -> bool:
         """Whether nothing was appended since `restart`."""
         return self._salt is not None and not self._end
 
-    def _add(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> None:
+    def _add(self, rows: Sequence[Row], values: Mapping[str, bytes]) -> None:
         self.rows += rows
-        for key, value in notes.items():
-            self.notes.pop(key, None)
-            self.notes[key] = value
+        for key, value in values.items():
+            self.values.pop(key, None)
+            self.values[key] = value
 
-    def append(self, rows: Sequence[Row], notes: Mapping[str, bytes]) -> bool:
+    def append(self, rows: Sequence[Row], values: Mapping[str, bytes]) -> bool:
         """Write a record, and wait for the disk.
 
         Return False if the database has to take it instead. Raises `OSError`.
         """
-        size = sum(len(row.frames) for row in rows) + sum(map(len, notes.values()))
+        size = sum(len(row.frames) for row in rows) + sum(map(len, values.values()))
         if self._salt is None or self._end >= FILE_BYTES or size > RECORD_BYTES_MAX:
             return False
-        body = msgspec.msgpack.encode((rows, notes))
+        body = msgspec.msgpack.encode((rows, values))
         record = _HEAD.pack(self._salt, len(body), zlib.crc32(self._salt + body)) + body
         record += bytes(-len(record) % BLOCK_BYTES)
         _write_synced(self.path, record, self._end)
         self._end += len(record)
-        self._add(rows, notes)
+        self._add(rows, values)
         return True
 
     def close(self) -> None:
         """Forget the rows, and take no more. Idempotent."""
         self._salt = None
         self.rows = []
-        self.notes = {}
+        self.values = {}
 
 
 def _write_synced(path: Path, data: bytes, offset: int) -> None:

@@ -1,4 +1,4 @@
-"""`MeshBatches`: the batches of durable routes in the order of the stream: verified, opened, and each once.
+"""`BrokerBatches`: the batches of durable routes in the order of the stream: verified, opened, and each once.
 
 History and new entries come from the same consumer, so there is no switch between them.
 """
@@ -17,18 +17,18 @@ from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.client.entry_reader import EntryReader, Lag, StreamMessage
 from meshfold_mesh.log.client.proofs import Proofs
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
-from meshfold_mesh.log.offset import Position
-from meshfold_mesh.log.reading.coalescer import Runs
-from meshfold_mesh.log.reading.deduplicator import Numbering
-from meshfold_mesh.log.reading.frame_opener import StoredOpener
+from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.log.reading.coalescer import FrameCoalescer
+from meshfold_mesh.log.reading.deduplicator import Deduplicator
+from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.frames import Crossing, StoredFrame, StoredFrames
 from meshfold_mesh.log.reading.missing_events import MissingEvents
 from meshfold_mesh.log.reading.site_frames import SiteFrames
 from meshfold_mesh.member.refusals import Refusals
-from meshfold_mesh.protocol.store import Following
+from meshfold_mesh.protocol.store import FollowResponse
 from meshfold_security import Header, Opened
 
-__all__ = ("MeshBatches",)
+__all__ = ("BrokerBatches",)
 
 #: Seconds that the voters have to say why events are missing.
 ASK_S: Final = 1.0
@@ -47,19 +47,19 @@ def _name_of(header: Header) -> tuple[bytes, bytes, int, int]:
     return header.address_tag, header.incarnation, header.hlc, header.first_seq
 
 
-class MeshBatches:
+class BrokerBatches:
     """The batches that nodes of this mesh have stored, and those that links have brought."""
 
     def __init__(
         self,
         *,
-        opener: StoredOpener,
+        opener: StoredFrameOpener,
         sites: SiteFrames,
         proofs: Proofs,
         refusals: Refusals,
         entries: EntryReader,
         routes: Sequence[Route[Any]],
-        position: Position,
+        offset: ReaderOffset,
         lasting: bool,
         reads_outboxes: bool,
     ) -> None:
@@ -68,19 +68,19 @@ class MeshBatches:
         self.reject = refusals.reject
         self._proofs = proofs
         self.entries = entries
-        self.numbering = Numbering(position, refusals.reject, lasting=lasting)
-        self.missing = MissingEvents(position, routes, reads_outboxes=reads_outboxes)
+        self.deduplicator = Deduplicator(offset, refusals.reject, lasting=lasting)
+        self.missing = MissingEvents(offset, routes, reads_outboxes=reads_outboxes)
         self._lasting = lasting
         self._routes = RouteFinder(routes)
         #: those without placeholders
         self._singles = [route for route in routes if not route.placeholders]
         self._frames = StoredFrames(
-            entries, routes, self.numbering, refusals.reject, self.missing.count if lasting else None
+            entries, routes, self.deduplicator, refusals.reject, self.missing.count if lasting else None
         )
         #: what this node needs for each route; it stays the same, so that a lost grant stops the reader
         self._actions = {route.address: opener.action_for(route) for route in routes}
-        self._runs = Runs(opener, self._frames)
-        self._following: Following | None = None
+        self._runs = FrameCoalescer(opener, self._frames)
+        self._following: FollowResponse | None = None
         self._now = asyncio.get_running_loop().time
         #: when the voters were asked last, and the last entry that was read by then
         self._asked_at = self._now()
@@ -93,16 +93,16 @@ class MeshBatches:
 
     @property
     def caught_up(self) -> bool:
-        """See `Follower.caught_up`."""
+        """See `LogReader.caught_up`."""
         return self._frames.caught_up
 
     def lag(self) -> Lag:
-        """See `Follower.lag`."""
+        """See `LogReader.lag`."""
         return self._frames.lag()
 
     @property
     def read_until_s(self) -> float | None:
-        """See `Follower.read_until_s`."""
+        """See `LogReader.read_until_s`."""
         if self.caught_up and self.entries.is_open and not self.entries.has_more:
             self._read_until_s = self.entries.heard_at
         return self._read_until_s
@@ -132,7 +132,7 @@ class MeshBatches:
         """Chunks are always opened, because the first ones may have come before their row was read."""
         header = Header.parse(frame.data)
         name = _name_of(header)
-        is_known = name in self._copies and frame.route.address in self.numbering.position.first_keys
+        is_known = name in self._copies and frame.route.address in self.deduplicator.offset.first_keys
         if not is_known or header.kind is not FrameKind.EVENT or header.sender_tag != self._opener.tag:
             return False
         self._copies.remove(name)
@@ -142,23 +142,23 @@ class MeshBatches:
     def _add(
         self, entry: StreamMessage, route: Route[Any], opened: Opened, description: bytes
     ) -> Batch | None:
-        numbering = self.numbering
-        duplicates = numbering.duplicates
-        batch = numbering.add(entry, route, opened, description)
-        # A position that has moved to the broker may have events from the outboxes of another node.
+        deduplicator = self.deduplicator
+        duplicates = deduplicator.duplicates
+        batch = deduplicator.add(entry, route, opened, description)
+        # An offset that has moved to the broker may have events from the outboxes of another node.
         if opened.header.sender_tag == self._opener.tag or not self.missing.reads_outboxes:
-            copies = self.missing.count_copies(route, entry, numbering.duplicates - duplicates)
-            numbering.duplicates -= copies
+            copies = self.missing.count_copies(route, entry, deduplicator.duplicates - duplicates)
+            deduplicator.duplicates -= copies
             if batch is not None:
                 self.missing.count_repeated(route, entry, batch.count - batch.seen)
         return batch
 
     async def close(self) -> None:
-        """See `Follower.close`."""
+        """See `LogReader.close`."""
         await self.entries.close()
 
     async def poll(self, *, join: bool, wait: bool = True) -> Batch | None:
-        """See `Follower.poll`.
+        """See `LogReader.poll`.
 
         :param wait: False takes only what has arrived
         """
@@ -185,7 +185,7 @@ class MeshBatches:
 
     async def _check_end(self) -> None:
         """Count what has expired behind the last entry, while the reader was slow."""
-        if self.numbering.entry_seq != self._asked_seq and self._now() - self._asked_at >= CAUGHT_UP_S:
+        if self.deduplicator.entry_seq != self._asked_seq and self._now() - self._asked_at >= CAUGHT_UP_S:
             for route in self._singles:
                 await self._ask(route, CAUGHT_UP_ASK_S)
                 if self.entries.is_idle:
@@ -206,12 +206,12 @@ class MeshBatches:
     async def _ask(self, route: Route[Any], timeout_s: float, gap_after: int | None = None) -> None:
         state = await self._proofs.state(route.address, timeout_s, gap_after)
         self._asked_at = self._now()
-        self._asked_seq = self.numbering.entry_seq
+        self._asked_seq = self.deduplicator.entry_seq
         if state is not None:
             self.missing.learn(route, state)
 
     def _may_skip(self, route: Route[Any]) -> bool:
-        """The values of a `latest` route, and the journal of a task, are wrong without their beginning."""
+        """The values of a `latest` route, and the changelog of a task, are wrong without their beginning."""
         state = self.entries.following.routes.get(route.address)
         return route.addr.layer != "internal" and state is not None and state.delivery != "latest"
 
@@ -221,7 +221,7 @@ class MeshBatches:
             if entry.seq > self._looked_seq:
                 self._looked_seq = entry.seq
                 route = self._routes.get(entry.subject.split(".", 4)[-1])
-                if route is not None and route.address not in self.numbering.position.first_keys:
+                if route is not None and route.address not in self.deduplicator.offset.first_keys:
                     self._opener.want_key(route)
 
     async def _take(self, frame: StoredFrame) -> Batch | None:
@@ -230,31 +230,31 @@ class MeshBatches:
             return None
         route = frame.route
         given = self._routes.given(route)
-        if given.placeholders and route.address not in self.numbering.position.first_keys:
+        if given.placeholders and route.address not in self.deduplicator.offset.first_keys:
             self._look_ahead()
         action = self._actions[given.address]
         if frame.crossing is not None:
             self._opener.require(action, route)
             return await self._take_original(frame, frame.crossing)
-        opened = await self._opener.open(frame, action, self.numbering, may_skip=self._may_skip(route))
+        opened = await self._opener.open(frame, action, self.deduplicator, may_skip=self._may_skip(route))
         if opened is None:
             return None
         if route.addr.site is not None:
-            if (whole := self.numbering.whole(route, opened)) is not None:
+            if (whole := self.deduplicator.whole(route, opened)) is not None:
                 self._frames.insert(self._sites.inside(frame, whole))
             return None
         await self._ask_if_missing(route, opened)
         description = await self._opener.schemas.describe(route, opened.header.schema_id)
-        whole = self.numbering.whole(route, opened)
+        whole = self.deduplicator.whole(route, opened)
         if whole is None:
             return None
         batch = self._add(frame.entry, route, whole, description)
         if batch is not None and whole is opened and self._may_begin_run(batch):
-            self._runs.note(frame, opened, batch)
+            self._runs.record(frame, opened, batch)
         return self._explained(batch)
 
     def _may_begin_run(self, batch: Batch) -> bool:
-        seen = self.numbering.position.sources.get(batch.source)
+        seen = self.deduplicator.offset.sources.get(batch.source)
         is_newest = seen is not None and seen.last == batch.last_seq
         return is_newest and self._lasting and batch.schema_id != SNAPSHOT_SCHEMA
 
@@ -266,11 +266,11 @@ class MeshBatches:
             if opened is None:
                 return None
             await self._ask_if_missing(route, opened)
-            whole = self.numbering.whole(route, opened)
+            whole = self.deduplicator.whole(route, opened)
             if whole is None:
                 return None
             self._sites.check_token(whole, crossing)
-            batch = self.numbering.add(frame.entry, route, whole, crossing.voucher.description)
+            batch = self.deduplicator.add(frame.entry, route, whole, crossing.voucher.description)
             return self._explained(batch and self._sites.moved(batch, crossing))
         except FrameRejected as error:
             self.reject(error.reason, route.text)
@@ -286,7 +286,7 @@ class MeshBatches:
         """Ask the voters if events may be missing before a frame. At a gap they also check the route."""
         if opened.header.schema_id == SNAPSHOT_SCHEMA:
             return
-        seen = self.numbering.previous(route, opened)
+        seen = self.deduplicator.previous(route, opened)
         if seen is not None and seen.last:
             if opened.header.first_seq > seen.last + 1:
                 await self._ask(route, ASK_S, seen.entry_seq)

@@ -1,4 +1,4 @@
-"""`Runs`: joins the small frames that follow each other in a backlog into one batch,
+"""`FrameCoalescer`: joins the small frames that follow each other in a backlog into one batch,
 with one signature to verify.
 
 Invariant: a run has what its frames would have given one by one.
@@ -11,14 +11,14 @@ from typing import Final, NamedTuple, Protocol
 
 from meshfold_core.errors import DecodeError, FrameRejected, KeyMissing
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.log.reading.frame_opener import StoredOpener
+from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.frames import StoredFrame
 from meshfold_native import join_batches
 from meshfold_security import Opened
 from meshfold_security.frame import Flags
 from meshfold_security.linked_frames import LINKED_BYTES_MAX
 
-__all__ = ("Run", "Runs")
+__all__ = ("CoalescedFrames", "FrameCoalescer")
 
 #: A run has at least and at most so many frames, and about so many bytes.
 FRAMES_MIN: Final = 3
@@ -26,7 +26,7 @@ FRAMES_MAX: Final = 256
 RUN_BYTES: Final = 128 * 1024
 
 
-class Run(NamedTuple):
+class CoalescedFrames(NamedTuple):
     """Some frames, and their events as if one frame had them."""
 
     frames: list[StoredFrame]
@@ -44,27 +44,27 @@ class _Last(NamedTuple):
     batch: Batch
 
 
-class Runs:
+class FrameCoalescer:
     """Finds the runs of one reader."""
 
-    def __init__(self, opener: StoredOpener, frames: _Upcoming) -> None:
+    def __init__(self, opener: StoredFrameOpener, frames: _Upcoming) -> None:
         self._opener = opener
         self._frames = frames
         self._last: _Last | None = None
         #: Frames to take one by one before the next attempt. So a backlog without runs costs few attempts.
         self._resting = 0
 
-    def note(self, frame: StoredFrame, opened: Opened, batch: Batch) -> None:
-        """Note the last frame that was read, which has the highest numbers so far."""
+    def record(self, frame: StoredFrame, opened: Opened, batch: Batch) -> None:
+        """Record the last frame that was read, which has the highest numbers so far."""
         self._resting = max(0, self._resting - 1)
         is_plain = opened.header.flags & Flags.ENC and opened.payload and len(frame.data) <= LINKED_BYTES_MAX
         self._last = _Last(frame, opened, batch) if is_plain and not self._resting else None
 
     def forget(self) -> None:
-        """Note that another frame is being read."""
+        """Record that another frame is being read."""
         self._last = None
 
-    def next(self) -> Run | None:
+    def next(self) -> CoalescedFrames | None:
         """Return the run that continues the last frame. The caller passes over its frames."""
         last = self._last
         self._last = None
@@ -81,7 +81,7 @@ class Runs:
             self._resting = len(frames) // 4
         return run
 
-    def _join(self, last: _Last, frames: list[StoredFrame]) -> Run | None:
+    def _join(self, last: _Last, frames: list[StoredFrame]) -> CoalescedFrames | None:
         batch = last.batch
         linked = self._opener.open_run(last.frame, last.opened.sender, frames)
         # What a stored frame has in front of its batch:
@@ -96,7 +96,7 @@ class Runs:
         header = last.opened.header._replace(
             first_seq=batch.last_seq + 1, n_events=events, hlc=linked[-1].hlc
         )
-        return Run(
+        return CoalescedFrames(
             frames[: len(linked)],
             Opened(header, last.opened.sender, envelope + meta, payload),
             batch.description,

@@ -1,4 +1,4 @@
-"""`Numbering`: turns opened frames into batches, each once, and moves a position behind them."""
+"""`Deduplicator`: turns opened frames into batches, each once, and moves an offset behind them."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.client.entry_reader import StreamMessage
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader
-from meshfold_mesh.log.offset import TIMES, Position, Seen
+from meshfold_mesh.log.offset import TIMES, ReaderOffset, SequenceRanges
 from meshfold_security import Header, Opened
 from meshfold_security.chunks import Chunk, Reassembler
 from meshfold_security.frame import Flags
 
-__all__ = ("Numbering", "chunk_of")
+__all__ = ("Deduplicator", "chunk_of")
 
-#: Entries for which the position stays before a batch whose chunks are incomplete.
+#: Entries for which the offset stays before a batch whose chunks are incomplete.
 CHUNK_ENTRIES_MAX: Final = 65_536
 
 
@@ -31,18 +31,18 @@ def chunk_of(route: Route[Any], opened: Opened) -> tuple[tuple[bytes, bytes, byt
     return key, Chunk(opened.meta, opened.payload or b"", bool(header.flags & Flags.LAST))
 
 
-class Numbering:
+class Deduplicator:
     """What one reader has had of the stream.
 
     :param reject: counts a refusal, by its reason and its route
-    :param lasting: whether the position is saved, so that it must not grow with the runs of a producer
+    :param lasting: whether the offset is saved, so that it must not grow with the runs of a producer
     """
 
     def __init__(
-        self, position: Position, reject: Callable[[str, str], object], *, lasting: bool = True
+        self, offset: ReaderOffset, reject: Callable[[str, str], object], *, lasting: bool = True
     ) -> None:
         #: after the last batch that was returned
-        self.position = position
+        self.offset = offset
         self._reject = reject
         self._lasting = lasting
         #: the number of the last entry that was read
@@ -50,7 +50,7 @@ class Numbering:
         #: by source: the numbers among which an earlier run has left events unfinished
         self._unfinished = {
             source: range(seen.unfinished, seen.last + 1)
-            for source, seen in position.sources.items()
+            for source, seen in offset.sources.items()
             if seen.unfinished
         }
         self._chunks = Reassembler()
@@ -64,28 +64,28 @@ class Numbering:
         self.on_unreadable: Callable[[Route[Any], Header], object] | None = None
 
     def finish(self, entry: StreamMessage) -> None:
-        """Move the position behind an entry, unless a reader that resumes there would miss chunks."""
+        """Move the offset behind an entry, unless a reader that resumes there would miss chunks."""
         self.entry_seq = entry.seq
         self._entries_since_chunk += 1
         if self._entries_since_chunk == CHUNK_ENTRIES_MAX:
             self._chunks = Reassembler()
         if not len(self._chunks):
-            self.position.anchor = entry.anchor
+            self.offset.stream_offset = entry.stream_offset
 
     def has_numbers(self, route: Route[Any], header: Header) -> bool:
         """Return whether the reader has the events of a frame that has no origin."""
         source = route.addr.tag + header.sender_tag + header.incarnation
         last = header.first_seq + header.n_events - 1
-        if header.schema_id != SNAPSHOT_SCHEMA and self.position.has(source, header.first_seq, last):
+        if header.schema_id != SNAPSHOT_SCHEMA and self.offset.has(source, header.first_seq, last):
             return True
-        return self.position.is_of_earlier_run(source, header.hlc)
+        return self.offset.is_of_earlier_run(source, header.hlc)
 
     def has(self, route: Route[Any], header: Header) -> bool:
         """Return whether the reader has the events of a frame, as far as its header tells."""
         if self.has_numbers(route, header):
             return True
         # An output of a consumer that was stored again. Its origin is sealed, so its time has to tell.
-        return self.position.has(route.addr.tag + TIMES + header.sender_tag, header.hlc, header.hlc)
+        return self.offset.has(route.addr.tag + TIMES + header.sender_tag, header.hlc, header.hlc)
 
     def add_unreadable(self, route: Route[Any], header: Header, *, is_forged: bool) -> None:
         """Pass the events of a frame whose key this node does not get.
@@ -94,22 +94,22 @@ class Numbering:
         """
         if header.schema_id != SNAPSHOT_SCHEMA:
             source = route.addr.tag + header.sender_tag + header.incarnation
-            self.position.touch(source).add(header.first_seq, header.first_seq + header.n_events - 1)
+            self.offset.touch(source).add(header.first_seq, header.first_seq + header.n_events - 1)
             self.unreadable += header.n_events
-            self.position.missed += header.n_events
+            self.offset.missed += header.n_events
             if self.on_unreadable is not None:
                 self.on_unreadable(route, header)
             if is_forged and self.on_forged_key is not None:
                 self.on_forged_key(header)
 
-    def previous(self, route: Route[Any], opened: Opened) -> Seen | None:
+    def previous(self, route: Route[Any], opened: Opened) -> SequenceRanges | None:
         """Return what the reader has of the run that a frame belongs to. A chunk does not show its origin."""
         header = opened.header
         origin = None if header.kind is FrameKind.CHUNK else EntryHeader.unwrap(opened.meta)[0].origin
         ids = (
             header.sender_tag + header.incarnation if origin is None else origin.producer + origin.incarnation
         )
-        return self.position.sources.get(route.addr.tag + ids)
+        return self.offset.sources.get(route.addr.tag + ids)
 
     def whole(self, route: Route[Any], opened: Opened) -> Opened | None:
         """Return a frame that has a whole batch. For a chunk, return its batch if that is complete now."""
@@ -128,7 +128,7 @@ class Numbering:
     def add(
         self, entry: StreamMessage, route: Route[Any], opened: Opened, description: bytes
     ) -> Batch | None:
-        """Add a batch to the position, and return it unless it was there.
+        """Add a batch to the offset, and return it unless it was there.
 
         :param description: of its schema, if that is known without the frame
         """
@@ -157,10 +157,10 @@ class Numbering:
         if header.schema_id == SNAPSHOT_SCHEMA:
             return make_batch()
         if origin is not None:
-            times = self.position.touch(route.addr.tag + TIMES + sender)
+            times = self.offset.touch(route.addr.tag + TIMES + sender)
             times.add(min(times.last or header.hlc, header.hlc), header.hlc)
         source = route.addr.tag + b"".join(ids)
-        if self.position.is_of_earlier_run(source, header.hlc):
+        if self.offset.is_of_earlier_run(source, header.hlc):
             self.duplicates += header.n_events
             return None
         seen = self._touch(source, header.hlc)
@@ -172,7 +172,7 @@ class Numbering:
         if known == header.n_events:
             return None
         # A reader that began in the middle does not want the earlier events, even if they are stored again.
-        seen.add(1 if self.position.since_ns and not highest else first, last)
+        seen.add(1 if self.offset.since_ns and not highest else first, last)
         seen.entry_seq = entry.seq
         seen.is_skipped = False
         missed = max(0, first - highest - 1) if highest else 0
@@ -185,11 +185,11 @@ class Numbering:
             hlc=header.hlc,
         )
 
-    def _touch(self, source: bytes, hlc: int) -> Seen:
-        is_new = source not in self.position.sources
-        seen = self.position.touch(source)
+    def _touch(self, source: bytes, hlc: int) -> SequenceRanges:
+        is_new = source not in self.offset.sources
+        seen = self.offset.touch(source)
         seen.first_hlc = min(seen.first_hlc or hlc, hlc)
         seen.last_hlc = max(seen.last_hlc, hlc)
         if is_new and self._lasting:
-            self.position.forget_earlier_runs(source)
+            self.offset.forget_earlier_runs(source)
         return seen

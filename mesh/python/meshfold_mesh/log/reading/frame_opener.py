@@ -1,4 +1,4 @@
-"""`StoredOpener`: verifies and opens the stored frames of this mesh.
+"""`StoredFrameOpener`: verifies and opens the stored frames of this mesh.
 
 It waits for proofs and keys that can still come.
 """
@@ -20,10 +20,10 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.client.earlier_keys import EarlierKeys
 from meshfold_mesh.log.client.proofs import Proofs
-from meshfold_mesh.log.client.schemas import StoredSchemas
+from meshfold_mesh.log.client.schemas import SchemaCache
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.entry import is_for_reader, unpack
-from meshfold_mesh.log.reading.deduplicator import Numbering, chunk_of
+from meshfold_mesh.log.reading.deduplicator import Deduplicator, chunk_of
 from meshfold_mesh.log.reading.frames import StoredFrame
 from meshfold_mesh.member.policy_sync import PolicySync
 from meshfold_mesh.member.sealing import Sealing
@@ -36,7 +36,7 @@ from meshfold_security.epochs import unpack_vector
 from meshfold_security.linked_frames import LinkedFrame
 from meshfold_security.outbox_keys import OutboxKeys
 
-__all__ = ("StoredOpener",)
+__all__ = ("StoredFrameOpener",)
 
 #: Seconds between two attempts to open a frame whose key is missing.
 KEY_POLL_S: Final = 0.1
@@ -52,7 +52,7 @@ _NoKey = Literal["before_permission", "gone"]
 _log = get_logger("meshfold.mesh")
 
 
-class StoredOpener:
+class StoredFrameOpener:
     """Opens frames for all readers of one node."""
 
     def __init__(
@@ -64,7 +64,7 @@ class StoredOpener:
         policy_sync: PolicySync,
         proofs: Proofs,
         problems: Problems,
-        schemas: StoredSchemas,
+        schemas: SchemaCache,
         earlier_keys: EarlierKeys,
     ) -> None:
         self._me = me
@@ -122,20 +122,20 @@ class StoredOpener:
         """Have the key of a route fetched before it is needed, if it has to be asked for by name."""
         self._trust.wildcard_routes.want("m", route.addr)
 
-    async def take(self, frame: StoredFrame, action: Action, numbering: Numbering) -> Batch | None:
+    async def take(self, frame: StoredFrame, action: Action, deduplicator: Deduplicator) -> Batch | None:
         """Return the batch of a frame, if it is whole and new to a reader with this right.
 
         Raises as `open`.
         """
-        opened = await self.open(frame, action, numbering)
+        opened = await self.open(frame, action, deduplicator)
         if opened is None:
             return None
         description = await self.schemas.describe(frame.route, opened.header.schema_id)
-        whole = numbering.whole(frame.route, opened)
-        return None if whole is None else numbering.add(frame.entry, frame.route, whole, description)
+        whole = deduplicator.whole(frame.route, opened)
+        return None if whole is None else deduplicator.add(frame.entry, frame.route, whole, description)
 
     async def open(
-        self, frame: StoredFrame, action: Action, numbering: Numbering, *, may_skip: bool = False
+        self, frame: StoredFrame, action: Action, deduplicator: Deduplicator, *, may_skip: bool = False
     ) -> Opened | None:
         """Open a frame, and wait for its key if that can still come.
 
@@ -159,16 +159,16 @@ class StoredOpener:
                 route.addr, frame.data, sender, route.secrecy, payloads=payloads
             )
         except KeyMissing:
-            if numbering.has(route, header):
+            if deduplicator.has(route, header):
                 return None
             result = await self._open_later(
                 route, route.addr, frame.data, sender, payloads, frame.entry.time_ns
             )
             if isinstance(result, str):
-                self._pass(route, header, numbering, result, may_skip)
+                self._pass(route, header, deduplicator, result, may_skip)
                 return None
             opened = result
-        numbering.position.first_keys.setdefault(route.address, header.key_epochs)
+        deduplicator.offset.first_keys.setdefault(route.address, header.key_epochs)
         return opened
 
     def open_run(
@@ -191,18 +191,18 @@ class StoredOpener:
         )
 
     def _pass(
-        self, route: Route[Any], header: Header, numbering: Numbering, why: _NoKey, may_skip: bool
+        self, route: Route[Any], header: Header, deduplicator: Deduplicator, why: _NoKey, may_skip: bool
     ) -> None:
         """Count the events of a frame without a key. Raises as `open`."""
         if why == "before_permission":
             refusal = self.earlier_keys.refusal(route, header)
-            first_key = numbering.position.first_keys.get(route.address)
+            first_key = deduplicator.offset.first_keys.get(route.address)
             if not may_skip or (first_key is not None and first_key <= header.key_epochs):
                 raise refusal
-            if not numbering.unreadable:
+            if not deduplicator.unreadable:
                 _log.warning("a reader begins behind some stored events: %s", refusal)
         is_shredded = self._sealing.keyring.is_shredded(route.addr, unpack_vector(header.key_epochs))
-        numbering.add_unreadable(route, header, is_forged=why == "gone" and not is_shredded)
+        deduplicator.add_unreadable(route, header, is_forged=why == "gone" and not is_shredded)
 
     async def open_bound(
         self, route: Route[Any], address: Address, frame: bytes, writer: Identity

@@ -17,7 +17,7 @@ from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.log.client.entry_reader import EntryReader, Lag, StreamMessage
 from meshfold_mesh.log.entry import events_in, unpack
-from meshfold_mesh.log.reading.deduplicator import Numbering
+from meshfold_mesh.log.reading.deduplicator import Deduplicator
 from meshfold_security.voucher import Voucher
 
 __all__ = ("TURN_FRAMES", "Crossing", "StoredFrame", "StoredFrames")
@@ -35,7 +35,7 @@ class Crossing(NamedTuple):
     voucher: Voucher
     #: whether the frame has its payload
     payloads: bool
-    #: see `Mirrored`
+    #: see `MirroredBatch`
     after_gap: bool
 
 
@@ -61,13 +61,13 @@ class StoredFrames:
         self,
         entries: EntryReader,
         routes: Sequence[Route[Any]],
-        numbering: Numbering,
+        deduplicator: Deduplicator,
         reject: Callable[[str, str], object],
         on_read: Callable[[Route[Any], StreamMessage, int], object] | None = None,
     ) -> None:
         self.entries = entries
         self._routes = RouteFinder(routes)
-        self._numbering = numbering
+        self._deduplicator = deduplicator
         self._reject = reject
         self._frames: deque[StoredFrame] = deque()
         self._work = 0
@@ -147,7 +147,7 @@ class StoredFrames:
                     yield StoredFrame(entry, last.route, data)
 
     def pass_over(self, frames: int) -> None:
-        """Note that so many of the frames of `look_ahead` were read."""
+        """Record that so many of the frames of `look_ahead` were read."""
         self._work = TURN_BYTES
         for _ in range(frames):
             if not self._frames:
@@ -158,7 +158,7 @@ class StoredFrames:
         frame = self._frames.popleft()
         if not self._frames:
             self._was_read(frame)
-            self._numbering.finish(frame.entry)
+            self._deduplicator.finish(frame.entry)
 
     def _was_read(self, frame: StoredFrame) -> None:
         if self._on_read is not None:

@@ -1,12 +1,12 @@
-"""`Values`: the newest event of every key of a route, from its stored batches and snapshots.
+"""`LatestTable`: the newest event of every key of a route, from its stored batches and snapshots.
 
 The later entry wins. Once an entry has a fencing token, later entries with a lower one do not count. A
-snapshot has the position up to which it was made, so it never replaces a value that it did not know of,
+snapshot has the offset up to which it was made, so it never replaces a value that it did not know of,
 whenever it arrives.
 
 `TaskTokens`: what the fencing tokens on the outputs of consumers mean for the latest values.
 
-Each task has an election of its own, and its journal has fenced its outputs already. So their tokens
+Each task has an election of its own, and its changelog has fenced its outputs already. So their tokens
 exclude no writer of the route. They only order the outputs of one task, which its former nodes may store
 again at any time.
 """
@@ -23,10 +23,10 @@ from msgspec.structs import replace
 from meshfold_core.errors import FrameRejected
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, Sections
-from meshfold_mesh.log.offset import SOURCES_MAX, Position
+from meshfold_mesh.log.offset import SOURCES_MAX, ReaderOffset
 from meshfold_native import newest_in_batch
 
-__all__ = ("FENCE", "SnapshotPart", "TaskTokens", "Values")
+__all__ = ("FENCE", "LatestTable", "SnapshotPart", "TaskTokens")
 
 
 class TaskTokens:
@@ -71,7 +71,7 @@ class SnapshotPart(msgspec.Struct, array_like=True):
     snapshot: bytes
     index: int
     count: int
-    position: Position
+    offset: ReaderOffset
     rows: list[_Row]
     #: the descriptions of the rows' schemas, by their ids
     schemas: dict[bytes, bytes] = {}
@@ -96,18 +96,18 @@ class SnapshotPart(msgspec.Struct, array_like=True):
 
 #: A snapshot without parts. It has no values, and only shows the token of a new leader.
 FENCE: Final = Sections(
-    1, 1, msgspec.msgpack.encode(SnapshotPart(b"", 0, 0, Position(), [])), msgspec.msgpack.encode([])
+    1, 1, msgspec.msgpack.encode(SnapshotPart(b"", 0, 0, ReaderOffset(), [])), msgspec.msgpack.encode([])
 )
 
 
-class Values:
+class LatestTable:
     """A table that batches are applied to in the order of the stream.
 
-    :param position: that of the follower; a complete snapshot adds its own to it
+    :param offset: that of the log reader; a complete snapshot adds its own to it
     """
 
-    def __init__(self, position: Position) -> None:
-        self._position = position
+    def __init__(self, offset: ReaderOffset) -> None:
+        self._offset = offset
         #: for each key the newest event of each incarnation, as a batch of its own; the last one wins
         self._keys: dict[str | None, list[Batch]] = {}
         #: consecutive batches of one writer: the first, and the newest event of each key.
@@ -117,7 +117,7 @@ class Values:
         self._parts: dict[bytes, set[int]] = {}
         #: the highest fencing token
         self.token = 0
-        #: batches of a follower pass through it before they are applied
+        #: batches of a log reader pass through it before they are applied
         self.tasks = TaskTokens()
 
     def __iter__(self) -> Iterator[Batch]:
@@ -180,7 +180,7 @@ class Values:
         self._end_run()
 
         def is_included(batch: Batch) -> bool:
-            return part.position.has(batch.source, batch.first_seq, batch.first_seq)
+            return part.offset.has(batch.source, batch.first_seq, batch.first_seq)
 
         if part.count and part.index + 1 == part.count and batch.token:
             # Values with a lower token are either among its rows, or were stored after the token had risen.
@@ -194,7 +194,7 @@ class Values:
         parts = self._parts.setdefault(part.snapshot, set())
         parts.add(part.index)
         if len(parts) == part.count:
-            self._position.merge(part.position)
+            self._offset.merge(part.offset)
 
     def snapshot(self) -> list[Sections]:
         """Return the table as the parts of a snapshot."""
@@ -223,7 +223,7 @@ class Values:
 
         def part_of(index: int, rows: list[_Row]) -> SnapshotPart:
             schemas = {row.schema_id: described.get(row.schema_id, b"") for row in rows}
-            return SnapshotPart(name, index, len(groups), self._position, rows, schemas)
+            return SnapshotPart(name, index, len(groups), self._offset, rows, schemas)
 
         encode = msgspec.msgpack.encode
         return [

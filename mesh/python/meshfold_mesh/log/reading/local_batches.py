@@ -1,8 +1,8 @@
-"""`OwnBatches`: the batches that a follower takes from the outboxes of its own node.
+"""`LocalBatches`: the batches that a log reader takes from the outboxes of its own node.
 
 It needs neither broker nor voter.
 
-They pass the same `Numbering` as those of the broker, so whichever copy comes second is dropped.
+They pass the same `Deduplicator` as those of the broker, so whichever copy comes second is dropped.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from meshfold_mesh.log.disk.local_rows import LocalOutboxes
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, unpack
 from meshfold_mesh.log.offset import EARLIER_RUNS, TIMES
-from meshfold_mesh.log.reading.broker_batches import MeshBatches
-from meshfold_mesh.log.reading.coalescer import Runs
-from meshfold_mesh.log.reading.frame_opener import StoredOpener
+from meshfold_mesh.log.reading.broker_batches import BrokerBatches
+from meshfold_mesh.log.reading.coalescer import FrameCoalescer
+from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.frames import StoredFrame
 from meshfold_mesh.log.reading.row_reader import RowReader
 from meshfold_security import Header, Opened
 from meshfold_security.epochs import pack_vector
 from meshfold_security.reseal import DRAFT
 
-__all__ = ("OwnBatches",)
+__all__ = ("LocalBatches",)
 
 #: Seconds before a row that could not be used is tried again. Meanwhile the broker may deliver it.
 RETRY_S: Final = 1.0
@@ -52,25 +52,25 @@ def _frame(route: Route[Any], row: Row, data: bytes) -> StoredFrame:
     return StoredFrame(StreamMessage(0, row.at_ms * 10**6, "", b"", {}, 0), route, data)
 
 
-class OwnBatches:
+class LocalBatches:
     """One task at a time may use it.
 
-    :param broker: reads the same routes, with the same position
+    :param broker: reads the same routes, with the same offset
     :param woken: is set when there may be something to do
     """
 
     def __init__(
         self,
         outboxes: LocalOutboxes,
-        opener: StoredOpener,
-        broker: MeshBatches,
+        opener: StoredFrameOpener,
+        broker: BrokerBatches,
         routes: Sequence[Route[Any]],
         woken: asyncio.Event,
     ) -> None:
         self._outboxes = outboxes
         self._opener = opener
         self._broker = broker
-        self._position = broker.numbering.position
+        self._offset = broker.deduplicator.offset
         self._given = routes
         self._routes = RouteFinder(routes)
         self._woken = woken
@@ -83,10 +83,10 @@ class OwnBatches:
         self._known = 0
         self._resumed = [
             _Resumed(source, seen.first_hlc, seen.unfinished)
-            for source, seen in self._position.sources.items()
+            for source, seen in self._offset.sources.items()
             if seen.unfinished
         ]
-        self._runs = Runs(opener, self)
+        self._runs = FrameCoalescer(opener, self)
         #: the reader of the last row
         self._last: RowReader | None = None
         outboxes.watchers.add(woken.set)
@@ -127,7 +127,7 @@ class OwnBatches:
         return min((reader.queue[0].at_ms for reader in self._active if reader.queue), default=None)
 
     def is_only_writer(self, *, or_may_be: bool = False) -> bool:
-        """Return whether this node has an outbox of each route, and the position knows no other writer.
+        """Return whether this node has an outbox of each route, and the offset knows no other writer.
 
         :param or_may_be: the right to publish on a route counts as an outbox
         """
@@ -137,7 +137,7 @@ class OwnBatches:
         ):
             return False
         tag = self._opener.tag
-        sources = self._position.sources
+        sources = self._offset.sources
         for source in sources:
             if source[8:16] in (TIMES, EARLIER_RUNS):
                 if source[8:16] == TIMES and source[16:] != tag:
@@ -151,7 +151,7 @@ class OwnBatches:
         if self._outboxes.is_loading:
             return None
         self._add_readers()
-        if self._position.since_ns is None and not await self._begin_at_newest(is_cut_off=is_cut_off):
+        if self._offset.since_ns is None and not await self._begin_at_newest(is_cut_off=is_cut_off):
             return None
         for reader in list(self._active):
             if reader.has_to_seek(is_cut_off=is_cut_off):
@@ -173,7 +173,7 @@ class OwnBatches:
         readable = self._outboxes.readable
         for rows in readable[self._known :]:
             if (route := self._routes.get(rows.address.text)) is not None:
-                reader = RowReader(rows, route, self._position, self._on_written)
+                reader = RowReader(rows, route, self._offset, self._on_written)
                 self._readers.append(reader)
                 self._active[reader] = None
         self._known = len(readable)
@@ -191,7 +191,7 @@ class OwnBatches:
         for rows in (reader.rows for reader in self._readers):
             newest = await rows.store.rows(rows.name, rows.written - 1, 1)
             times_ms.append(newest[0].at_ms if newest else rows.evicted[1] + 1)
-        self._position.since_ns = max(times_ms) * 10**6
+        self._offset.since_ns = max(times_ms) * 10**6
         for reader in self._readers:
             reader.waits_since = None
         return True
@@ -248,19 +248,19 @@ class OwnBatches:
     def _take_row(self, reader: RowReader, row: Row, action: Action) -> tuple[bool, Batch | None]:
         """Return whether a row can be passed, and its batch."""
         route = reader.route
-        numbering = self._broker.numbering
+        deduplicator = self._broker.deduplicator
         frames = unpack(row.frames)
         header = Header.parse(frames[0])
         if header.schema_id == SNAPSHOT_SCHEMA or (
-            _is_shared_route(reader) and numbering.has_numbers(route, header)
+            _is_shared_route(reader) and deduplicator.has_numbers(route, header)
         ):
             return True, None
         try:
             opened = self._opener.open_row(route, row, action, reader.rows.keys)
         except KeyMissing:
             is_shredded = reader.rows.keys.is_shredded(header.key_epochs)
-            if is_shredded and not numbering.has(route, header):
-                numbering.add_unreadable(route, header, is_forged=False)
+            if is_shredded and not deduplicator.has(route, header):
+                deduplicator.add_unreadable(route, header, is_forged=False)
             return is_shredded, None
         if opened is None:
             return True, None
@@ -275,20 +275,20 @@ class OwnBatches:
         if not description and header.schema_id != route.schema.id:
             return False, None
         if header.key_epochs != _DRAFT:
-            self._position.first_keys.setdefault(route.address, header.key_epochs)
+            self._offset.first_keys.setdefault(route.address, header.key_epochs)
         frame = _frame(route, row, frames[-1])
         batch = self._add([frame], opened, description)
         if batch is not None and len(frames) == 1 and not batch.late:
-            self._runs.note(frame, opened, batch)
+            self._runs.record(frame, opened, batch)
         return True, batch
 
     def _lacks_earlier_events(self, route: Route[Any], opened: Opened) -> bool:
         """Other nodes may have written a part of the numbers of a logical origin."""
-        position = self._position
+        offset = self._offset
         source = _source(route, opened)
-        seen = position.sources.get(source)
+        seen = offset.sources.get(source)
         if (seen is None or seen.is_skipped) and (
-            position.since_ns or position.is_of_earlier_run(source, opened.header.hlc)
+            offset.since_ns or offset.is_of_earlier_run(source, opened.header.hlc)
         ):
             return False
         return opened.header.first_seq > (0 if seen is None else seen.last) + 1
@@ -296,9 +296,9 @@ class OwnBatches:
     def _add(self, frames: list[StoredFrame], opened: Opened, description: bytes) -> Batch | None:
         broker = self._broker
         last = frames[-1]
-        duplicates = broker.numbering.duplicates
-        batch = broker.numbering.add(last.entry, last.route, opened, description)
-        broker.numbering.duplicates = duplicates
+        duplicates = broker.deduplicator.duplicates
+        batch = broker.deduplicator.add(last.entry, last.route, opened, description)
+        broker.deduplicator.duplicates = duplicates
         if batch is None:
             return None
         broker.expect_copies(frames)

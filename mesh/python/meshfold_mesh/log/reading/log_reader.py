@@ -1,8 +1,8 @@
-"""`Follower`: the batches of durable routes: verified, opened, and each once.
+"""`LogReader`: the batches of durable routes: verified, opened, and each once.
 
-They come from the broker (`MeshBatches`), and those of this node also from its outboxes (`OwnBatches`). Both
-move one position, and only within `poll`. A task of the follower does the waiting for the broker, so that an
-outage does not hold up the outboxes.
+They come from the broker (`BrokerBatches`), and those of this node also from its outboxes (`LocalBatches`).
+Both move one offset, and only within `poll`. A task of the log reader does the waiting for the broker, so
+that an outage does not hold up the outboxes.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.client.entry_reader import HEARTBEAT_S, UNHEARD_S, Lag
 from meshfold_mesh.log.disk.local_rows import LocalOutboxes
-from meshfold_mesh.log.reading.broker_batches import MeshBatches
-from meshfold_mesh.log.reading.frame_opener import StoredOpener
+from meshfold_mesh.log.reading.broker_batches import BrokerBatches
+from meshfold_mesh.log.reading.frame_opener import StoredFrameOpener
 from meshfold_mesh.log.reading.frames import TURN_FRAMES
-from meshfold_mesh.log.reading.local_batches import OwnBatches
+from meshfold_mesh.log.reading.local_batches import LocalBatches
 
-__all__ = ("Follower", "MergedBatches")
+__all__ = ("LogReader", "MergedBatches")
 
 #: Seconds that own rows wait for older events in a backlog at the broker:
 #: at the start, and after each of these.
@@ -35,15 +35,18 @@ STUCK_ALONE_S: Final = 0.05
 
 
 class MergedBatches:
-    """The batches of the broker and those of this node's outboxes. It has the interface of `MeshBatches`."""
+    """The batches of the broker and those of this node's outboxes.
+
+    It has the interface of `BrokerBatches`.
+    """
 
     def __init__(
         self,
         *,
         scope: Scope,
         outboxes: LocalOutboxes,
-        opener: StoredOpener,
-        broker: MeshBatches,
+        opener: StoredFrameOpener,
+        broker: BrokerBatches,
         routes: Sequence[Route[Any]],
         hears_voters: Callable[[], bool],
         now_ms: Callable[[], int],
@@ -57,7 +60,7 @@ class MergedBatches:
         self._now_ms = now_ms
         self._now = asyncio.get_running_loop().time
         self._woken = asyncio.Event()
-        self._own = OwnBatches(outboxes, opener, broker, routes, self._woken)
+        self._own = LocalBatches(outboxes, opener, broker, routes, self._woken)
         #: set while the task waits for the broker, and alone may use its reader
         self._waiting = asyncio.Event()
         #: whether a wait has ended since the broker's last turn, and its error
@@ -72,7 +75,7 @@ class MergedBatches:
 
     @property
     def has_own_rows(self) -> bool:
-        """See `Follower.has_own_rows`."""
+        """See `LogReader.has_own_rows`."""
         return self._own.has_outboxes and not self._own.is_idle
 
     @property
@@ -82,7 +85,7 @@ class MergedBatches:
 
     @property
     def caught_up(self) -> bool:
-        """See `Follower.caught_up`."""
+        """See `LogReader.caught_up`."""
         own = self._own
         if self._broker.caught_up:
             return own.is_idle
@@ -90,7 +93,7 @@ class MergedBatches:
 
     @property
     def read_until_s(self) -> float | None:
-        """See `Follower.read_until_s`."""
+        """See `LogReader.read_until_s`."""
         own = self._own
         if self._is_cut_off and own.is_done and own.is_only_writer():
             self._read_until_s = self._now()
@@ -99,7 +102,7 @@ class MergedBatches:
         return self._read_until_s
 
     def lag(self) -> Lag:
-        """See `Follower.lag`."""
+        """See `LogReader.lag`."""
         own = self._own
         # What the broker has then are copies.
         is_local = own.is_only_writer() and (own.is_done or not own.is_idle)
@@ -120,9 +123,9 @@ class MergedBatches:
             self._woken.set()
 
     async def poll(self, *, join: bool) -> Batch | None:
-        """See `Follower.poll`."""
+        """See `LogReader.poll`."""
         if self._scope is None:
-            self._scope = self._parent.child("follower")
+            self._scope = self._parent.child("log_reader")
             self._scope.spawn("waiting for the broker", self._wait_for_broker())
         self._turns += 1
         if not self._turns % TURN_FRAMES:
@@ -182,7 +185,7 @@ class MergedBatches:
         return batch
 
     async def close(self) -> None:
-        """See `Follower.close`."""
+        """See `LogReader.close`."""
         self._own.close()
         try:
             if self._scope is not None:
@@ -192,19 +195,19 @@ class MergedBatches:
 
 
 @final
-class Follower:
+class LogReader:
     """Reads durable routes. Made by `DurableLog.follow`. One task at a time may use it."""
 
-    def __init__(self, broker: MeshBatches, merged: MergedBatches | None = None) -> None:
+    def __init__(self, broker: BrokerBatches, merged: MergedBatches | None = None) -> None:
         self._batches = merged or broker
         #: whether it also reads the outboxes of its node
         self.reads_outboxes = merged is not None
-        #: With own rows, only look at it: the follower opens it by itself.
+        #: With own rows, only look at it: the log reader opens it by itself.
         self.entries = broker.entries
-        self.numbering = broker.numbering
+        self.deduplicator = broker.deduplicator
         self.missing = broker.missing
         #: after the last batch that was returned
-        self.position = broker.numbering.position
+        self.offset = broker.deduplicator.offset
 
     @property
     def caught_up(self) -> bool:
@@ -223,7 +226,7 @@ class Follower:
     @property
     def unreadable(self) -> int:
         """The events that it has passed because this node gets no key for them."""
-        return self.numbering.unreadable
+        return self.deduplicator.unreadable
 
     def unseen(self, route: Route[Any]) -> int:
         """See `MissingEvents.unseen`."""

@@ -1,4 +1,4 @@
-"""`Mirrored`: a batch of a mirror, which holds original frames of another site.
+"""`MirroredBatch`: a batch of a mirror, which holds original frames of another site.
 
 Their payloads are in the batch's payload section, so a reader of metadata never has them.
 """
@@ -12,12 +12,12 @@ import msgspec
 from meshfold_core.errors import FrameRejected
 from meshfold_security.frame import SIGNATURE_BYTES
 
-__all__ = ("Mirrored", "unwrap")
+__all__ = ("MirroredBatch", "unwrap")
 
 DIGEST_BYTES: Final = 32
 
 
-class Mirrored(NamedTuple):
+class MirroredBatch(NamedTuple):
     """What a batch of a mirror has. Nothing in it is verified."""
 
     voucher: bytes
@@ -26,7 +26,7 @@ class Mirrored(NamedTuple):
     after_gap: bool
 
 
-def unwrap(meta: bytes, payload: bytes | None) -> Mirrored:
+def unwrap(meta: bytes, payload: bytes | None) -> MirroredBatch:
     """Return the frames of a batch.
 
     A reader of payloads gets whole frames, and so none of those that came without.
@@ -34,7 +34,7 @@ def unwrap(meta: bytes, payload: bytes | None) -> Mirrored:
     :raises FrameRejected: with reason `decode` if it is malformed
     """
     try:
-        mirrored = msgspec.msgpack.decode(meta, type=Mirrored)
+        mirrored = msgspec.msgpack.decode(meta, type=MirroredBatch)
         if payload is None:
             return mirrored
         payloads = msgspec.msgpack.decode(payload, type=list[bytes])

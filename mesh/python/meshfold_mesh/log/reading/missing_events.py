@@ -4,7 +4,7 @@ A gap in the numbers shows only what is missing inside a run of a producer. The 
 can expire without leaving a gap. So the voters count all events of a route, and the reader counts those that
 it has passed. The difference is what it has missed.
 
-Invariant: `Position.missed` has each missing event once, whichever of the two ways has shown it. If the
+Invariant: `ReaderOffset.missed` has each missing event once, whichever of the two ways has shown it. If the
 broker loses data, the voters count anew, and only gaps count until the reader has caught up. An event that
 was stored twice can be missed twice.
 """
@@ -22,26 +22,26 @@ from meshfold_core.model.route import Route
 from meshfold_core.model.route_finder import RouteFinder
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.offset import Passed, Position
+from meshfold_mesh.log.offset import PassedCount, ReaderOffset
 from meshfold_mesh.member.route_claims import parse_address
-from meshfold_mesh.protocol.store import Following, RouteState
+from meshfold_mesh.protocol.store import FollowResponse, RouteState
 
 __all__ = ("MissingEvents",)
 
 #: The place of a reader that has caught up.
 _END: Final = math.inf
 #: The count of a route that was not stored yet when the reader began.
-_NOTHING_PASSED: Final = Passed("", 0, 0)
+_NOTHING_PASSED: Final = PassedCount("", 0, 0)
 
 
 class MissingEvents:
     """The missing events of one reader. It has no network and no clock."""
 
     def __init__(
-        self, position: Position, routes: Sequence[Route[Any]], *, reads_outboxes: bool = True
+        self, offset: ReaderOffset, routes: Sequence[Route[Any]], *, reads_outboxes: bool = True
     ) -> None:
         self.reads_outboxes = reads_outboxes
-        self._position = position
+        self._offset = offset
         self._singles = {route.address: route for route in routes if not route.placeholders}
         self._routes = RouteFinder(routes)
         #: the addresses that were known when the consumer was created
@@ -52,11 +52,11 @@ class MissingEvents:
         #: by address, the events that have expired in this run of the reader, and whose producer is not known
         self._unseen: Counter[str] = Counter()
         # Unfinished events from an outbox are counted when they come again.
-        addresses = {parse_address(address).tag: address for address in position.ahead}
-        for tag, seq, events in position.again:
+        addresses = {parse_address(address).tag: address for address in offset.ahead}
+        for tag, seq, events in offset.again:
             if not seq and tag in addresses:
-                position.ahead[addresses[tag]] -= events
-        position.again = [entry for entry in position.again if entry[1]]
+                offset.ahead[addresses[tag]] -= events
+        offset.again = [entry for entry in offset.again if entry[1]]
 
     def unseen(self, route: Route[Any]) -> int:
         """Return how many events of a route, or of its matches, have expired in this run,
@@ -66,7 +66,7 @@ class MissingEvents:
             return self._unseen[route.address]
         return sum(count for text, count in self._unseen.items() if route.addr.covers(parse_address(text)))
 
-    def routes_in(self, following: Following) -> list[Route[Any]]:
+    def routes_in(self, following: FollowResponse) -> list[Route[Any]]:
         """Return the routes of the reader.
 
         In the place of one with placeholders are its matches that an answer has.
@@ -74,154 +74,158 @@ class MissingEvents:
         matches = (self._routes.get(address) for address in following.routes if address not in self._singles)
         return [*self._singles.values(), *(route for route in matches if route and not route.placeholders)]
 
-    def begin(self, following: Following) -> None:
-        """Note the answer that has created a consumer."""
-        position = self._position
-        is_new = not position.anchor.seq and (not position.sources or bool(position.ahead))
+    def begin(self, following: FollowResponse) -> None:
+        """Record the answer that has created a consumer."""
+        offset = self._offset
+        is_new = not offset.stream_offset.seq and (not offset.sources or bool(offset.ahead))
         self._listed = {*self._singles, *following.routes}
         self._forget_purged()
         for route in self.routes_in(following):
             state = following.routes.get(route.address)
             if not is_new and route.address not in self._singles:
-                position.passed.setdefault(route.address, _NOTHING_PASSED)
-            if is_new and route.address not in position.passed:
+                offset.passed.setdefault(route.address, _NOTHING_PASSED)
+            if is_new and route.address not in offset.passed:
                 if state is None:
-                    position.passed[route.address] = _NOTHING_PASSED
-                elif not position.since_ns:
-                    position.passed[route.address] = Passed(
+                    offset.passed[route.address] = _NOTHING_PASSED
+                elif not offset.since_ns:
+                    offset.passed[route.address] = PassedCount(
                         state.generation, state.expired_seq, state.expired_events
                     )
-                elif position.since_ns > state.newest.time_ns:
+                elif offset.since_ns > state.newest.time_ns:
                     self._pass_all(route.address, state)
             if state is not None:
                 self.learn(route, state)
 
     def _forget_purged(self) -> None:
-        """Or the position would grow with every route that has ever matched."""
-        position = self._position
-        for address in [address for address in position.passed if address not in self._listed]:
+        """Or the offset would grow with every route that has ever matched."""
+        offset = self._offset
+        for address in [address for address in offset.passed if address not in self._listed]:
             if self._routes.get(address) is not None:
-                del position.passed[address]
-                position.first_keys.pop(address, None)
-                position.ahead.pop(address, None)
+                del offset.passed[address]
+                offset.first_keys.pop(address, None)
+                offset.ahead.pop(address, None)
 
     def learn(self, route: Route[Any], state: RouteState) -> None:
         """Note what the voters know of a route now."""
-        position = self._position
+        offset = self._offset
         self._states[route.address] = state
-        passed = position.passed.get(route.address)
+        passed = offset.passed.get(route.address)
         if passed is not None:
             was_purged = passed.seq < state.newest.seq and passed.events > state.expired_events + state.events
             if was_purged or passed.generation not in ("", state.generation):
-                del position.passed[route.address]
+                del offset.passed[route.address]
             elif not passed.generation:
-                position.passed[route.address] = replace(passed, generation=state.generation)
-        if route.address not in position.passed and position.anchor == state.newest:
+                offset.passed[route.address] = replace(passed, generation=state.generation)
+        if route.address not in offset.passed and offset.stream_offset == state.newest:
             self._pass_all(route.address, state)
 
     def _pass_all(self, address: str, state: RouteState) -> None:
-        known = self._position.passed.get(address)
+        known = self._offset.passed.get(address)
         events = state.expired_events + state.events
         unclaimed = 0 if known is None else known.unclaimed
-        self._position.passed[address] = Passed(
+        self._offset.passed[address] = PassedCount(
             state.generation, state.newest.seq, events, unclaimed, state.newest.time_ns
         )
 
     def reach(self, route: Route[Any], seq: float = _END) -> None:
-        """Note that a route has no entry between the last one that was read and this number.
+        """Record that a route has no entry between the last one that was read and this number.
 
         Count those that have expired there.
         """
-        position = self._position
+        offset = self._offset
         state = self._states.get(route.address)
         if state is None:
             return
-        passed = position.passed.get(route.address)
+        passed = offset.passed.get(route.address)
         if passed is None:
-            if 0 < position.anchor.seq < state.expired_seq:
+            if 0 < offset.stream_offset.seq < state.expired_seq:
                 self._overtaken.add(route.address)
         elif passed.seq < state.expired_seq < seq:
             events = max(passed.events, state.expired_events)
-            position.passed[route.address] = replace(passed, seq=state.expired_seq, events=events, time_ns=0)
+            offset.passed[route.address] = replace(passed, seq=state.expired_seq, events=events, time_ns=0)
             self._add_unseen(route.address, events - passed.events)
             self._overtaken.discard(route.address)
         elif passed.seq < state.expired_seq:
             self._overtaken.add(route.address)
-        if position.again:
-            own = [entry for entry in position.again if entry[0] == route.addr.tag and entry[1] <= seq]
-            position.again = [entry for entry in position.again if entry not in own]
+        if offset.again:
+            own = [entry for entry in offset.again if entry[0] == route.addr.tag and entry[1] <= seq]
+            offset.again = [entry for entry in offset.again if entry not in own]
             gone = min(state.expired_seq, seq - 1)
             self._add_unseen(route.address, sum(count for _, entry_seq, count in own if entry_seq <= gone))
 
     def _add_unseen(self, address: str, events: int) -> None:
-        position = self._position
+        offset = self._offset
         events -= self._take_ahead(address, events)
-        position.missed += events
+        offset.missed += events
         if events:
             self._unseen[address] += events
-        if (passed := position.passed.get(address)) is not None:
-            position.passed[address] = replace(passed, unclaimed=passed.unclaimed + events)
+        if (passed := offset.passed.get(address)) is not None:
+            offset.passed[address] = replace(passed, unclaimed=passed.unclaimed + events)
 
     def _take_ahead(self, address: str, events: int) -> int:
         """Return how many of the next events at the broker were read from an outbox."""
-        ahead = self._position.ahead
+        ahead = self._offset.ahead
         taken = max(0, min(events, ahead.get(address, 0)))
         if taken:
             ahead[address] -= taken
         return taken
 
     def count_own(self, batch: Batch) -> Batch:
-        """Note a batch that was read from an outbox. Return it as `explain` does."""
-        position = self._position
+        """Record a batch that was read from an outbox. Return it as `explain` does."""
+        offset = self._offset
         address = batch.route.address
-        missed = position.missed
+        missed = offset.missed
         if batch.missed:
             batch = replace(self.explain(batch), loss_reason="expired")
-        events = batch.count - batch.seen + position.missed - missed
-        position.ahead[address] = position.ahead.get(address, 0) + events
+        events = batch.count - batch.seen + offset.missed - missed
+        offset.ahead[address] = offset.ahead.get(address, 0) + events
         return batch
 
     def count_copies(self, route: Route[Any], entry: StreamMessage, events: int) -> int:
-        """Note that an entry has so many events of this node that the reader has.
+        """Record that an entry has so many events of this node that the reader has.
 
         Return how many came from an outbox.
         """
-        passed = self._position.passed.get(route.address)
+        passed = self._offset.passed.get(route.address)
         is_counted = passed is not None and entry.seq <= passed.seq
         return 0 if is_counted else self._take_ahead(route.address, events)
 
     def count_repeated(self, route: Route[Any], entry: StreamMessage, events: int) -> None:
-        """Note that the broker has delivered events which an earlier run had read from an outbox,
+        """Record that the broker has delivered events which an earlier run had read from an outbox,
         and had not finished.
         """
-        position = self._position
-        passed = position.passed.get(route.address)
-        if passed is not None and entry.seq <= passed.seq and position.ahead.get(route.address, 0) < 0:
-            position.ahead[route.address] = min(0, position.ahead[route.address] + events)
+        offset = self._offset
+        passed = offset.passed.get(route.address)
+        if passed is not None and entry.seq <= passed.seq and offset.ahead.get(route.address, 0) < 0:
+            offset.ahead[route.address] = min(0, offset.ahead[route.address] + events)
 
     def forget_own(self) -> None:
-        """Note that the broker has delivered all that was read from outboxes."""
-        self._position.ahead = dict.fromkeys(self._position.ahead, 0)
+        """Record that the broker has delivered all that was read from outboxes."""
+        self._offset.ahead = dict.fromkeys(self._offset.ahead, 0)
 
     def count(self, route: Route[Any], entry: StreamMessage, events: int) -> None:
-        """Note that an entry with so many events was read."""
+        """Record that an entry with so many events was read."""
         self.reach(route, entry.seq)
         address = route.address
-        position = self._position
-        if address not in self._listed and address in position.first_keys:
+        offset = self._offset
+        if address not in self._listed and address in offset.first_keys:
             # A match that has appeared since the consumer was created. A frame of it was valid.
-            position.passed.setdefault(address, _NOTHING_PASSED)
-        passed = position.passed.get(address)
+            offset.passed.setdefault(address, _NOTHING_PASSED)
+        passed = offset.passed.get(address)
         if passed is not None and entry.seq > passed.seq:
             passed = replace(passed, seq=entry.seq, events=passed.events + events, time_ns=entry.time_ns)
-            position.passed[address] = passed
+            offset.passed[address] = passed
         elif passed is not None and 0 < passed.time_ns < entry.time_ns:
             # The broker uses the numbers of lost entries again.
             # The voters have lost them too, or they would count anew.
-            del position.passed[address]
+            del offset.passed[address]
             passed = None
         state = self._states.get(address)
-        if state is not None and entry.anchor == state.newest and (passed is None or passed.seq == entry.seq):
+        if (
+            state is not None
+            and entry.stream_offset == state.newest
+            and (passed is None or passed.seq == entry.seq)
+        ):
             if passed is not None and address in self._overtaken:
                 self._add_unseen(address, max(0, state.expired_events + state.events - passed.events))
             self._pass_all(address, state)
@@ -230,12 +234,12 @@ class MissingEvents:
     def explain(self, batch: Batch) -> Batch:
         """Count the events that are missing before a batch. Return it with their number and the reason."""
         address = batch.route.address
-        position = self._position
+        offset = self._offset
         state = self._states.get(address)
         if state is None or state.expired_seq <= batch.previous_seq:
-            position.missed += batch.missed
+            offset.missed += batch.missed
             return batch
-        passed = position.passed.get(address)
+        passed = offset.passed.get(address)
         unclaimed = 0 if passed is None else passed.unclaimed
         is_overtaken = address in self._overtaken
         missed = batch.missed
@@ -246,9 +250,9 @@ class MissingEvents:
         if not missed:
             return batch
         claimed = min(missed, unclaimed)
-        position.missed += missed - claimed
+        offset.missed += missed - claimed
         self._unseen[address] = max(0, self._unseen[address] - claimed)
         if passed is not None:
             events = passed.events + (missed - claimed if is_overtaken else 0)
-            position.passed[address] = replace(passed, events=events, unclaimed=unclaimed - claimed)
+            offset.passed[address] = replace(passed, events=events, unclaimed=unclaimed - claimed)
         return replace(batch, missed=missed, loss_reason="expired")

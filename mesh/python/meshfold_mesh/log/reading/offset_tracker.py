@@ -1,6 +1,6 @@
-"""`Progress`: the events that a reader has read, and that the user's code has not finished.
+"""`OffsetTracker`: the events that a reader has read, and that the user's code has not finished.
 
-No saved position has them.
+No saved offset has them.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from itertools import groupby
 from typing import Final
 
 from meshfold_mesh.live.batch import Batch
-from meshfold_mesh.log.offset import Position, Unfinished
-from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.log.offset import ReaderOffset, UnfinishedRange
+from meshfold_mesh.protocol.store import StreamOffset
 
-__all__ = ("OpenBatch", "Progress")
+__all__ = ("OffsetTracker", "OpenBatch")
 
 #: A reader that has so many batches with unfinished events, or so many bytes in them, waits.
 OPEN_BATCHES_MAX: Final = 65_536
@@ -27,7 +27,7 @@ class OpenBatch:
 
     batch: Batch
     #: the last entry that was read completely before it
-    anchor: Anchor
+    stream_offset: StreamOffset
     #: the numbers of these events
     pending: range | set[int]
     #: in a partition: the numbers of all its events in the batch, in order
@@ -42,7 +42,7 @@ class OpenBatch:
         """Return the events with these numbers. Raises as `Batch.part`."""
         return self.batch.part(first - self.batch.first_seq, last - self.batch.first_seq + 1)
 
-    def unfinished(self) -> Iterator[Unfinished]:
+    def unfinished(self) -> Iterator[UnfinishedRange]:
         """Yield the pending events."""
         pending = self.pending
         if isinstance(pending, range):
@@ -55,10 +55,10 @@ class OpenBatch:
             firsts = sorted(seq for seq in pending if seq - 1 not in pending)
             spans = list(zip(firsts, sorted(seq for seq in pending if seq + 1 not in pending), strict=True))
         for first, last in spans:
-            yield Unfinished(self.batch.source, first, last, self.batch.seq)
+            yield UnfinishedRange(self.batch.source, first, last, self.batch.seq)
 
 
-class Progress:
+class OffsetTracker:
     """The open batches of one reader, in the order in which they were read."""
 
     def __init__(self) -> None:
@@ -78,19 +78,21 @@ class Progress:
         )
 
     def add(self, opened: OpenBatch) -> None:
-        """Note that a batch was read."""
+        """Record that a batch was read."""
         self._open[opened] = None
         self._size_bytes += opened.size_bytes
 
     def remove(self, opened: OpenBatch) -> None:
-        """Note that a batch is finished. Idempotent."""
+        """Record that a batch is finished. Idempotent."""
         if opened in self._open:
             del self._open[opened]
             self._size_bytes -= opened.size_bytes
 
-    def position(self, read: Position) -> Position:
-        """Return the position behind all that was read, without the unfinished events."""
+    def offset(self, read: ReaderOffset) -> ReaderOffset:
+        """Return the offset behind all that was read, without the unfinished events."""
         stored = [opened for opened in self._open if opened.pending]
         if not stored:
             return read
-        return read.without(stored[0].anchor, [events for opened in stored for events in opened.unfinished()])
+        return read.without(
+            stored[0].stream_offset, [events for opened in stored for events in opened.unfinished()]
+        )

@@ -1,13 +1,13 @@
-"""`RowReader`: the place of one follower in one outbox of its own node.
+"""`RowReader`: the place of one log reader in one outbox of its own node.
 
 Invariants
 - It offers only rows that are on the disk, in their order.
 - It offers no row behind one that it lacks, until the broker has delivered what it has,
   or that row has expired.
-- `Position.rows` only saves time. The event numbers decide what is new,
+- `ReaderOffset.rows` only saves time. The event numbers decide what is new,
   and the broker delivers whatever is left out here.
-- `Position.since_ns` is a time of the broker, and a row has only that of its node. So the broker delivers the
-  rows that it has from that time on. The times of the rows decide only while the node is cut off.
+- `ReaderOffset.since_ns` is a time of the broker, and a row has only that of its node. So the broker delivers
+  the rows that it has from that time on. The times of the rows decide only while the node is cut off.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from meshfold_core.errors import FrameRejected, KeyMissing
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.disk.local_rows import LocalRows
 from meshfold_mesh.log.disk.write_ahead_log import Row
-from meshfold_mesh.log.offset import Position
+from meshfold_mesh.log.offset import ReaderOffset
 
 __all__ = ("RowReader",)
 
@@ -41,11 +41,15 @@ class RowReader:
     """
 
     def __init__(
-        self, rows: LocalRows, route: Route[Any], position: Position, on_written: Callable[[RowReader], None]
+        self,
+        rows: LocalRows,
+        route: Route[Any],
+        offset: ReaderOffset,
+        on_written: Callable[[RowReader], None],
     ) -> None:
         self.rows = rows
         self.route = route
-        self._position = position
+        self._offset = offset
         self._on_written = on_written
         self._now = asyncio.get_running_loop().time
         #: the last row that was passed; None until `seek`
@@ -60,7 +64,7 @@ class RowReader:
         self._lacks_ms = 0
         #: whether the events that are missing before the next row will not come any more
         self.follows_gap = False
-        #: whether it waits because only the broker knows which rows are before `Position.since_ns`
+        #: whether it waits because only the broker knows which rows are before `ReaderOffset.since_ns`
         self._awaits_beginning = False
         #: until when it waits for the acknowledgements of those rows; None if it has all
         self._unsent_until: float | None = None
@@ -98,7 +102,7 @@ class RowReader:
         return self.after is None or (self._awaits_beginning and (is_cut_off or self._is_overdue))
 
     async def seek(self, tests: list[Callable[[Row], bool]], *, is_cut_off: bool) -> None:
-        """Find the row at which the position continues.
+        """Find the row at which the offset continues.
 
         :param tests: for each run with unfinished events: whether a row is before these
         """
@@ -108,15 +112,15 @@ class RowReader:
             self.after = None
             self.waits_since = None
             self.reopened()
-        after, at_ms = self._position.rows.get(rows.name, (0, 0))
+        after, at_ms = self._offset.rows.get(rows.name, (0, 0))
         if after > rows.evicted[0]:
             stored = await rows.store.rows(rows.name, after - 1, 1)
             if not stored or (stored[0].number, stored[0].at_ms) != (after, at_ms):
-                # The position is from another node, or the file was replaced.
+                # The offset is from another node, or the file was replaced.
                 after = 0
         for is_before in tests:
             after = await self._last_row(is_before, after)
-        since_ms = (self._position.since_ns or 0) // 10**6
+        since_ms = (self._offset.since_ns or 0) // 10**6
         is_undecided = bool(since_ms) and not after
         if is_undecided and not is_cut_off:
             after = min(rows.sent, rows.written) if self._is_overdue else rows.written
@@ -129,10 +133,10 @@ class RowReader:
         if is_undecided and after and not is_cut_off:
             self._awaits_beginning = True
             self._unsent_until = self._now() + UNSENT_S if rows.sent < after else None
-            self._position.rows.pop(rows.name, None)
+            self._offset.rows.pop(rows.name, None)
             self.wait_for_broker(0)
         else:
-            self._position.rows[rows.name] = after, self._after_ms
+            self._offset.rows[rows.name] = after, self._after_ms
 
     async def _last_row(self, is_before: Callable[[Row], bool], high: int) -> int:
         """Return the last row up to a number that passes a test, as all before it do.
@@ -178,8 +182,8 @@ class RowReader:
             self._lacks_ms = 0
             self.follows_gap = True
             self._awaits_beginning = False
-            if self.after is not None and self._position.rows.get(self.rows.name, (0, 0))[0] < self.after:
-                self._position.rows[self.rows.name] = self.after, self._after_ms
+            if self.after is not None and self._offset.rows.get(self.rows.name, (0, 0))[0] < self.after:
+                self._offset.rows[self.rows.name] = self.after, self._after_ms
 
     async def fill(self) -> None:
         """Read the next rows from the disk, unless they are in memory.
@@ -220,10 +224,10 @@ class RowReader:
         return row
 
     def advance(self) -> None:
-        """Move the position behind `head`."""
+        """Move the offset behind `head`."""
         row = self._pop()
         self.follows_gap = False
-        self._position.rows[self.rows.name] = row.number, row.at_ms
+        self._offset.rows[self.rows.name] = row.number, row.at_ms
 
     def leave_to_broker(self) -> None:
         """Step over `head`, and wait until the broker has delivered it."""

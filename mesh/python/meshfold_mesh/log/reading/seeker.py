@@ -1,4 +1,4 @@
-"""`Seeking`: finds the first event of a reader that begins at the `last` event, or at a number."""
+"""`Seeker`: finds the first event of a reader that begins at the `last` event, or at a number."""
 
 from __future__ import annotations
 
@@ -8,38 +8,41 @@ from msgspec.structs import replace
 
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.options import ReadOptions
-from meshfold_mesh.log.reading.log_reader import Follower
-from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.log.reading.log_reader import LogReader
+from meshfold_mesh.protocol.store import StreamOffset
 
-__all__ = ("Seeking",)
+__all__ = ("Seeker",)
 
 
-class Seeking:
+class Seeker:
     """One search."""
 
     def __init__(self, since: Literal["last"] | int) -> None:
         self._since: Literal["last"] | int = since
         #: the batch with the first event, and the entry before it.
         #: The earlier events of the batch count as seen
-        self.start: tuple[Batch, Anchor] | None = None
+        self.start: tuple[Batch, StreamOffset] | None = None
 
     @classmethod
-    def of(cls, options: ReadOptions) -> Seeking | None:
+    def of(cls, options: ReadOptions) -> Seeker | None:
         """Return the search for `since`, or None if the broker finds that place by itself."""
         since = options.since
         if isinstance(since, int):
             return cls(since)
         return cls("last") if since == "last" else None
 
-    async def poll(self, follower: Follower) -> bool:
-        """Read on. Return whether the search is over. Raises as `Follower.poll`."""
+    async def poll(self, log_reader: LogReader) -> bool:
+        """Read on. Return whether the search is over. Raises as `LogReader.poll`."""
         since = self._since
-        if since == "last" and follower.caught_up:
+        if since == "last" and log_reader.caught_up:
             return True
-        anchor = follower.position.anchor
-        batch = await follower.poll()
+        stream_offset = log_reader.offset.stream_offset
+        batch = await log_reader.poll()
         if batch is not None and (since == "last" or batch.last_seq >= since):
             first = batch.last_seq if since == "last" else since
-            self.start = replace(batch, seen=max(batch.seen, first - batch.first_seq), missed=0), anchor
+            self.start = (
+                replace(batch, seen=max(batch.seen, first - batch.first_seq), missed=0),
+                stream_offset,
+            )
             return since != "last"
         return False

@@ -75,7 +75,7 @@ class SiteFrames:
             key_of=partial(voucher.key_of, keys),
             form="d" if payloads else "m",
         )
-        self._directory.note_foreign(voucher.producer, route.addr.variant)
+        self._directory.record_foreign(voucher.producer, route.addr.variant)
         return opened
 
     @staticmethod
@@ -111,9 +111,7 @@ def _moved_events(meta: bytes, source: tuple[bytes, bytes, bytes], route: Route[
 
 def _moved_snapshot(batch: Batch, home_tag: bytes) -> bytes:
     part, _ = SnapshotPart.of(batch)
-    part.position.sources = {
-        batch.route.tag + source[8:]: seen for source, seen in part.position.sources.items()
-    }
+    part.offset.sources = {batch.route.tag + source[8:]: seen for source, seen in part.offset.sources.items()}
     for row in part.rows:
         row.meta = _moved_events(row.meta, (home_tag, row.producer, row.incarnation), batch.route)
     return msgspec.msgpack.encode(part)

@@ -96,7 +96,7 @@ class Accounts:
             account.last_seq = -1
 
     def ended(self, producer: bytes, incarnation: bytes, *, clean: bool) -> None:
-        """Note that an incarnation has ended.
+        """Record that an incarnation has ended.
 
         Unless it stopped cleanly, it may have lost events that were not on its disk yet.
         """

@@ -1,4 +1,4 @@
-"""`Acknowledger`: tells the producers of a route up to which event a reader's saved position has no gap."""
+"""`Acknowledger`: tells the producers of a route up to which event a reader's saved offset has no gap."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from meshfold_core.concurrency.tasks import all_of, wait_for_event
 from meshfold_core.errors import MeshfoldError
 from meshfold_core.model.route import Route
 from meshfold_mesh.log.durable_log import DurableLog
-from meshfold_mesh.log.offset import Position, Seen
+from meshfold_mesh.log.offset import ReaderOffset, SequenceRanges
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.protocol.store import AcknowledgingPartitions
 
@@ -44,7 +44,7 @@ class _Mark(NamedTuple):
 class Acknowledger:
     """Acknowledges for one reader.
 
-    :param on_awaited: with this, the positions are not saved yet. It is called if a producer waits for that
+    :param on_awaited: with this, the offsets are not saved yet. It is called if a producer waits for that
     """
 
     def __init__(
@@ -53,16 +53,16 @@ class Acknowledger:
         self._log = log
         self._on_awaited = on_awaited
         self._route = route
-        self._saved = Position()
-        self._others: Sequence[Position] = ()
+        self._saved = ReaderOffset()
+        self._others: Sequence[ReaderOffset] = ()
         self._partitions: AcknowledgingPartitions | None = None
         self._was_saved = asyncio.Event()
 
     def saved(
-        self, position: Position, *others: Position, partitions: AcknowledgingPartitions | None = None
+        self, offset: ReaderOffset, *others: ReaderOffset, partitions: AcknowledgingPartitions | None = None
     ) -> None:
-        """Note that a position is saved, or one for each of some partitions."""
-        self._saved = position
+        """Record that an offset is saved, or one for each of some partitions."""
+        self._saved = offset
         self._others = others
         self._partitions = partitions
         self._was_saved.set()
@@ -101,7 +101,10 @@ class Acknowledger:
             for source, seen in sources[-ACKNOWLEDGED_MAX * max(1, len(routes)) :]
             if (
                 seq := min(
-                    [seen.gapless, *(other.sources.get(source, Seen()).gapless for other in self._others)]
+                    [
+                        seen.gapless,
+                        *(other.sources.get(source, SequenceRanges()).gapless for other in self._others),
+                    ]
                 )
             )
         }

@@ -18,10 +18,10 @@ from meshfold_core.kernel.queue_note import QueueNote
 from meshfold_mesh.base.polling import poll_until
 from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
-from meshfold_mesh.log.offset import Position
-from meshfold_mesh.log.reading.log_reader import Follower
-from meshfold_mesh.log.reading.seeker import Seeking
-from meshfold_mesh.log.subscriptions.incoming import DurableRead
+from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.log.reading.log_reader import LogReader
+from meshfold_mesh.log.reading.seeker import Seeker
+from meshfold_mesh.log.subscriptions.incoming import DurableReader
 from meshfold_mesh.protocol.route_rows import FlowRow
 
 __all__ = ("GraphReader", "StreamReader")
@@ -38,43 +38,43 @@ STALLED_S: Final = 5.0
 UNREAD_S: Final = 10.0
 
 
-class GraphReader(DurableRead):
+class GraphReader(DurableReader):
     """It is ready when it has delivered the first batch, or found that there is none."""
 
     #: it has delivered all that was stored before this time of the event loop. None until it has caught up
     read_until_s: float | None = None
-    _seeking: Seeking | None = None
+    _seeker: Seeker | None = None
     _step_events = 1
     _worked_s = 0.0
 
     async def _read(self) -> None:
-        if self._follower is None:
-            self._seeking = Seeking.of(self.options)
-            self._follower = self._log.follow(
-                [self.route], Position(since_ns=self.options.since_ns), own=True
+        if self._log_reader is None:
+            self._seeker = Seeker.of(self.options)
+            self._log_reader = self._log.follow(
+                [self.route], ReaderOffset(since_ns=self.options.since_ns), own=True
             )
-        follower = self._follower
+        log_reader = self._log_reader
         is_checked = False
         while True:
-            if not is_checked and follower.entries.is_open:
+            if not is_checked and log_reader.entries.is_open:
                 is_checked = True
-                self._check_delivery(follower)
-            if follower.caught_up:
+                self._check_delivery(log_reader)
+            if log_reader.caught_up:
                 self._working()
-                self.read_until_s = follower.read_until_s or self.read_until_s
+                self.read_until_s = log_reader.read_until_s or self.read_until_s
             await self._wait_for_room()
-            batch = await self._next(follower)
+            batch = await self._next(log_reader)
             if batch is not None and batch.schema_id != SNAPSHOT_SCHEMA:
                 await self._take(batch)
 
-    async def _next(self, follower: Follower) -> Batch | None:
-        seeking = self._seeking
-        if seeking is None:
-            return await follower.poll(join=True)
-        if not await seeking.poll(follower):
+    async def _next(self, log_reader: LogReader) -> Batch | None:
+        seeker = self._seeker
+        if seeker is None:
+            return await log_reader.poll(join=True)
+        if not await seeker.poll(log_reader):
             return None
-        self._seeking = None
-        return None if seeking.start is None else seeking.start[0]
+        self._seeker = None
+        return None if seeker.start is None else seeker.start[0]
 
     async def _take(self, batch: Batch) -> None:
         """Deliver the new events of a batch, or count them as dropped.

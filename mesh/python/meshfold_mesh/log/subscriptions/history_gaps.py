@@ -1,4 +1,4 @@
-"""`PastGaps`: finds out which stored events are missing in a span of event time.
+"""`HistoryGaps`: finds out which stored events are missing in a span of event time.
 
 It has no network and no clock.
 
@@ -18,10 +18,10 @@ from meshfold_core.history.gap import Gap
 from meshfold_core.model.address import Address
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_mesh.protocol.store import Following
+from meshfold_mesh.protocol.store import FollowResponse
 from meshfold_security import Header
 
-__all__ = ("PastGaps", "TimeSpan")
+__all__ = ("HistoryGaps", "TimeSpan")
 
 
 class TimeSpan(NamedTuple):
@@ -59,7 +59,7 @@ class _Stretch:
         return self.first_ns is not None
 
 
-class PastGaps:
+class HistoryGaps:
     """The gaps of one reading of the store."""
 
     def __init__(self) -> None:
@@ -70,16 +70,16 @@ class PastGaps:
         self._first_ns: dict[str, int] = {}
         self._unfit: dict[str, Gap] = {}
 
-    def note_read(self, events: Sequence[Event[Any]]) -> None:
-        """Note the events of a batch."""
+    def record_read(self, events: Sequence[Event[Any]]) -> None:
+        """Record the events of a batch."""
         first = events[0]
         last = events[-1]
         self._first_ns.setdefault(first.route.text, first.time)
         run = first.route.text, first.producer, first.incarnation
         self._add(run, _Stretch(first.seq, last.seq, first.time, last.time))
 
-    def note_unreadable(self, route: Route[Any], header: Header) -> None:
-        """Note a frame whose key this node does not get."""
+    def record_unreadable(self, route: Route[Any], header: Header) -> None:
+        """Record a frame whose key this node does not get."""
         last_seq = header.first_seq + header.n_events - 1
         run = route.text, header.sender_tag, header.incarnation
         self._add(run, _Stretch(header.first_seq, last_seq, None, ((header.hlc >> 16) + 1) * 10**6))
@@ -93,15 +93,15 @@ class PastGaps:
         else:
             stretches.append(stretch)
 
-    def note_unfit(self, event: Event[Any]) -> None:
-        """Note an event whose value cannot be used."""
+    def record_unfit(self, event: Event[Any]) -> None:
+        """Record an event whose value cannot be used."""
         route = event.route.text
         known = self._unfit.get(route)
         times = [event.time] if known is None else [event.time, known.since or 0, known.until or 0]
         count = 1 if known is None else (known.events or 0) + 1
         self._unfit[route] = Gap(route, "schema", count, min(times), max(times))
 
-    def within(self, span: TimeSpan, following: Following) -> list[Gap]:
+    def within(self, span: TimeSpan, following: FollowResponse) -> list[Gap]:
         """Return the gaps that may have events of a span.
 
         :param following: the answer that has created the first consumer
@@ -111,7 +111,7 @@ class PastGaps:
             gaps += _gaps_of_run(route, sorted(stretches, key=attrgetter("first_seq")))
         return list(filter(span.touches, gaps))
 
-    def _before_the_first(self, following: Following) -> Iterator[Gap]:
+    def _before_the_first(self, following: FollowResponse) -> Iterator[Gap]:
         for text, state in following.routes.items():
             address = Address.parse(text)
             if address.placeholders:

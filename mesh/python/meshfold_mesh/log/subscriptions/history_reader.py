@@ -1,4 +1,4 @@
-"""`PastRead`: reads what is stored of a route once, from its first entry to the one that is last now.
+"""`HistoryReader`: reads what is stored of a route once, from its first entry to the one that is last now.
 
 The store is in the order in which entries have arrived, and a producer that was away stores old events late.
 So the time of the events can only be selected after all entries were opened.
@@ -27,18 +27,18 @@ from meshfold_mesh.live.batch import Batch
 from meshfold_mesh.live.intake import Intake
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA
-from meshfold_mesh.log.reading.log_reader import Follower
-from meshfold_mesh.log.subscriptions.history_gaps import PastGaps, TimeSpan
+from meshfold_mesh.log.reading.log_reader import LogReader
+from meshfold_mesh.log.subscriptions.history_gaps import HistoryGaps, TimeSpan
 from meshfold_security import Header
 
-__all__ = ("PastRead", "TakeEvents")
+__all__ = ("HistoryReader", "TakeEvents")
 
 #: Gets the events of a batch that are in the span, which may be none,
 #: and the share of the store that is read, from 0 to 1.
 TakeEvents = Callable[[list[Event[Any]], float], Awaitable[None]]
 
 
-class PastRead:
+class HistoryReader:
     """One reading. Its events do not enter the graph.
 
     :param reject: counts a refusal, by its reason and its route
@@ -52,7 +52,7 @@ class PastRead:
         self._route = route
         self._span = span
         self._intake = Intake(route, reject)
-        self._gaps = PastGaps()
+        self._gaps = HistoryGaps()
         self._has_events = False
         #: why events could not be used
         self._refusal: MeshfoldError | None = None
@@ -60,13 +60,13 @@ class PastRead:
     async def run(self, take: TakeEvents, timeout_s: float) -> list[Gap]:
         """Read to the end, and return the gaps. Raises as `Node.history`."""
         await self._require_stored()
-        async with self._log.follow([self._route]) as follower:
-            follower.numbering.on_unreadable = self._note_unreadable
+        async with self._log.follow([self._route]) as log_reader:
+            log_reader.deduplicator.on_unreadable = self._record_unreadable
             try:
                 async with asyncio.timeout(timeout_s):
-                    await follower.entries.open()
-                following = follower.entries.following
-                await self._read(follower, take, timeout_s)
+                    await log_reader.entries.open()
+                following = log_reader.entries.following
+                await self._read(log_reader, take, timeout_s)
             except TimeoutError:
                 raise TransportTimeout(
                     f"the store has sent nothing of {self._route.text} for {timeout_s:g} s",
@@ -99,17 +99,17 @@ class PastRead:
                 f"{text} keeps only its latest values, so it has no history", fix="read it", item=text
             )
 
-    async def _read(self, follower: Follower, take: TakeEvents, timeout_s: float) -> None:
+    async def _read(self, log_reader: LogReader, take: TakeEvents, timeout_s: float) -> None:
         loop = asyncio.get_running_loop()
         # A producer may store faster than this reads.
-        entries = follower.entries.following.backlog
+        entries = log_reader.entries.following.backlog
         done = 0
         deadline = loop.time() + timeout_s
-        while done < entries and not follower.caught_up:
-            entry_seq = follower.numbering.entry_seq
+        while done < entries and not log_reader.caught_up:
+            entry_seq = log_reader.deduplicator.entry_seq
             async with asyncio.timeout_at(deadline):
-                batch = await follower.poll()
-            has_ended_entry = follower.numbering.entry_seq != entry_seq
+                batch = await log_reader.poll()
+            has_ended_entry = log_reader.deduplicator.entry_seq != entry_seq
             done += has_ended_entry
             if batch is not None or has_ended_entry:
                 await take(self._events_of(batch), done / entries)
@@ -125,7 +125,7 @@ class PastRead:
             self._reject("batch", batch.route.text)
             return []
         if events:
-            self._gaps.note_read(events)
+            self._gaps.record_read(events)
         usable = list(filter(self._is_usable, self._span.select(events)))
         self._has_events |= bool(usable)
         return usable
@@ -145,10 +145,10 @@ class PastRead:
             _ = event.value
         except MeshfoldError as error:
             self._refusal = self._refusal or error
-            self._gaps.note_unfit(event)
+            self._gaps.record_unfit(event)
             return False
         return True
 
-    def _note_unreadable(self, route: Route[Any], header: Header) -> None:
-        self._gaps.note_unreadable(route, header)
+    def _record_unreadable(self, route: Route[Any], header: Header) -> None:
+        self._gaps.record_unreadable(route, header)
         self._refusal = self._log.opener.earlier_keys.refusal(route, header)

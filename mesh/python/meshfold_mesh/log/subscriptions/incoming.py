@@ -1,4 +1,4 @@
-"""`DurableRead`: the base of the bridges that read a route from the store into the graph."""
+"""`DurableReader`: the base of the bridges that read a route from the store into the graph."""
 
 from __future__ import annotations
 
@@ -20,20 +20,20 @@ from meshfold_mesh.live.intake import Intake
 from meshfold_mesh.log.client.entry_reader import Lag
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.options import ReadOptions
-from meshfold_mesh.log.reading.log_reader import Follower
+from meshfold_mesh.log.reading.log_reader import LogReader
 from meshfold_mesh.log.subscriptions.accounts import Accounts
 from meshfold_mesh.log.subscriptions.reader_queues import ReaderQueues
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.protocol.route_rows import FlowRow
 from meshfold_native import forget_producer
 
-__all__ = ("DurableRead",)
+__all__ = ("DurableReader",)
 
 #: Seconds before a reader that was refused tries again.
 REFUSED_S: Final = 2.0
 
 
-class DurableRead(Bridge):
+class DurableReader(Bridge):
     """Delivers batches to the graph as fast as its readers give credit.
 
     After a refusal it goes on once the cause has ended.
@@ -56,7 +56,7 @@ class DurableRead(Bridge):
         self._refusals = refusals
         self._log = log
         self.options = options
-        self._follower: Follower | None = None
+        self._log_reader: LogReader | None = None
         self._credit = asyncio.Event()
         self._queues = ReaderQueues(graph, route)
         self._intake = Intake(route, refusals.reject)
@@ -99,16 +99,16 @@ class DurableRead(Bridge):
             self._recover()
             self._scope.clear("reading")
 
-    async def _open(self, follower: Follower) -> None:
+    async def _open(self, log_reader: LogReader) -> None:
         """Get a consumer.
 
         :raises WiringError: if the route's delivery guarantee does not give what this reader asks for
         """
-        await follower.entries.open()
-        self._check_delivery(follower)
+        await log_reader.entries.open()
+        self._check_delivery(log_reader)
 
-    def _check_delivery(self, follower: Follower) -> None:
-        state = follower.entries.following.routes.get(self.route.address)
+    def _check_delivery(self, log_reader: LogReader) -> None:
+        state = log_reader.entries.following.routes.get(self.route.address)
         if state is not None and state.delivery == "latest" != self.options.delivery:
             raise WiringError(
                 f"{self.route.text} keeps only its latest values",
@@ -142,7 +142,7 @@ class DurableRead(Bridge):
             # The graph passes the events on to the route with placeholders.
             self._deliver_to(batch.route)
         if is_match or account.last_seq != before_seq:
-            # The position decides what is new, not the inlet.
+            # The offset decides what is new, not the inlet.
             forget_producer(graph, self._queues.route, *ids)
             self._inlet.expect(*ids, before_seq)
         async with self._queues.delivering(keep=keep):
@@ -169,14 +169,14 @@ class DurableRead(Bridge):
             forget_producer(graph, batch.route, *ids)
         account.delivered = account.delivered + count
         account.pending = 0
-        self.rate.note(self._clock.mono_ns(), count, None)
+        self.rate.record(self._clock.mono_ns(), count, None)
 
     def latest(self) -> Event[Any] | None:
         """The newest event of the route in this graph."""
         return self._graph.latest(self.route)
 
     def producer_ended(self, tag: bytes, incarnation: bytes, *, clean: bool) -> None:
-        """Note that an incarnation of a producer has ended.
+        """Record that an incarnation of a producer has ended.
 
         This node learns that only if it gets the producer's heartbeats.
         """
@@ -188,12 +188,12 @@ class DurableRead(Bridge):
         return [row for row in rows if row.producer or row.offered or self._state != "closed"]
 
     def _lag(self) -> Lag:
-        """The follower does not know of the events that wait in the inlet,
+        """The log reader does not know of the events that wait in the inlet,
         which may be those of many entries.
         """
-        if self._follower is None or self._state == "closed":
+        if self._log_reader is None or self._state == "closed":
             return Lag()
-        lag = self._follower.lag()
+        lag = self._log_reader.lag()
         if not (self._inlet.held and self._sealed_ms):
             return lag
         held_s = round((self._clock.now_ms() - self._sealed_ms) / 1e3, 1)
@@ -201,14 +201,14 @@ class DurableRead(Bridge):
 
     def _unseen(self) -> int:
         """The expired events of this run whose producer is not known."""
-        return 0 if self._follower is None else self._follower.missing.unseen(self.route)
+        return 0 if self._log_reader is None else self._log_reader.missing.unseen(self.route)
 
     @property
     def counters(self) -> dict[str, Any]:
         """`frames`; the events that were `delivered`, `dropped` by reason, skipped as `duplicates`, or are
         `held` for credit; and whether the reader has `caught_up`.
         """
-        follower = self._follower
+        log_reader = self._log_reader
         held = self._inlet.held
         return {
             "frames": self._frames,
@@ -216,15 +216,16 @@ class DurableRead(Bridge):
             "dropped": dict(
                 self._dropped
                 + Counter(
-                    epoch_unknown=follower.numbering.unreadable if follower else 0, expired=self._unseen()
+                    epoch_unknown=log_reader.deduplicator.unreadable if log_reader else 0,
+                    expired=self._unseen(),
                 )
             ),
-            "duplicates": follower.numbering.duplicates if follower else 0,
+            "duplicates": log_reader.deduplicator.duplicates if log_reader else 0,
             "held": held,
-            "caught_up": follower is not None and follower.caught_up and not held,
+            "caught_up": log_reader is not None and log_reader.caught_up and not held,
         }
 
     async def _close(self) -> None:
         self._become_closed()
-        if self._follower is not None:
-            await self._follower.close()
+        if self._log_reader is not None:
+            await self._log_reader.close()

@@ -1,4 +1,4 @@
-"""`Linger`: lets the events of a durable route wait in memory, so that they share a frame,
+"""`LingerTimer`: lets the events of a durable route wait in memory, so that they share a frame,
 a write and an entry.
 
 They wait for the route's `linger`. Without one, single events go at once,
@@ -20,7 +20,7 @@ from typing import Final
 from meshfold_core.concurrency.scope import Scope
 from meshfold_core.durations import to_seconds
 
-__all__ = ("Linger",)
+__all__ = ("LingerTimer",)
 
 #: Seconds that the events of a busy route wait. It is busy after so many writes that each followed the last
 #: within that time.
@@ -34,7 +34,7 @@ LOOK_S_MAX: Final = 1.0
 ENOUGH_EVENTS: Final = 2048
 
 
-class Linger:
+class LingerTimer:
     """The timer of one route. Use it in the node's event loop.
 
     :param linger: that of the route
@@ -67,7 +67,7 @@ class Linger:
         return self._timer is not None and self._linger_s > 0
 
     def arrived(self) -> None:
-        """Note that an event has come to the empty queue."""
+        """Record that an event has come to the empty queue."""
         if self._timer is not None:
             return
         now = self._scope.loop.time()

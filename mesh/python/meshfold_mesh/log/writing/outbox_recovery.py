@@ -1,4 +1,4 @@
-"""`EarlierOutboxes`: sends what earlier runs of a node have left in their outboxes,
+"""`OutboxRecovery`: sends what earlier runs of a node have left in their outboxes,
 and refills a store that has lost it.
 
 `Node.publish` shares a route when it is first used, which the next run may never do.
@@ -35,14 +35,14 @@ from meshfold_mesh.log.writing.writer import IDLE_S, RouteWriter
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import Retention
 
-__all__ = ("EarlierOutboxes",)
+__all__ = ("OutboxRecovery",)
 
 _PREFIX: Final = "shared/"
 #: Seconds before an outbox that was taken back is opened. Most consumers are closed because their node ends.
 TAKE_BACK_S: Final = 1.0
 
 
-class _NotedRoute(msgspec.Struct):
+class _SavedRoute(msgspec.Struct):
     address: str
     description: bytes
     secrecy: Secrecy
@@ -58,7 +58,7 @@ class _NotedRoute(msgspec.Struct):
         return self.output or self.address
 
 
-class EarlierOutboxes:
+class OutboxRecovery:
     """The noted routes of one node."""
 
     def __init__(self, me: ThisNode, scope: Scope, log: DurableLog, committer: Committer) -> None:
@@ -68,7 +68,7 @@ class EarlierOutboxes:
         self._committer = committer
         #: by the name of the outbox: the routes that this run has shared, the scopes of those that are kept
         #: here, and those with unconfirmed rows
-        self._shared: dict[str, _NotedRoute] = {}
+        self._shared: dict[str, _SavedRoute] = {}
         self._kept: dict[str, Scope] = {}
         self._unconfirmed: set[str] = set()
         #: held while the mark is written, which several routes may want at once
@@ -82,23 +82,23 @@ class EarlierOutboxes:
     async def _load(self) -> None:
         store = self._committer.store
         outboxes = self._log.outboxes
-        routes = [msgspec.msgpack.decode(note, type=_NotedRoute) for note in await store.notes(_PREFIX)]
-        for noted in (noted for noted in routes if noted.delivery != "latest"):
-            rows = outboxes.get(store, noted.name, Address.parse(noted.address))
-            await load_rows(rows, noted.retention)
+        routes = [msgspec.msgpack.decode(value, type=_SavedRoute) for value in await store.scan(_PREFIX)]
+        for saved_route in (saved_route for saved_route in routes if saved_route.delivery != "latest"):
+            rows = outboxes.get(store, saved_route.name, Address.parse(saved_route.address))
+            await load_rows(rows, saved_route.retention)
             outboxes.offer(rows)
-        for noted in routes:
-            if noted.name not in self._shared and noted.name not in self._kept:
-                self._start_keeping(noted, 0.0)
+        for saved_route in routes:
+            if saved_route.name not in self._shared and saved_route.name not in self._kept:
+                self._start_keeping(saved_route, 0.0)
         outboxes.finish_loading()
 
-    def _start_keeping(self, noted: _NotedRoute, after_s: float) -> None:
-        scope = self._kept[noted.name] = self._scope.child(noted.name)
-        self._unconfirmed.add(noted.name)
-        scope.defer(partial(self._unconfirmed.discard, noted.name))
-        scope.retrying("outbox", partial(self._keep, scope, noted, after_s))
+    def _start_keeping(self, saved_route: _SavedRoute, after_s: float) -> None:
+        scope = self._kept[saved_route.name] = self._scope.child(saved_route.name)
+        self._unconfirmed.add(saved_route.name)
+        scope.defer(partial(self._unconfirmed.discard, saved_route.name))
+        scope.retrying("outbox", partial(self._keep, scope, saved_route, after_s))
 
-    async def _keep(self, scope: Scope, noted: _NotedRoute, after_s: float) -> None:
+    async def _keep(self, scope: Scope, saved_route: _SavedRoute, after_s: float) -> None:
         """A writer declares its route, which the program may have given up.
 
         So one runs only while the store lacks rows.
@@ -108,7 +108,7 @@ class EarlierOutboxes:
         has_rows = True
         while has_rows:
             sending = scope.child("sending")
-            writer = self._writer(sending, noted)
+            writer = self._writer(sending, saved_route)
             sending.defer(writer.save)
             try:
                 has_rows = await self._refill_once(writer)
@@ -147,10 +147,10 @@ class EarlierOutboxes:
                 return await self._log.state(writer.route) is not None
         return False
 
-    def _writer(self, scope: Scope, noted: _NotedRoute) -> RouteWriter:
-        schema = Schema.from_description(noted.description)
-        route = Route(Address.parse(noted.address), schema, noted.secrecy, noted.shreddable)
-        options = ShareOptions(noted.delivery, noted.retention, noted.outbox_bytes, None)
+    def _writer(self, scope: Scope, saved_route: _SavedRoute) -> RouteWriter:
+        schema = Schema.from_description(saved_route.description)
+        route = Route(Address.parse(saved_route.address), schema, saved_route.secrecy, saved_route.shreddable)
+        options = ShareOptions(saved_route.delivery, saved_route.retention, saved_route.outbox_bytes, None)
         return RouteWriter(
             me=self._me,
             scope=scope,
@@ -158,7 +158,7 @@ class EarlierOutboxes:
             committer=self._committer,
             route=route,
             options=options,
-            key=noted.name,
+            key=saved_route.name,
         )
 
     async def hand_over(self, route: Route[Any], options: ShareOptions, output: str = "") -> None:
@@ -168,7 +168,7 @@ class EarlierOutboxes:
 
         :param output: the name of the outbox, if it has the output of a consumer
         """
-        noted = _NotedRoute(
+        saved_route = _SavedRoute(
             route.address,
             route.schema.description,
             route.secrecy,
@@ -178,22 +178,22 @@ class EarlierOutboxes:
             options.outbox_bytes,
             output,
         )
-        self._shared[noted.name] = noted
-        if (scope := self._kept.pop(noted.name, None)) is not None:
+        self._shared[saved_route.name] = saved_route
+        if (scope := self._kept.pop(saved_route.name, None)) is not None:
             await scope.close()
         if options.token is None:
-            await self._note(noted)
+            await self._save(saved_route)
 
     def take_back(self, name: str) -> None:
         """Send the rest of an outbox whose writer has ended. Do nothing if it was not handed over."""
-        if (noted := self._shared.pop(name, None)) is not None and not self._scope.closing:
-            self._start_keeping(noted, TAKE_BACK_S)
+        if (saved_route := self._shared.pop(name, None)) is not None and not self._scope.closing:
+            self._start_keeping(saved_route, TAKE_BACK_S)
 
-    async def _note(self, noted: _NotedRoute) -> None:
+    async def _save(self, saved_route: _SavedRoute) -> None:
         store = self._committer.store
-        key = _PREFIX + noted.name
-        note = msgspec.msgpack.encode(noted)
-        if await store.note(key) != note:
+        key = _PREFIX + saved_route.name
+        value = msgspec.msgpack.encode(saved_route)
+        if await store.get(key) != value:
             mark = self._me.store.restart_state.outboxes_path
             try:
                 async with self._marking:
@@ -201,7 +201,7 @@ class EarlierOutboxes:
                         await asyncio.to_thread(write_private, mark, b"")
             except OSError as error:
                 raise unavailable(mark, error) from None
-            await store.write((), {key: note})
+            await store.write((), {key: value})
 
     async def wait_until_sent(self) -> None:
         """Return when the broker has all events that `start` has found,

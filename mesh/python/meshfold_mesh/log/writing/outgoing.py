@@ -1,4 +1,4 @@
-"""`DurableShare`: the bridge of a route that is durable and shared."""
+"""`DurablePublisher`: the bridge of a route that is durable and shared."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from meshfold_mesh.log.entry import EntryHeader
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.writing.acknowledgements import Acknowledgements
 from meshfold_mesh.log.writing.attribution import RouteAttribution
-from meshfold_mesh.log.writing.linger import Linger
-from meshfold_mesh.log.writing.outbox_recovery import EarlierOutboxes
+from meshfold_mesh.log.writing.linger import LingerTimer
+from meshfold_mesh.log.writing.outbox_recovery import OutboxRecovery
 from meshfold_mesh.log.writing.sealing_queue import SealingQueue
-from meshfold_mesh.log.writing.snapshots import Snapshots
+from meshfold_mesh.log.writing.snapshots import SnapshotWriter
 from meshfold_mesh.log.writing.waiters import Waiter, Waiters
 from meshfold_mesh.log.writing.writer import CONFIRM_S, IDLE_S, RouteWriter
 from meshfold_mesh.member.refusals import Refusals
@@ -36,7 +36,7 @@ from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.protocol.store import AcknowledgingPartitions
 from meshfold_security import Keyring
 
-__all__ = ("DurableShare",)
+__all__ = ("DurablePublisher",)
 
 #: Batches that are sealed for one transaction.
 STAGED_MAX: Final = 8
@@ -48,7 +48,7 @@ TEMPORARY_CLOSE_S: Final = 10.0
 _log = get_logger("meshfold.mesh")
 
 
-class DurableShare(Publisher):
+class DurablePublisher(Publisher):
     """Stores the events of a route: tap, outbox, broker.
 
     :param live: the bridge for readers that do not read from the store; it is closed with this one
@@ -63,7 +63,7 @@ class DurableShare(Publisher):
         scope: Scope,
         log: DurableLog,
         committer: Committer,
-        earlier: EarlierOutboxes,
+        earlier: OutboxRecovery,
         route: Route[Any],
         options: ShareOptions,
         flow: FlowPolicy,
@@ -95,10 +95,10 @@ class DurableShare(Publisher):
         self._loop_thread: int | None = None
         #: the last events that readers have acknowledged
         self._acknowledged = Acknowledgements()
-        self._snapshots: Snapshots | None = None
+        self._snapshots: SnapshotWriter | None = None
         self._waiters = Waiters(self._scope, self._has_reached, self._late)
         self.outbox.on_change = self._waiters.answer
-        self._linger = Linger(
+        self._linger = LingerTimer(
             self._scope,
             route.linger,
             lambda: self.pending,
@@ -121,11 +121,11 @@ class DurableShare(Publisher):
         elif not self._holding.locked():
             self._linger.arrived()
 
-    async def _open(self, earlier: EarlierOutboxes) -> None:
+    async def _open(self, earlier: OutboxRecovery) -> None:
         await earlier.hand_over(self.route, self.options)
         await self.outbox.open()
 
-    async def _begin(self, earlier: EarlierOutboxes, keyring: Keyring, refusals: Refusals) -> None:
+    async def _begin(self, earlier: OutboxRecovery, keyring: Keyring, refusals: Refusals) -> None:
         self._loop_thread = threading.get_ident()
         problem = f"outbox of {self.route.text}"
         while error := await self._storing.attempt("outbox", partial(self._open, earlier), problem=problem):
@@ -134,7 +134,7 @@ class DurableShare(Publisher):
         self._committer.wake()
         self.writer.start(self._each_round)
         if self.options.delivery == "latest":
-            snapshots = self._snapshots = Snapshots(
+            snapshots = self._snapshots = SnapshotWriter(
                 me=self._me,
                 keyring=keyring,
                 refusals=refusals,
@@ -167,7 +167,7 @@ class DurableShare(Publisher):
             await self._storing.attempt("token", self._check_token, problem=f"token of {self.route.text}")
         self._show_state()
 
-    async def _compact(self, snapshots: Snapshots) -> None:
+    async def _compact(self, snapshots: SnapshotWriter) -> None:
         await self.outbox.until(lambda: self._sender.started)
         while True:
             failed = await self._storing.attempt(
@@ -279,7 +279,7 @@ class DurableShare(Publisher):
     def acknowledged(
         self, level: str, seq: int, snapshot: int = 0, partitions: AcknowledgingPartitions | None = None
     ) -> None:
-        """Note that a reader, a link or some partitions have the events up to a number,
+        """Record that a reader, a link or some partitions have the events up to a number,
         or so many parts of a snapshot.
         """
         if snapshot:

@@ -27,8 +27,8 @@ from meshfold_mesh.log.disk.resealer import key_is_late
 from meshfold_mesh.log.disk.write_ahead_log import Row
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import ENTRY_BYTES_MAX, events_in, fill_entries, pack, unpack
-from meshfold_mesh.log.offset import Position
-from meshfold_mesh.protocol.store import Declared
+from meshfold_mesh.log.offset import ReaderOffset
+from meshfold_mesh.protocol.store import DeclareResponse
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 
 __all__ = ("OutboxSender",)
@@ -67,7 +67,7 @@ class OutboxSender:
         route: Route[Any],
         writer: bytes,
         outbox: Outbox,
-        declare: Callable[[], Awaitable[Declared]],
+        declare: Callable[[], Awaitable[DeclareResponse]],
         evict: Callable[[], Awaitable[None]],
     ) -> None:
         self._log = log
@@ -201,10 +201,10 @@ class OutboxSender:
             [*(BrokerReceipt(sent, *part) for part in parts), BrokerReceipt(rows[-1].number, *end)]
         )
 
-    async def _store(self, rows: list[Row], declared: Declared) -> list[tuple[int, bytes]]:
+    async def _store(self, rows: list[Row], declared: DeclareResponse) -> list[tuple[int, bytes]]:
         if outdated := self._log.current_keys.outdated(self._route, rows, self._stored):
             rows = await self._reseal(rows, outdated)
-        self._outbox.rows.note_sent(rows[0])
+        self._outbox.rows.mark_sent(rows[0])
         entries = _entries(rows)
         if len(entries) > 1:
             # Else each attempt at the quota would fill the room that has become free with the first part.
@@ -228,7 +228,7 @@ class OutboxSender:
         by_number = {row.number: row for row in resealed}
         return [by_number.get(row.number, row) for row in rows]
 
-    async def _refill(self, declared: Declared) -> None:
+    async def _refill(self, declared: DeclareResponse) -> None:
         """Store the confirmed rows that the stream does not have. They then need an attestation again."""
         outbox = self._outbox
         self._log.require_only_copy()
@@ -269,7 +269,7 @@ class OutboxSender:
             after = rows[-1].number
             oldest_ms = oldest_ms or rows[0].at_ms
         reader = self._log.entries(
-            [self._route], Position(since_ns=max(0, oldest_ms - CLOCK_SLACK_MS) * 10**6)
+            [self._route], ReaderOffset(since_ns=max(0, oldest_ms - CLOCK_SLACK_MS) * 10**6)
         )
         try:
             while missing and not reader.caught_up:

@@ -1,4 +1,4 @@
-"""`Snapshots`: the owner of a `latest` route replaces its stored entries by their result.
+"""`SnapshotWriter`: the owner of a `latest` route replaces its stored entries by their result.
 
 A snapshot is made from the store, not from the graph.
 So it has the values of earlier runs and of other owners, too.
@@ -17,20 +17,20 @@ from meshfold_mesh.log.client.entry_reader import RETRY_S
 from meshfold_mesh.log.disk.outbox import Outbox
 from meshfold_mesh.log.durable_log import DurableLog
 from meshfold_mesh.log.entry import SNAPSHOT_SCHEMA, EntryHeader, Sections
-from meshfold_mesh.log.reading.latest_table import FENCE, Values
-from meshfold_mesh.log.reading.log_reader import Follower
+from meshfold_mesh.log.reading.latest_table import FENCE, LatestTable
+from meshfold_mesh.log.reading.log_reader import LogReader
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.rpc.voter_client import TRANSIENT
 from meshfold_security import Keyring
 
-__all__ = ("Snapshots", "check_token", "load_values")
+__all__ = ("SnapshotWriter", "check_token", "load_values")
 
 #: A snapshot is due when the entries after the last one are as large as it, and at least this large.
 GROWTH_BYTES_MIN: Final = 64 * 1024
 
 
-async def check_token(log: DurableLog, follower: Follower, batch: Batch) -> None:
+async def check_token(log: DurableLog, log_reader: LogReader, batch: Batch) -> None:
     """Return if a writer has shown the token of a batch, or a higher one, to the voters. Waits for them.
 
     :raises FrameRejected: with reason `fence` if none has: an invented token must not lock the leader out
@@ -38,7 +38,7 @@ async def check_token(log: DurableLog, follower: Follower, batch: Batch) -> None
     if batch.route.addr.site is not None:
         # Its voucher has shown that.
         return
-    state = follower.entries.following.routes.get(batch.route.address)
+    state = log_reader.entries.following.routes.get(batch.route.address)
     while state is None or batch.token > state.token:
         try:
             state = await log.state(batch.route)
@@ -49,14 +49,14 @@ async def check_token(log: DurableLog, follower: Follower, batch: Batch) -> None
             raise FrameRejected("fence", f"nobody has won the token {batch.token}")
 
 
-async def load_values(refusals: Refusals, log: DurableLog, follower: Follower) -> Values:
-    """Read what is stored of a route. Raises as `Follower.next`."""
-    values = Values(follower.position)
-    async for stored in follower.backlog():
+async def load_values(refusals: Refusals, log: DurableLog, log_reader: LogReader) -> LatestTable:
+    """Read what is stored of a route. Raises as `LogReader.next`."""
+    values = LatestTable(log_reader.offset)
+    async for stored in log_reader.backlog():
         batch = values.tasks.order(stored)
         try:
             if batch.token > values.token:
-                await check_token(log, follower, batch)
+                await check_token(log, log_reader, batch)
             values.apply(batch)
         except FrameRejected as error:
             refusals.reject(error.reason, batch.route.text)
@@ -64,7 +64,7 @@ async def load_values(refusals: Refusals, log: DurableLog, follower: Follower) -
     return values
 
 
-class Snapshots:
+class SnapshotWriter:
     """Writes the snapshots of one route: at the start, after a key rotation, and as its entries grow.
 
     :param add: queues frames in the outbox
@@ -108,7 +108,7 @@ class Snapshots:
         When an attestation confirms it, remove what it replaces from the store and the outbox.
 
         :raises TooLarge: if the values need more than an eighth of the route's size
-        :raises MeshfoldError: as `Follower.next` and `DurableLog.trim`
+        :raises MeshfoldError: as `LogReader.next` and `DurableLog.trim`
         """
         me = self._me
         outbox = self._outbox
@@ -122,15 +122,17 @@ class Snapshots:
         replaced = await self._confirmed()
         declared = outbox.declared
         assert declared is not None
-        async with self._log.follow([self._route]) as follower:
-            values = await load_values(self._refusals, self._log, follower)
-        if follower.numbering.entry_seq:
-            own = follower.position.sources.get(
+        async with self._log.follow([self._route]) as log_reader:
+            values = await load_values(self._refusals, self._log, log_reader)
+        if log_reader.deduplicator.entry_seq:
+            own = log_reader.offset.sources.get(
                 self._route.addr.tag + me.graph.producer + me.graph.incarnation
             )
             self._size_bytes = await self._queue(values.snapshot(), values.token, own.last if own else 0)
             await self._confirmed()
-            if not await self._log.trim(self._route, follower.numbering.entry_seq + 1, declared.generation):
+            if not await self._log.trim(
+                self._route, log_reader.deduplicator.entry_seq + 1, declared.generation
+            ):
                 return
             await outbox.evict_up_to(replaced)
         self._epochs = epochs

@@ -23,7 +23,7 @@ from meshfold_mesh.log.entry import EntryHeader, Sealable
 from meshfold_mesh.log.options import ShareOptions
 from meshfold_mesh.log.writing.sender import OutboxSender
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.store import Declared
+from meshfold_mesh.protocol.store import DeclareResponse
 
 __all__ = ("CONFIRM_S", "IDLE_S", "RouteWriter")
 
@@ -69,7 +69,7 @@ class RouteWriter:
         self.outbox = Outbox(rows, route, options.outbox_bytes, send_early=send_early)
         self.sender = OutboxSender(log, route, me.identity.tag, self.outbox, self.declare, self._evict)
 
-    async def declare(self) -> Declared:
+    async def declare(self) -> DeclareResponse:
         """Tell the voters that this node stores the route. Raises as `DurableLog.declare`."""
         options = self._options
         return await self._log.declare(self.route, options.delivery, options.retention, options.token)
@@ -147,7 +147,7 @@ class RouteWriter:
 
         This node's consumers read them, too.
         """
-        self._note_retention()
+        self._record_retention()
         if self._options.delivery != "latest":
             self._log.outboxes.offer(self.outbox.rows)
         self._scope.spawn("sending", self.sender.run())
@@ -180,10 +180,10 @@ class RouteWriter:
         """Delete the rows that are no longer needed, and save the progress. Raises as `LocalStore`."""
         await self._evict(may_wait=True)
         await self.outbox.save(may_wait=True)
-        self._note_retention()
+        self._record_retention()
         await self.outbox.rows.tidy(is_owner=self._log.opener.may_own(self.route))
 
-    def _note_retention(self) -> None:
+    def _record_retention(self) -> None:
         self.outbox.rows.age_s = longest_age_s(self._options.retention, self.outbox.declared)
 
     async def _evict(self, *, may_wait: bool = False) -> None:

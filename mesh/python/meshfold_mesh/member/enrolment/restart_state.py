@@ -179,7 +179,7 @@ class RestartState:
         raw = self._read("shredded")
         return frozenset(raw.decode().split("\n")) if raw else frozenset()
 
-    def note_shredded(self, names: frozenset[str]) -> None:
+    def record_shredded(self, names: frozenset[str]) -> None:
         """Add epochs that were erased."""
         kept = sorted(self.shredded() | names)[-SHREDDED_MAX:]
         self._write("shredded", "\n".join(kept).encode())

@@ -18,9 +18,9 @@ from meshfold_mesh.live import Bridge
 from meshfold_mesh.node import Node
 from meshfold_mesh.node.apps.host_sampler import Sampler, routes_of
 from meshfold_mesh.node.run_node import run_node
-from meshfold_mesh.protocol.route_rows import ONLY_MAX, AskRows
+from meshfold_mesh.protocol.route_rows import ONLY_MAX, RowsQuery
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
-from meshfold_mesh.protocol.store import DURABLE_STATE, AskState
+from meshfold_mesh.protocol.store import DURABLE_STATE, RouteStateQuery
 
 __all__ = ("App", "load_app", "run_node")
 
@@ -65,7 +65,7 @@ async def _read_new_events(node: Node, r: Route[Any]) -> Bridge:
     """Read a route as its producer has declared it. Without voters it is read live."""
     stored = None
     with contextlib.suppress(MeshfoldError):
-        stored = (await node.admin.query(DURABLE_STATE, AskState(r.address))).state
+        stored = (await node.admin.query(DURABLE_STATE, RouteStateQuery(r.address))).state
     if stored is None:
         return node.read(r)
     return node.read(stored.declare(r), since=None if stored.delivery == "latest" else "last")
@@ -74,7 +74,7 @@ async def _read_new_events(node: Node, r: Route[Any]) -> Bridge:
 async def _shared(node: Node, wanted: Collection[str]) -> dict[str, Route[Any]]:
     """Return those of the wanted routes that their owners share, by address."""
     only = [Address.parse(address).short for address in wanted] if len(wanted) <= ONLY_MAX else None
-    everyone = await node.diagnostics.inspector.rows(AskRows(("routes",), only))
+    everyone = await node.diagnostics.inspector.rows(RowsQuery(("routes",), only))
     return {
         row.address: Route(
             Address.parse(row.address), Schema.from_descriptor(rows.schemas[row.schema_id]), row.secrecy

@@ -19,7 +19,7 @@ from meshfold_core.query.rows import Answer, PayloadRow, ProblemRow
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.introspection.grant_filter import GrantFilter
-from meshfold_mesh.protocol.node_queries import GRAPH, AskGraph
+from meshfold_mesh.protocol.node_queries import GRAPH, GraphQueryRequest
 from meshfold_mesh.protocol.records import VALUE_BYTES_MAX
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.transport.broker.jwt import RESPONSE_S
@@ -42,7 +42,7 @@ def answer_graph_queries(
     :param graph_of: returns the graph of a task, or with None that of the node
     """
 
-    async def answer(sender: Identity, asked: AskGraph) -> Answer:
+    async def answer(sender: Identity, asked: GraphQueryRequest) -> Answer:
         command = command_of(asked.command, dict(asked.fields))
         if type(command) in _OWN_CALLS:
             raise WiringError(

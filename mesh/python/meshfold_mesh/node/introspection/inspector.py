@@ -13,20 +13,20 @@ from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.errors import ConfigError, FrameRejected, GrantDenied, MeshfoldError, TooLarge
 from meshfold_core.model.registry import Action
 from meshfold_core.model.route import Route
-from meshfold_mesh.log.lazy_log import LazyStore
+from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.member.authorization import administers
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.introspection.lineage_resolver import LineageResolver
 from meshfold_mesh.presence.discovery import Discovery
-from meshfold_mesh.protocol.call import Answers, AnswerT, Call, RequestT
+from meshfold_mesh.protocol.call import AnswerT, Call, RequestT, Responses
 from meshfold_mesh.protocol.flow_totals import ACCOUNTING, FlowAudit, audit_of
-from meshfold_mesh.protocol.lineage import WHY, AskWhy, Cause
+from meshfold_mesh.protocol.lineage import WHY, Cause, LineageQuery
 from meshfold_mesh.protocol.paging import ListingDeadline
 from meshfold_mesh.protocol.problem import Problem
-from meshfold_mesh.protocol.report import REPORT, AskReport, Report
-from meshfold_mesh.protocol.route_rows import ROWS, SECTIONS, AskRows, Rows, join_rows
+from meshfold_mesh.protocol.report import REPORT, Report, ReportQuery
+from meshfold_mesh.protocol.route_rows import ROWS, SECTIONS, Rows, RowsQuery, join_rows
 from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_mesh.rpc.responder import Responder
@@ -58,12 +58,12 @@ class Peer:
         """Send a request, and return the answer. Raises as `NodeAdmin.query`."""
         return await self._requester.ask(self._identity, call, request, timeout_s)
 
-    async def report(self, asked: AskReport, rows: AskRows, timeout_s: float | None = None) -> Report:
+    async def report(self, asked: ReportQuery, rows: RowsQuery, timeout_s: float | None = None) -> Report:
         """Return its report, with all pages of some rows. Raises as `rows`."""
         report = await self.ask(REPORT, asked, timeout_s)
         return structs.replace(report, rows=await self.rows(rows, timeout_s))
 
-    async def rows(self, request: AskRows, timeout_s: float | None = None) -> Rows:
+    async def rows(self, request: RowsQuery, timeout_s: float | None = None) -> Rows:
         """Return the rows of all pages.
 
         They are from different moments, but those of one route are from the same.
@@ -97,7 +97,7 @@ class Peers:
     #: False if no voter answered, so that members may be missing
     complete: bool
 
-    async def each(self, ask: Callable[[Peer], Awaitable[T]]) -> Answers[T]:
+    async def each(self, ask: Callable[[Peer], Awaitable[T]]) -> Responses[T]:
         """Ask all at once. Those for which `ask` raises a `MeshfoldError` are `silent` in the result."""
         fallen = [f"{name}: it fell silent" for name in self.silent if name not in self.by_name]
         return await _each(self.by_name.values(), ask, fallen)
@@ -105,7 +105,7 @@ class Peers:
 
 async def _each(
     peers: Iterable[Peer], ask: Callable[[Peer], Awaitable[T]], missing: Iterable[str]
-) -> Answers[T]:
+) -> Responses[T]:
     answers: dict[str, T] = {}
     silent = list(missing)
 
@@ -116,7 +116,7 @@ async def _each(
             silent.append(f"{peer.name}: {error}")
 
     await all_of(map(note, peers))
-    return Answers({name: answers[name] for name in sorted(answers)}, tuple(sorted(silent)))
+    return Responses({name: answers[name] for name in sorted(answers)}, tuple(sorted(silent)))
 
 
 class Inspector:
@@ -133,7 +133,7 @@ class Inspector:
         discovery: Discovery,
         clock_check: ClockCheck,
         lineage: LineageResolver,
-        store: LazyStore,
+        store: LazyLog,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -221,11 +221,11 @@ class Inspector:
 
     async def ask_all(
         self, call: Call[RequestT, AnswerT], request: RequestT, timeout_s: float | None = None
-    ) -> Answers[AnswerT]:
+    ) -> Responses[AnswerT]:
         """See `NodeAdmin.query_all`."""
         return await (await self.peers()).each(lambda peer: peer.ask(call, request, timeout_s))
 
-    async def reports(self) -> Answers[Report]:
+    async def reports(self) -> Responses[Report]:
         """Return the reports of all `peers`, without rows.
 
         A leader can change during the wait for a node that does not answer.
@@ -233,7 +233,7 @@ class Inspector:
         """
 
         def report(peer: Peer) -> Awaitable[Report]:
-            return peer.ask(REPORT, AskReport())
+            return peer.ask(REPORT, ReportQuery())
 
         peers = await self.peers()
         first = await peers.each(report)
@@ -241,13 +241,13 @@ class Inspector:
             return first
         return await _each((peers.by_name[name] for name in first.answers), report, first.silent)
 
-    async def rows(self, request: AskRows) -> Answers[Rows]:
+    async def rows(self, request: RowsQuery) -> Responses[Rows]:
         """Return the rows of all `peers`, each with all its pages."""
         return await (await self.peers()).each(lambda peer: peer.rows(request))
 
     async def audit_flow(self, *, values: bool) -> FlowAudit:
         """See `NodeDiagnostics.audit_flow`."""
-        return audit_of(await self.rows(AskRows(ACCOUNTING, values=values)))
+        return audit_of(await self.rows(RowsQuery(ACCOUNTING, values=values)))
 
     async def read_past(
         self,
@@ -269,7 +269,7 @@ class Inspector:
         """See `NodeDiagnostics.why`."""
         tree = await self._lineage.causes(event)
         if not tree.known:
-            everyone = await self.ask_all(WHY, AskWhy(event))
+            everyone = await self.ask_all(WHY, LineageQuery(event))
             unknown = structs.replace(tree, silent=list(everyone.silent))
             tree = next((answer for answer in everyone.answers.values() if answer.known), unknown)
         return await self._lineage.complete(tree)

@@ -20,7 +20,15 @@ from meshfold_mesh.node.introspection.lineage_walk import LineageWalk
 from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.presence.discovery import Discovery
 from meshfold_mesh.protocol.call import Call
-from meshfold_mesh.protocol.lineage import DEPTH_MAX, EVENTS_MAX, SITE_WHY, WHY, AskWhy, Cause, unknown_event
+from meshfold_mesh.protocol.lineage import (
+    DEPTH_MAX,
+    EVENTS_MAX,
+    SITE_WHY,
+    WHY,
+    Cause,
+    LineageQuery,
+    unknown_event,
+)
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.rpc.requester import Requester
 from meshfold_security import Identity
@@ -87,9 +95,9 @@ class LineageResolver:
         return answer or structs.replace(unknown_event(event, task.node), task=task.task or None)
 
     async def _ask(
-        self, node: Identity, call: Call[AskWhy, Cause], event: str, depth: int, timeout_s: float
+        self, node: Identity, call: Call[LineageQuery, Cause], event: str, depth: int, timeout_s: float
     ) -> Cause | None:
-        answer = await self._requester.ask(node, call, AskWhy(event, depth), timeout_s)
+        answer = await self._requester.ask(node, call, LineageQuery(event, depth), timeout_s)
         # A producer that no longer retains the event still knows its route.
         return answer if answer.known or answer.route else None
 

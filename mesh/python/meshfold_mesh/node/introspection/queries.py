@@ -23,8 +23,8 @@ from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.introspection.grant_filter import GrantFilter
 from meshfold_mesh.node.introspection.lineage_resolver import LineageResolver
 from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
-from meshfold_mesh.protocol.call import Nothing
-from meshfold_mesh.protocol.lineage import WHY, AskWhy, Cause, filter_causes
+from meshfold_mesh.protocol.call import Empty
+from meshfold_mesh.protocol.lineage import WHY, Cause, LineageQuery, filter_causes
 from meshfold_mesh.protocol.node_queries import (
     AUDIT,
     DURABLE_OFFSET,
@@ -33,28 +33,28 @@ from meshfold_mesh.protocol.node_queries import (
     EXPLAIN,
     LATEST,
     REFUSALS,
-    AskAudit,
-    AskExplain,
-    AskLatest,
+    AuditQuery,
     AuditTail,
     ExceptionRow,
+    ExplainQuery,
     Explanation,
     LatestEvent,
+    LatestQuery,
     OffsetQuery,
     QueriedEvent,
     ReadOffset,
+    RecentDenials,
     RecentExceptions,
-    RecentRefusals,
 )
 from meshfold_mesh.protocol.traces import (
     NEW_SPANS,
     NO_TRACE,
     TRACE,
-    AskNewSpans,
-    AskTrace,
     NewSpans,
+    NewSpansQuery,
     Trace,
     TracedSpan,
+    TraceQuery,
 )
 from meshfold_mesh.rpc.responder import Responder
 from meshfold_mesh.telemetry import find_trace, spans_of
@@ -101,11 +101,11 @@ class NodeQueries:
     async def _durable_offset(self, sender: Identity, asked: OffsetQuery) -> ReadOffset:
         if self._trust.book.probe(sender.tag, Action.OWN, Address.parse(asked.route)).allowed:
             for runner in self._consumer_runtime.runners():
-                if (position := runner.read_offset(asked)) is not None:
-                    return position
+                if (offset := runner.read_offset(asked)) is not None:
+                    return offset
         return ReadOffset(None, False)
 
-    async def _latest(self, sender: Identity, asked: AskLatest) -> LatestEvent:
+    async def _latest(self, sender: Identity, asked: LatestQuery) -> LatestEvent:
         sight = GrantFilter(self._me, self._trust, sender)
         address = Address.parse(asked.route)
         # The grant is checked first: who may not read a route does not learn whether it is here.
@@ -127,12 +127,12 @@ class NodeQueries:
         events = (event for event in latest if event is not None)
         return max(events, key=lambda event: event.ingest_time, default=None)
 
-    async def _why(self, sender: Identity, asked: AskWhy) -> Cause:
+    async def _why(self, sender: Identity, asked: LineageQuery) -> Cause:
         sight = self._sight_of_member(sender)
         tree = await self._lineage.causes(asked.event, asked.depth)
         return filter_causes(tree, sight.may_read)
 
-    async def _trace(self, sender: Identity, asked: AskTrace) -> Trace:
+    async def _trace(self, sender: Identity, asked: TraceQuery) -> Trace:
         sight = self._sight_of_member(sender)
         recorder = self._diagnostics.recorder
         try:
@@ -150,7 +150,7 @@ class NodeQueries:
         )
         return Trace(newest.trace.hex(), newest.event, spans_of(shown, recorder.attributes, self._me.name))
 
-    async def _new_spans(self, sender: Identity, asked: AskNewSpans) -> NewSpans:
+    async def _new_spans(self, sender: Identity, asked: NewSpansQuery) -> NewSpans:
         sight = self._sight_of_member(sender)
         recorder = self._diagnostics.recorder
         run = self._me.graph.incarnation.hex()
@@ -164,7 +164,7 @@ class NodeQueries:
         ]
         return NewSpans(run, first + len(span_records), spans, first - place)
 
-    async def _audit(self, sender: Identity, asked: AskAudit) -> AuditTail:
+    async def _audit(self, sender: Identity, asked: AuditQuery) -> AuditTail:
         me = self._me
         if not me.is_ours(sender):
             require_admin(self._trust.book, sender, "read the audit log")
@@ -172,14 +172,14 @@ class NodeQueries:
         lines, first, broken = await asyncio.to_thread(self._diagnostics.audit.tail, asked.count)
         return AuditTail(me.name, me.identity.node_pub.hex(), lines, first, not broken, broken)
 
-    async def _refusals(self, sender: Identity, asked: Nothing) -> RecentRefusals:
+    async def _refusals(self, sender: Identity, asked: Empty) -> RecentDenials:
         sight = self._sight_of_member(sender)
         everything = self._me.is_ours(sender) or administers(self._trust.book, sender)
-        return RecentRefusals(
+        return RecentDenials(
             [row for row in self._diagnostics.refusals.recent if everything or sight.may_read(row.route)]
         )
 
-    async def _exceptions(self, sender: Identity, asked: Nothing) -> RecentExceptions:
+    async def _exceptions(self, sender: Identity, asked: Empty) -> RecentExceptions:
         if not self._sight_of_member(sender).may_read_free_text():
             raise missing_grant(sender, Action.PAYLOAD_OPEN, ">", "see exceptions, which can hold any value")
         now_s = asyncio.get_running_loop().time()
@@ -200,7 +200,7 @@ class NodeQueries:
             )
         return RecentExceptions(rows[:EXCEPTION_ROWS_MAX])
 
-    async def _explain(self, sender: Identity, asked: AskExplain) -> Explanation:
+    async def _explain(self, sender: Identity, asked: ExplainQuery) -> Explanation:
         self._sight_of_member(sender)
         book = self._trust.book
         address = Address.parse(asked.route)

@@ -38,15 +38,15 @@ from meshfold_mesh.protocol.problem import (
     without_free_text,
 )
 from meshfold_mesh.protocol.report import (
-    AskReport,
     DiskSpace,
     MemberRow,
     Report,
+    ReportQuery,
     SavedTask,
     TaskRow,
     VoterReport,
 )
-from meshfold_mesh.protocol.route_rows import AskRows
+from meshfold_mesh.protocol.route_rows import RowsQuery
 from meshfold_mesh.rpc.clock_check import ClockCheck
 from meshfold_mesh.voter.grants.expiring_permissions import expiring_permissions
 from meshfold_mesh.voter.voter_role import VoterRole
@@ -122,11 +122,11 @@ class Reporter:
         It does not wait for other nodes.
         """
         identity = self._me.identity
-        rows = await self._tables.whole(GrantFilter(self._me, self._trust, identity), AskRows(sections))
-        report = await self.report(identity, AskReport(elections=False, members=True))
+        rows = await self._tables.whole(GrantFilter(self._me, self._trust, identity), RowsQuery(sections))
+        report = await self.report(identity, ReportQuery(elections=False, members=True))
         return structs.replace(report, rows=rows)
 
-    async def report(self, sender: Identity, asked: AskReport) -> Report:
+    async def report(self, sender: Identity, asked: ReportQuery) -> Report:
         """Answer `REPORT`.
 
         :raises GrantDenied: if the sender holds no grant
@@ -202,7 +202,7 @@ class Reporter:
         key = (sender.tag, self._trust.book.standing_of(sender.tag))
         if key in self._sums:
             return self._sums[key]
-        rows = await self._tables.whole(sight, AskRows(ACCOUNTING))
+        rows = await self._tables.whole(sight, RowsQuery(ACCOUNTING))
         count = len(rows.flow) + len(rows.queues)
         until_ms = me.clock.mono_ms() + 1000 * (count // MANY_ROWS)
         sums = _Sums(totals_of(rows.flow, rows.queues), backlog_problems(me.name, rows), until_ms)
@@ -241,9 +241,9 @@ class Reporter:
         if led is None:
             return VoterReport([control.status()])
         saved = [
-            SavedTask(task.text, task.election, journal)
-            for journal in self._voter.journals()
-            if (task := TaskName.of_journal(journal)) is not None and sight.may_read(journal)
+            SavedTask(task.text, task.election, changelog)
+            for changelog in self._voter.changelogs()
+            if (task := TaskName.of_changelog(changelog)) is not None and sight.may_read(changelog)
         ]
         return VoterReport([control.status(), *led], True, saved)
 

@@ -27,13 +27,13 @@ from meshfold_mesh.node.processing.consumer_runtime import ConsumerRuntime
 from meshfold_mesh.presence.heartbeat_receiver import HeartbeatReceiver
 from meshfold_mesh.protocol.field_types import clamp
 from meshfold_mesh.protocol.route_rows import (
-    AskRows,
     BridgeRow,
     FlowRow,
     OutboxRow,
     QueueRow,
     RouteRow,
     Rows,
+    RowsQuery,
     join_rows,
 )
 from meshfold_mesh.telemetry import Recorder
@@ -79,7 +79,7 @@ class RouteTables:
         self._consumer_runtime = consumer_runtime
         self._outboxes = outboxes
 
-    async def page(self, sender: Identity, asked: AskRows) -> Rows:
+    async def page(self, sender: Identity, asked: RowsQuery) -> Rows:
         """Answer `ROWS`.
 
         :raises GrantDenied: if the sender holds no grant
@@ -95,12 +95,12 @@ class RouteTables:
                 return join_rows(parts, route)
         return join_rows(parts)
 
-    async def whole(self, sight: GrantFilter, asked: AskRows) -> Rows:
+    async def whole(self, sight: GrantFilter, asked: RowsQuery) -> Rows:
         """Return the rows of all pages, for use in this process."""
         return join_rows([rows async for _, rows in self._by_route(sight, asked)])
 
-    async def _by_route(self, sight: GrantFilter, asked: AskRows) -> AsyncIterator[tuple[str, Rows]]:
-        self._receiver.note_silent()
+    async def _by_route(self, sight: GrantFilter, asked: RowsQuery) -> AsyncIterator[tuple[str, Rows]]:
+        self._receiver.mark_silent()
         tables = _Tables(
             me=self._me,
             directory=self._trust.directory,
@@ -134,7 +134,7 @@ class _Tables:
         consumer_runtime: ConsumerRuntime,
         outboxes: Callable[[], list[OutboxRow]],
         sight: GrantFilter,
-        asked: AskRows,
+        asked: RowsQuery,
     ) -> None:
         self._me = me
         self._directory = directory

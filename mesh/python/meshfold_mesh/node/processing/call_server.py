@@ -193,7 +193,7 @@ class CallServer(Bridge):
 
     def _failed(self, error: Exception) -> InvocationOutcome:
         self._tally["failed"] += 1
-        self._scope.note_exception(f"the function {self._spec.name} for calls of {self._call.text}", error)
+        self._scope.record_exception(f"the function {self._spec.name} for calls of {self._call.text}", error)
         self._log_once(error)
         return InvocationOutcome("raised", self._me.clock.now_ms(), error=RaisedError.of(error))
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from meshfold_mesh.consumers.registry import ConsumerRegistry
     from meshfold_mesh.consumers.runner import TaskRunner
     from meshfold_mesh.consumers.task_client import TaskClient
-    from meshfold_mesh.log.lazy_log import LazyStore
+    from meshfold_mesh.log.lazy_log import LazyLog
 
 __all__ = ("ConsumerRuntime",)
 
@@ -46,7 +46,7 @@ class ConsumerRuntime:
         responder: Responder,
         voters: VoterClient,
         discovery: Discovery,
-        store: LazyStore,
+        store: LazyLog,
     ) -> None:
         self._me = me
         self._trust = trust
@@ -75,7 +75,7 @@ class ConsumerRuntime:
         return self._consumers
 
     def _create_consumers(self) -> ConsumerRegistry:
-        from meshfold_mesh.consumers.fair_scheduler import Turns
+        from meshfold_mesh.consumers.fair_scheduler import FairScheduler
         from meshfold_mesh.consumers.registry import ConsumerRegistry
         from meshfold_mesh.consumers.task_consumer import ConsumerHost
 
@@ -87,7 +87,7 @@ class ConsumerRuntime:
             self._store.routes,
             self._voters,
             self.electorate,
-            Turns(),
+            FairScheduler(),
             self._ask_reader,
         )
         return ConsumerRegistry(host, self._consumers_scope, self._responder)

@@ -25,7 +25,7 @@ from meshfold_core.operators.ends import FinishedPipeline
 from meshfold_core.operators.operator import Operator
 from meshfold_mesh.consumers.consumer import Consumer
 from meshfold_mesh.live import Bridge, OutgoingBridge
-from meshfold_mesh.log.lazy_log import LazyStore
+from meshfold_mesh.log.lazy_log import LazyLog
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.node.failure_log import FailureLog
@@ -77,7 +77,7 @@ class PipelineRunner:
         share: Callable[[Route[Any]], Bridge],
         read: Callable[[Route[Any]], object],
         check: Callable[[Route[Any], Callable[[], bool]], None],
-        store: LazyStore,
+        store: LazyLog,
         consumer_runtime: ConsumerRuntime,
     ) -> None:
         self._me = me

@@ -50,5 +50,5 @@ def _of_member(control: Control, holder: Identity, grants: list[Grant], now_ms: 
 
 
 def _end_of_permission_ms(control: Control, holder: Identity, grant: Grant) -> int:
-    terms = control.renewal.terms_of(grant, holder)
-    return grant.not_after_ms if terms is None else terms.cut(NO_END)
+    renewal_policy = control.renewal.renewal_policy_of(grant, holder)
+    return grant.not_after_ms if renewal_policy is None else renewal_policy.cap(NO_END)

@@ -81,9 +81,9 @@ class FormerIssuers:
         now_ms = self._clock.now_ms()
         values = log.state.values
         name = grant.hash.hex()
-        terms = values.get(RENEWABLE + name)
+        renewal_policy = values.get(RENEWABLE + name)
         expired = grant.not_after_ms < now_ms
-        if is_revoked(grant, control.policy_store.record.revoked) or (expired and terms is None):
+        if is_revoked(grant, control.policy_store.record.revoked) or (expired and renewal_policy is None):
             return
         if COPIES + name not in values:
             made = control.authority.issuer.issue_grant(
@@ -97,8 +97,8 @@ class FormerIssuers:
             await log.compare_and_set(COPIES + name, made.raw, 0)
         copy = logged_grant(log.state.values[COPIES + name].value)
         if GRANTS + copy.hash.hex() not in values:
-            if terms is not None:
-                await log.put(RENEWABLE + copy.hash.hex(), terms.value)
+            if renewal_policy is not None:
+                await log.put(RENEWABLE + copy.hash.hex(), renewal_policy.value)
             await log.put(GRANTS + copy.hash.hex(), copy.raw)
 
     def _count_time(self, former: list[IssuerCertificate], logged: dict[str, float]) -> None:

@@ -17,7 +17,7 @@ from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, log
 from meshfold_mesh.voter.state.renewal_policy import RENEWABLE
 from meshfold_security import Grant
 
-__all__ = ("forget_ended_grants",)
+__all__ = ("delete_ended_grants",)
 
 #: A grant is kept so long after it was ended. Until the voters have read what its holder stored,
 #: they need it as proof.
@@ -26,7 +26,7 @@ KEPT_MS: Final = 86_400_000
 ROUND_MAX: Final = 256
 
 
-async def forget_ended_grants(clock: HybridClock, control: Control, clock_check: ClockCheck) -> None:
+async def delete_ended_grants(clock: HybridClock, control: Control, clock_check: ClockCheck) -> None:
     """Delete the grants that nobody needs any more, if this voter leads.
 
     Call it regularly. Raises as the log.
@@ -41,7 +41,7 @@ async def forget_ended_grants(clock: HybridClock, control: Control, clock_check:
         return
     await control.policy_store.lead()
     # A holder shows a valid grant again if it was deleted by a wrong clock.
-    # The terms of a right would be lost.
+    # The renewal policy of a right would be lost.
     needed = _needed(control, now_ms if clock_check.confirmed else 0)
     for name in sorted(names - needed)[:ROUND_MAX]:
         # The mark goes last, so that the next leader finishes this.
@@ -60,7 +60,11 @@ def _needed(control: Control, now_ms: int) -> set[str]:
         if any(link.hash in revoked for link in grant.links):
             needed.append(grant)
         holder = control.members.by_tag(grant.tag)
-        terms = None if holder is None else control.renewal.terms_of(grant, holder)
-        if terms is not None and terms.lasts_beyond(now_ms) and not is_revoked(grant, revoked):
-            newest[grant.subject_pub, grant.capabilities, terms] = grant
+        renewal_policy = None if holder is None else control.renewal.renewal_policy_of(grant, holder)
+        if (
+            renewal_policy is not None
+            and renewal_policy.lasts_beyond(now_ms)
+            and not is_revoked(grant, revoked)
+        ):
+            newest[grant.subject_pub, grant.capabilities, renewal_policy] = grant
     return {grant.hash.hex() for grant in (*needed, *newest.values())}

@@ -32,7 +32,7 @@ from meshfold_mesh.member.authorization import (
 from meshfold_mesh.member.route_claims import parse_address
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import GRANTS_SHOWN_MAX, MeshTrust
-from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.credentials import (
     CHALLENGE,
     GRANTED,
@@ -43,7 +43,7 @@ from meshfold_mesh.protocol.credentials import (
     KeyDelivery,
     KeysOf,
     MemberKeys,
-    Possession,
+    ProofOfPossession,
 )
 from meshfold_mesh.protocol.grants import (
     GRANT_ISSUE,
@@ -59,8 +59,8 @@ from meshfold_mesh.protocol.grants import (
     GrantRow,
     GrantSource,
     IssueGrant,
+    KeyAccess,
     LinkCapability,
-    Opens,
     RevokeGrant,
     ShowGrant,
 )
@@ -73,7 +73,7 @@ from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.grants.former_issuers import copies_of
 from meshfold_mesh.voter.grants.replica_grants import ReplicaGrants
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grants
-from meshfold_mesh.voter.state.renewal_policy import RENEWABLE, RenewalTerms, logged_terms
+from meshfold_mesh.voter.state.renewal_policy import RENEWABLE, RenewalPolicy, logged_renewal_policy
 from meshfold_security import Capability, Challenges, Grant, Identity, Link, Opener, tag_of
 from meshfold_security.grant import newest_generations
 from meshfold_security.identity import SKEW_MS
@@ -131,7 +131,7 @@ class GrantHandlers:
 
     # -- members and their keys --
 
-    async def challenge(self, sender: Identity, request: Nothing) -> Challenge:
+    async def challenge(self, sender: Identity, request: Empty) -> Challenge:
         """Answer `challenge`: the challenge that a proof of possession for this voter has to sign."""
         return Challenge(self._challenges.issue(sender.node_pub, self._me.clock.mono_ms()))
 
@@ -139,7 +139,7 @@ class GrantHandlers:
         """Return if the sender proves that it holds the key of its grants."""
         if self._me.is_ours(sender):
             return
-        possession = request.possession or Possession(b"", b"", b"")
+        possession = request.possession or ProofOfPossession(b"", b"", b"")
         self._challenges.check(
             possession.signature,
             subject_pub=sender.node_pub,
@@ -172,8 +172,8 @@ class GrantHandlers:
         self._check_possession(sender, request)
         # Before anything is awaited, so that a grant which is issued meanwhile is announced.
         self._unnotified.pop(sender.tag, None)
-        await self._members.note(sender)
-        await self._dormancy.note_seen(sender)
+        await self._members.record(sender)
+        await self._dormancy.mark_seen(sender)
         await self.copy_to_replica(sender)
         self._store.named_routes[sender.tag] = [parse_address(route).text for route in request.routes]
         valid = await self._valid_grants(sender)
@@ -183,8 +183,8 @@ class GrantHandlers:
         renewed = self._renewal.renew(sender, valid, self._store.record.grace_ms, login=request.login)
         if renewed.identity:
             sender = trust.directory.admit(renewed.identity)
-        await self.note_renewable(renewed.grants)
-        await self._members.note(sender)
+        await self.record_renewable(renewed.grants)
+        await self._members.record(sender)
         # A grant may have ended while the log was written.
         valid = self._store.grants_with_keys(sender.tag)
         if not valid:
@@ -211,10 +211,12 @@ class GrantHandlers:
     def _is_entitled(self, member: Identity) -> bool:
         """Whether a member without a valid grant has a right that has not ended."""
         now_ms = self._me.clock.now_ms()
-        lapsed = (logged_terms(self._log, grant) for grant in self._renewal.renewable(member.node_pub))
-        return any(terms is not None and terms.lasts_beyond(now_ms) for terms in lapsed) or bool(
-            self._rules.current.grants_of(member.name, now_ms) and not self._trust.is_retired(member)
+        lapsed = (
+            logged_renewal_policy(self._log, grant) for grant in self._renewal.renewable(member.node_pub)
         )
+        return any(
+            renewal_policy is not None and renewal_policy.lasts_beyond(now_ms) for renewal_policy in lapsed
+        ) or bool(self._rules.current.grants_of(member.name, now_ms) and not self._trust.is_retired(member))
 
     async def keys_of(self, sender: Identity, request: KeysOf) -> KeyDelivery:
         """Answer `keys_of`: the policy and the key packet of another member,
@@ -260,11 +262,11 @@ class GrantHandlers:
                     self._book.add(grant, self._me.clock.now_ms())
         for grant in self._book.grants_of(sender.tag):
             is_new = GRANTS + grant.hash.hex() not in self._log.state.values
-            if is_new and (terms := self._renewal.terms_of(grant, sender)) is not None:
+            if is_new and (renewal_policy := self._renewal.renewal_policy_of(grant, sender)) is not None:
                 # Such as the first grant of a voter.
-                # Without its terms it would not be given again once it has ended.
-                await self._log.put(RENEWABLE + grant.hash.hex(), terms.encode())
-            await self._note(grant)
+                # Without its renewal policy it would not be given again once it has ended.
+                await self._log.put(RENEWABLE + grant.hash.hex(), renewal_policy.encode())
+            await self._record_grant(grant)
         return self._store.grants_with_keys(sender.tag)
 
     async def member(self, sender: Identity, request: MemberName) -> MemberIdentity:
@@ -275,7 +277,7 @@ class GrantHandlers:
 
     # -- writing grants --
 
-    async def note_renewable(self, grants: Mapping[Grant, RenewalTerms]) -> None:
+    async def record_renewable(self, grants: Mapping[Grant, RenewalPolicy]) -> None:
         """Write grants that are renewed before they expire. Raises as the log."""
         # The book has all of them before anything is awaited,
         # so that another query does not renew them again.
@@ -284,11 +286,11 @@ class GrantHandlers:
         revision = self._rules.revision
         self._renewal.being_written.update(grants)
         try:
-            for grant, terms in grants.items():
-                # The terms come first. Without them,
+            for grant, renewal_policy in grants.items():
+                # The renewal policy comes first. Without it,
                 # the next leader would take the grant for one that nobody renews.
-                await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", terms.encode())
-                await self._note(grant)
+                await self._log.put(f"{RENEWABLE}{grant.hash.hex()}", renewal_policy.encode())
+                await self._record_grant(grant)
         finally:
             for grant in grants:
                 self._renewal.being_written.pop(grant, None)
@@ -303,19 +305,19 @@ class GrantHandlers:
         if not self._replica_grants.uncopied(node):
             return
         async with self.revoking:
-            for grant, terms in self._replica_grants.uncopied(node).items():
+            for grant, renewal_policy in self._replica_grants.uncopied(node).items():
                 copy = self._replica_grants.copy(grant, node)
-                if terms is None:
-                    await self._note(copy)
+                if renewal_policy is None:
+                    await self._record_grant(copy)
                 else:
-                    await self.note_renewable({copy: terms})
+                    await self.record_renewable({copy: renewal_policy})
 
-    async def _note(self, grant: Grant) -> None:
+    async def _record_grant(self, grant: Grant) -> None:
         key = f"{GRANTS}{grant.hash.hex()}"
         if key not in self._log.state.values:
             if len(self._log.state.snapshot(GRANTS)) >= GRANTS_MAX:
                 raise FrameRejected("limit", f"more than {GRANTS_MAX} grants")
-            await self._held_permissions.note(grant)
+            await self._held_permissions.record(grant)
             await self._log.put(key, grant.raw)
 
     async def issue(self, sender: Identity, request: IssueGrant) -> SignedChange[GrantIssued]:
@@ -326,7 +328,7 @@ class GrantHandlers:
         if request.fresh:
             for path in sorted({path_of(capability.pattern) for capability in grant.capabilities}):
                 await self._store.rotate(path, lead_ms=0)
-        await self._note(grant)
+        await self._record_grant(grant)
         record = self._store.record
         opens = [
             self._opens(capability.pattern) for capability in grant.capabilities if capability.actions & KEYED
@@ -363,12 +365,12 @@ class GrantHandlers:
         """Notify the members that were not reached, and are alive now. Call it regularly."""
         await all_of(self.notify(tag) for tag in list(self._unnotified) if self._trust.directory.alive(tag))
 
-    def _opens(self, pattern: str) -> Opens:
+    def _opens(self, pattern: str) -> KeyAccess:
         """Which past events a grant of this pattern opens:
         those since the current epoch of its key tree node began.
         """
         since_ms, epochs = self._store.record.epochs.timeline(path_of(pattern))[-1]
-        return Opens(pattern, since_ms, list(epochs))
+        return KeyAccess(pattern, since_ms, list(epochs))
 
     async def revoke(self, sender: Identity, request: RevokeGrant) -> SignedChange[GrantRevocation]:
         """Answer `grant_revoke`: revoke a grant and its renewals. The policy epoch rises."""
@@ -384,7 +386,7 @@ class GrantHandlers:
             )
         grant = Grant.parse(saved.value)
         require_admin(self._book, sender, "change grants", patterns_of(grant))
-        if _source(logged_terms(self._log, grant)) == "rules":
+        if _source(logged_renewal_policy(self._log, grant)) == "rules":
             raise ConfigError(
                 f"the rules give this grant to {self._name_of(grant.subject_pub)},"
                 " so the voters would issue it again",
@@ -398,7 +400,7 @@ class GrantHandlers:
             valid = {other.hash for other in generations if now_ms <= other.not_after_ms + SKEW_MS}
             record = await self._store.revoke(copies_of(self._log, {grant.hash, *valid}), grant)
         # The policy drops a revocation when the grant has expired.
-        # Without terms it is not renewed after that.
+        # Without a renewal policy it is not renewed after that.
         for revoked in generations:
             await self._log.delete(f"{RENEWABLE}{revoked.hash.hex()}")
         return SignedChange(GrantRevocation(request.id, record.policy_epoch), record.encode())
@@ -420,14 +422,18 @@ class GrantHandlers:
             and self._may_see(sender, grant := Grant.parse(saved.value))
         }
 
-    async def listing(self, sender: Identity, request: Nothing) -> GrantList:
+    async def listing(self, sender: Identity, request: Empty) -> GrantList:
         """Answer `grants`: the grants that the sender may see."""
         visible = await self._visible(sender, "")
         return GrantList([self._row(grant_id, grant) for grant_id, grant in visible.items()])
 
     def _row(self, grant_id: str, grant: Grant) -> GrantRow:
         holder = self._members.by_tag(grant.tag)
-        terms = logged_terms(self._log, grant) if holder is None else self._renewal.terms_of(grant, holder)
+        renewal_policy = (
+            logged_renewal_policy(self._log, grant)
+            if holder is None
+            else self._renewal.renewal_policy_of(grant, holder)
+        )
         return GrantRow(
             id=grant_id,
             subject=self._name_of(grant.subject_pub),
@@ -438,8 +444,8 @@ class GrantHandlers:
             not_before_ms=grant.not_before_ms,
             not_after_ms=grant.not_after_ms,
             revoked=self._is_revoked(grant),
-            source=_source(terms),
-            ends_ms=grant.not_after_ms if terms is None else terms.until_ms,
+            source=_source(renewal_policy),
+            ends_ms=grant.not_after_ms if renewal_policy is None else renewal_policy.until_ms,
         )
 
     async def show(self, sender: Identity, request: ShowGrant) -> GrantDetails:
@@ -477,10 +483,10 @@ class GrantHandlers:
         return identity.name if identity is not None else node_pub.hex()[:16]
 
 
-def _source(terms: RenewalTerms | None) -> GrantSource:
-    if terms is None:
+def _source(renewal_policy: RenewalPolicy | None) -> GrantSource:
+    if renewal_policy is None:
         return "temporary"
-    return "rules" if terms.by_rules else "invitation"
+    return "rules" if renewal_policy.by_rules else "invitation"
 
 
 def _with_caveats(capability: Capability) -> LinkCapability:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.state.credential_renewal import is_revoked, logged_grants
-from meshfold_mesh.voter.state.renewal_policy import RenewalTerms, logged_terms
+from meshfold_mesh.voter.state.renewal_policy import RenewalPolicy, logged_renewal_policy
 from meshfold_security import Grant, Identity
 
 __all__ = ("ReplicaGrants",)
@@ -28,16 +28,16 @@ class ReplicaGrants:
         grants = logged_grants(self._control.log, node.node_pub)
         return [grant for grant in grants if not is_revoked(grant, revoked)]
 
-    def _is_copy(self, copy: Grant, grant: Grant, terms: RenewalTerms | None) -> bool:
-        """A copy with terms is renewed by itself. One without them ends with its original."""
+    def _is_copy(self, copy: Grant, grant: Grant, renewal_policy: RenewalPolicy | None) -> bool:
+        """A copy with a renewal policy is renewed by itself. One without ends with its original."""
         return (
             copy.capabilities == grant.capabilities
-            and logged_terms(self._control.log, copy) == terms
-            and (terms is not None or copy.not_after_ms == grant.not_after_ms)
+            and logged_renewal_policy(self._control.log, copy) == renewal_policy
+            and (renewal_policy is not None or copy.not_after_ms == grant.not_after_ms)
         )
 
-    def uncopied(self, replica: Identity) -> dict[Grant, RenewalTerms | None]:
-        """Return the valid grants of its member that a replica lacks, with their terms.
+    def uncopied(self, replica: Identity) -> dict[Grant, RenewalPolicy | None]:
+        """Return the valid grants of its member that a replica lacks, with their renewal policy.
 
         Any other node lacks none.
         """
@@ -47,13 +47,13 @@ class ReplicaGrants:
             return {}
         now_ms = self._clock.now_ms()
         held = self._standing(replica)
-        lacking: dict[Grant, RenewalTerms | None] = {}
+        lacking: dict[Grant, RenewalPolicy | None] = {}
         for grant in self._standing(member):
-            terms = control.renewal.terms_of(grant, member)
-            is_own = len(grant.links) == 2 and not (terms is not None and terms.by_rules)
-            is_copied = any(self._is_copy(copy, grant, terms) for copy in held)
+            renewal_policy = control.renewal.renewal_policy_of(grant, member)
+            is_own = len(grant.links) == 2 and not (renewal_policy is not None and renewal_policy.by_rules)
+            is_copied = any(self._is_copy(copy, grant, renewal_policy) for copy in held)
             if is_own and now_ms < grant.not_after_ms and not is_copied:
-                lacking[grant] = terms
+                lacking[grant] = renewal_policy
         return lacking
 
     def copy(self, grant: Grant, replica: Identity) -> Grant:
@@ -77,10 +77,10 @@ class ReplicaGrants:
         if holder is None:
             return []
         member = members.member_for(holder)
-        terms = self._control.renewal.terms_of(grant, holder)
+        renewal_policy = self._control.renewal.renewal_policy_of(grant, holder)
         return [
             other
             for node in (member, *members.replicas_of(member))
             for other in (self._standing(node) if node.tag != holder.tag else ())
-            if self._is_copy(other, grant, terms)
+            if self._is_copy(other, grant, renewal_policy)
         ]

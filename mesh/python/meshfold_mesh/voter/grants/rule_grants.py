@@ -22,7 +22,7 @@ from meshfold_mesh.voter.grants.grant_handlers import GrantHandlers
 from meshfold_mesh.voter.grants.withdrawn_routes import WithdrawnRoutes
 from meshfold_mesh.voter.policy.policy_rules import Path, lost_paths, topmost
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, is_revoked, logged_grant
-from meshfold_mesh.voter.state.renewal_policy import RENEWABLE, logged_terms
+from meshfold_mesh.voter.state.renewal_policy import RENEWABLE, logged_renewal_policy
 from meshfold_security import Grant, Identity
 from meshfold_security.identity import SKEW_MS
 
@@ -96,10 +96,10 @@ class RuleGrants:
         wanted = rules.grants_of(member.name, now_ms)
         difference = GrantDifference(member, list(wanted), [], [], [])
         for grant in held:
-            terms = logged_terms(self._log, grant)
+            renewal_policy = logged_renewal_policy(self._log, grant)
             is_valid = now_ms <= grant.not_after_ms + SKEW_MS and not is_revoked(grant, revoked)
-            if terms is not None and terms.by_rules:
-                permissions = GrantedPermissions(grant.capabilities, terms.until_ms)
+            if renewal_policy is not None and renewal_policy.by_rules:
+                permissions = GrantedPermissions(grant.capabilities, renewal_policy.until_ms)
                 if permissions not in wanted or is_revoked(grant, revoked):
                     difference.unwanted.append(grant)
                     if is_valid:
@@ -133,7 +133,7 @@ class RuleGrants:
         awaited: list[Grant] = []
         for difference in changed:
             fresh = self._control.renewal.missing_by_rules(difference.member, grace_ms)
-            await self._grants.note_renewable(fresh)
+            await self._grants.record_renewable(fresh)
             awaited += fresh
         await all_of(self._grants.notify(difference.member.tag) for difference in changed)
         loop = asyncio.get_running_loop()
@@ -157,6 +157,6 @@ class RuleGrants:
                 left = any(difference.revoked and not difference.kept for difference in differences)
                 gone = copies_of(self._log, hashes)
                 await control.policy_store.revoke_and_rotate(gone, paths, members=left)
-            await self.withdrawn.note_rotated(revision)
+            await self.withdrawn.mark_rotated(revision)
             for grant in (grant for difference in differences for grant in difference.unwanted):
                 await self._log.delete(RENEWABLE + grant.hash.hex())

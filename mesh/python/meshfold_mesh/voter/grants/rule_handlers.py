@@ -26,10 +26,10 @@ from meshfold_mesh.protocol.rules import (
     RULES_APPLY,
     RULES_EXPORT,
     RULES_PLAN,
-    AskRules,
     PermissionsChange,
     Revision,
     RulesPlan,
+    RulesQuery,
     RulesText,
 )
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
@@ -75,7 +75,7 @@ class RuleHandlers:
         handlers.serve(RULES_PLAN, self.plan)
         handlers.serve(RULES_APPLY, self.apply)
 
-    async def export(self, sender: Identity, request: AskRules) -> Revision:
+    async def export(self, sender: Identity, request: RulesQuery) -> Revision:
         """Answer `rules_export`: the rules in force, or an earlier revision.
 
         :raises ConfigError: if that is not kept
@@ -130,7 +130,7 @@ class RuleHandlers:
         return {} if saved is None else msgspec.json.decode(saved.value, type=dict[str, str])
 
     async def _remember(self, text: str, outcome: str | None) -> None:
-        """Note the outcome that was planned for a text. None forgets it."""
+        """Record the outcome that was planned for a text. None forgets it."""
         known = self._planned()
         name = _digest(text.encode())
         if known.get(name) != outcome:

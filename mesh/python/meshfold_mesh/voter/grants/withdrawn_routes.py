@@ -56,7 +56,7 @@ class WithdrawnRoutes:
         earlier = (parse_rules(revision.text) for revision in revisions if revision is not None)
         return self.paths(earlier, self._rules.current)
 
-    async def note_rotated(self, revision: int) -> None:
-        """Note that all routes which were withdrawn up to a revision have new keys. Raises as the log."""
+    async def mark_rotated(self, revision: int) -> None:
+        """Record that all routes which were withdrawn up to a revision have new keys. Raises as the log."""
         if self._linked():
             await self._log.put(ROTATED_KEY, b"%d" % revision)

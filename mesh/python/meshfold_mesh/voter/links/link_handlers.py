@@ -17,16 +17,16 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.authorization import require_action, require_admin
-from meshfold_mesh.protocol.call import Nothing
+from meshfold_mesh.protocol.call import Empty
 from meshfold_mesh.protocol.link_table import LinkTable, for_site
 from meshfold_mesh.protocol.links import (
     SITES_MAX,
     AdmitSite,
-    AskLinkPlan,
     InviteSites,
     JoinSite,
     LinkedSite,
     LinkPlan,
+    LinkPlanQuery,
     LinkToken,
     PlannedLink,
     RemoveSite,
@@ -277,7 +277,7 @@ class LinkHandlers:
         await self._registry.put_site(
             structs.replace(site, earlier_fingerprints=tuple(others[-EARLIER_MAX:])), known
         )
-        self._audit.note(sender.name, "link", site.name, True, f"fingerprint {site.card.fingerprint}")
+        self._audit.record(sender.name, "link", site.name, True, f"fingerprint {site.card.fingerprint}")
         return _row(site)
 
     async def remove(self, sender: Identity, request: RemoveSite) -> SiteRow:
@@ -308,7 +308,7 @@ class LinkHandlers:
             await self._control.policy_store.revoke_and_rotate(set(), paths, members=False)
         return _row(site)
 
-    async def sites(self, sender: Identity, request: Nothing) -> SiteList:
+    async def sites(self, sender: Identity, request: Empty) -> SiteList:
         """Answer `link_sites`."""
         require_action(self._book, sender, Action.META_READ, "see the other sites")
         fingerprint = self._control.authority.issuer.trust.fingerprint
@@ -335,7 +335,7 @@ class LinkHandlers:
             )
         return ""
 
-    async def plan(self, sender: Identity, request: AskLinkPlan) -> LinkPlan:
+    async def plan(self, sender: Identity, request: LinkPlanQuery) -> LinkPlan:
         """Answer `link_plan`."""
         require_link_node(self._book, sender)
         control = self._control

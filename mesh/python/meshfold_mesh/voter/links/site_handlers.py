@@ -13,10 +13,10 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.member.audit_log import AuditLog
 from meshfold_mesh.member.enrolment.link_grants import carries, selects
-from meshfold_mesh.protocol.call import NOTHING, Nothing
-from meshfold_mesh.protocol.links import AskSite, LinkedSite, SignedRevocations, TellRevocations
+from meshfold_mesh.protocol.call import NOTHING, Empty
+from meshfold_mesh.protocol.links import LinkedSite, ReportRevocations, SignedRevocations, SiteQuery
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, SPANS, is_mirror, mirror_of
-from meshfold_mesh.protocol.vouchers import Keys, OpenVoucher, Vouch, Vouched
+from meshfold_mesh.protocol.vouchers import OpenVoucher, VoucherKeys, VouchRequest, VouchResponse
 from meshfold_mesh.voter.control import Control
 from meshfold_mesh.voter.links.link_handlers import require_link_node
 from meshfold_mesh.voter.links.link_registry import LinkRegistry
@@ -48,7 +48,7 @@ class SiteHandlers:
         self._control = control
         self._catalog = StoreCatalog(control.log, control.rules)
 
-    async def vouch(self, sender: Identity, query: Vouch) -> Vouched:
+    async def vouch(self, sender: Identity, query: VouchRequest) -> VouchResponse:
         """Answer `site_vouch`. See `Vouchers.write`."""
         address = Address.parse(query.route)
         recipient = self._recipient(sender, address, query.recipient.decode(errors="replace"))
@@ -61,9 +61,9 @@ class SiteHandlers:
             else:
                 voucher = self._write(address, query, recipient)
         except FrameRejected as error:
-            return Vouched(refused=error.reason)
-        self._audit.note(sender.name, "export", address.short, True, f"to {recipient.name}")
-        return Vouched(voucher)
+            return VouchResponse(refused=error.reason)
+        self._audit.record(sender.name, "export", address.short, True, f"to {recipient.name}")
+        return VouchResponse(voucher)
 
     def _leaving(self, site: LinkedSite | None) -> tuple[str, ...]:
         """Return the patterns of the routes that the rules send to a site."""
@@ -85,7 +85,7 @@ class SiteHandlers:
             route=address.short,
         )
 
-    def _write(self, address: Address, query: Vouch, recipient: LinkedSite) -> bytes:
+    def _write(self, address: Address, query: VouchRequest, recipient: LinkedSite) -> bytes:
         store = self._control.policy_store
         if store.record.epochs.outside(address.tokens):
             raise WiringError(
@@ -110,7 +110,7 @@ class SiteHandlers:
             description=description_of(query.schema_id, route.schemas),
         )
 
-    async def open(self, sender: Identity, query: OpenVoucher) -> Keys:
+    async def open(self, sender: Identity, query: OpenVoucher) -> VoucherKeys:
         """Answer `site_open`. See `Vouchers.open`."""
         mirror = Address.parse(query.mirror)
         wanted = {"m": Action.META_READ}
@@ -131,12 +131,12 @@ class SiteHandlers:
             voucher = self._checked(query.voucher, mirror)
             keys = voucher.open(self._control.enrol_keys.all(), mirror)
         except FrameRejected as error:
-            return Keys(refused=error.reason)
+            return VoucherKeys(refused=error.reason)
         revoked = self._registry.revoked(mirror.variant).get(
             _key(voucher.address.text, voucher.producer.tag), ()
         )
         revoked_ns = min((at_ns for epochs, at_ns in revoked if voucher.vector < epochs), default=None)
-        return Keys({key_class: keys[key_class] for key_class in wanted}, revoked_ns=revoked_ns)
+        return VoucherKeys({key_class: keys[key_class] for key_class in wanted}, revoked_ns=revoked_ns)
 
     def _fingerprints(self, name: str) -> set[str]:
         """Return those of the meshes that are or were the site with a name."""
@@ -155,7 +155,7 @@ class SiteHandlers:
             raise FrameRejected("cluster", "the voucher is from another mesh")
         return voucher
 
-    async def revocations(self, sender: Identity, query: AskSite) -> SignedRevocations:
+    async def revocations(self, sender: Identity, query: SiteQuery) -> SignedRevocations:
         """Answer `link_revocations`: the former producers of the routes that a site gets."""
         require_link_node(self._book, sender)
         leaving = self._leaving(self._registry.site(query.site))
@@ -185,7 +185,7 @@ class SiteHandlers:
             for capability in grant.capabilities
         )
 
-    async def revoked(self, sender: Identity, query: TellRevocations) -> Nothing:
+    async def revoked(self, sender: Identity, query: ReportRevocations) -> Empty:
         """Answer `link_revoked`.
 
         :raises FrameRejected: if that site has not signed the statement
@@ -202,7 +202,7 @@ class SiteHandlers:
             known = revoked.get(_key(route, tag), [])
             if not known:
                 because = f"{tag.hex()} of {route!r} there"
-                self._audit.note(f"@{site.name}", "revoke", site.name, True, because)
+                self._audit.record(f"@{site.name}", "revoke", site.name, True, because)
             if not known or known[-1][0] < epochs:
                 revoked[_key(route, tag)] = [*known[:1], (epochs, at_ns)]
         if revoked != before:

@@ -17,7 +17,7 @@ from meshfold_mesh.member.enrolment.voter_state import VoterState
 from meshfold_mesh.member.refusals import Refusals
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.members import (
     INVITE_LIST,
     INVITE_PUT,
@@ -118,12 +118,12 @@ class Admissions:
         """
         members = self._control.members
         if members.by_name(identity.name) is None and not self._trust.is_retired(identity):
-            await self._grants.note_renewable(dict.fromkeys(grants, FOR_EVER))
-            await members.note(self._trust.directory.admit(identity.raw))
+            await self._grants.record_renewable(dict.fromkeys(grants, FOR_EVER))
+            await members.record(self._trust.directory.admit(identity.raw))
         if members.by_tag(identity.tag) is None or members.is_retired(identity.node_pub):
             return []
         grace_ms = self._control.policy_store.record.grace_ms
-        await self._grants.note_renewable(self._control.renewal.missing_by_rules(identity, grace_ms))
+        await self._grants.record_renewable(self._control.renewal.missing_by_rules(identity, grace_ms))
         return [
             grant
             for grant in self._control.policy_store.grants_with_keys(identity.tag)
@@ -147,7 +147,7 @@ class Admissions:
         """Return the identity records of the voters, and their list."""
         return tuple(voter.raw for voter in self._trust.voters), self._trust.known_voters.state()
 
-    async def put(self, sender: Identity, request: PutInvite) -> Nothing:
+    async def put(self, sender: Identity, request: PutInvite) -> Empty:
         """Answer `invite_put`: record a token that was made or withdrawn in a voter's folder."""
         if sender.tag not in self._trust.known_voters.replicas:
             require_admin(self._trust.book, sender, "invite nodes")
@@ -168,7 +168,7 @@ class Admissions:
         if signer is None or not self._trust.known_voters.has_issuer(signer):
             self._trust.require_voter(sender)
 
-    async def listing(self, sender: Identity, request: Nothing) -> InviteList:
+    async def listing(self, sender: Identity, request: Empty) -> InviteList:
         """Answer `invite_ls`: the tokens, without their secrets."""
         require_admin(self._trust.book, sender, "list tokens")
         return InviteList([describe(invite, self._me.clock.now_ms()) for invite in self.invites.all()])

@@ -30,8 +30,8 @@ from meshfold_mesh.protocol.discovery import (
     FindRoute,
     FoundMember,
     FoundRoute,
-    ListPosition,
     MemberChanges,
+    MemberListVersion,
 )
 from meshfold_mesh.protocol.paging import PAGE_ROUTES_MAX
 from meshfold_mesh.protocol.records import encode
@@ -143,7 +143,7 @@ class ContactHandlers:
             uses=[str(use) for use in routes if use.form],
         )
 
-    async def alive(self, sender: Identity, request: ListPosition) -> MemberChanges:
+    async def alive(self, sender: Identity, request: MemberListVersion) -> MemberChanges:
         """Answer `alive`: the changes since a version of the member list.
 
         :raises GrantDenied: if the sender holds no grant

@@ -15,16 +15,16 @@ from meshfold_core.model.registry import Action
 from meshfold_mesh.member.authorization import require_action, require_admin
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import Nothing
+from meshfold_mesh.protocol.call import Empty
 from meshfold_mesh.protocol.members import (
     MEMBER_APPROVE,
     MEMBER_LIST,
     MEMBER_REMOVE,
     MEMBER_RETIRE,
+    MemberSelector,
     RecordedMember,
     RecordedMembers,
     RetiredMember,
-    WhichMember,
 )
 from meshfold_mesh.protocol.policy import SignedChange
 from meshfold_mesh.rpc.responder import Handlers
@@ -53,14 +53,14 @@ class MemberHandlers:
         handlers.serve(MEMBER_RETIRE, self.retire)
         handlers.serve(MEMBER_REMOVE, self.remove)
 
-    async def members(self, sender: Identity, request: Nothing) -> RecordedMembers:
+    async def members(self, sender: Identity, request: Empty) -> RecordedMembers:
         """Answer `members`: every member in the log, by name."""
         if not self._trust.book.grants_of(sender.tag):
             require_action(self._trust.book, sender, Action.META_READ, "list members")
         rows = [self._row(member) for member in await self._control.members.all()]
         return RecordedMembers(sorted(rows, key=lambda row: (row.name, row.id)))
 
-    async def approve(self, sender: Identity, request: WhichMember) -> RecordedMember:
+    async def approve(self, sender: Identity, request: MemberSelector) -> RecordedMember:
         """Answer `member_approve`: let a dormant member come back.
 
         For any other, its absence counts from now on.
@@ -76,7 +76,7 @@ class MemberHandlers:
         await self._control.dormancy.approve(identity)
         return self._row(identity)
 
-    async def retire(self, sender: Identity, request: WhichMember) -> SignedChange[RetiredMember]:
+    async def retire(self, sender: Identity, request: MemberSelector) -> SignedChange[RetiredMember]:
         """Answer `member_retire`: revoke the key and every grant of a member, and of its replicas.
 
         :raises ConfigError: if no member matches, several do, or it is a voter
@@ -107,7 +107,7 @@ class MemberHandlers:
         )
         return SignedChange(retired, record.encode())
 
-    async def remove(self, sender: Identity, request: WhichMember) -> RecordedMember:
+    async def remove(self, sender: Identity, request: MemberSelector) -> RecordedMember:
         """Answer `member_rm`: delete the record of a retired member. Its key stays revoked.
 
         :raises ConfigError: if no member matches, several do, or it is not retired

@@ -68,7 +68,7 @@ class ReplicaHandlers:
             replica = await self._record(sender, keys)
         await self._grants.copy_to_replica(replica)
         grace_ms = control.policy_store.record.grace_ms
-        await self._grants.note_renewable(control.renewal.missing_by_rules(replica, grace_ms))
+        await self._grants.record_renewable(control.renewal.missing_by_rules(replica, grace_ms))
         return AdmittedReplica(msgspec.msgpack.encode(self._document(replica, grace_ms)))
 
     def _require_plain_member(self, sender: Identity) -> None:
@@ -115,7 +115,7 @@ class ReplicaHandlers:
             not_before_ms=now_ms,
             not_after_ms=now_ms + IDENTITY_MS,
         )
-        await members.note(self._trust.directory.admit(identity.raw))
+        await members.record(self._trust.directory.admit(identity.raw))
         return identity
 
     def _document(self, replica: Identity, grace_ms: int) -> JoinDocument:

@@ -22,7 +22,7 @@ from meshfold_security import Identity, IncarnationRegistry, StartRecord
 from meshfold_security.identity import utc
 from meshfold_security.incarnations import INCARNATIONS_EACH_MAX
 
-__all__ = ("Restores",)
+__all__ = ("RestoreDetector",)
 
 #: A copy that runs beside the original is known to be a clone within this time.
 SETTLE_MS: Final = 3_000
@@ -30,7 +30,7 @@ SETTLE_MS: Final = 3_000
 SHOWN_MS: Final = 7 * 86_400_000
 
 
-class Restores:
+class RestoreDetector:
     """The restores of members, as one voter has them."""
 
     def __init__(
@@ -75,7 +75,7 @@ class Restores:
                     return
                 await log.put(RESTORED + member.tag.hex(), b"%d" % self._me.clock.now_ms())
                 because = f"life {start.incarnation.hex()} from an older image replaces {lives[-1].hex()}"
-                self._audit.note(member.name, "restore", "", True, because)
+                self._audit.record(member.name, "restore", "", True, because)
             # The predecessor counts as new, so that an image that is restored often is not forgotten.
             earlier = [life for life in lives if life != start.predecessor]
             lives = [*earlier, start.predecessor, start.incarnation][-INCARNATIONS_EACH_MAX:]

@@ -49,7 +49,7 @@ class RotationPlan:
             self._base[path] = self._base.get(path, 0) - gone
 
     def rotated(self, path: Path, now_ms: int) -> None:
-        """Note that a node of the key tree got a new epoch. The counts below it start again."""
+        """Record that a node of the key tree got a new epoch. The counts below it start again."""
         for route, lives in self._frames.items():
             if route[: len(path)] == path:
                 if self._is_full(route):

@@ -146,7 +146,7 @@ class PolicyStore:
                 item="policy",
             ) from None
         # The keys are not in the log's files, so only their digests were lost.
-        await self._shared.note()
+        await self._shared.record()
         await self._log.put(POLICY_KEY, own.encode())
 
     async def lead(self) -> None:
@@ -175,7 +175,7 @@ class PolicyStore:
                 await self._change(lambda record: record)
             elif not noted:
                 # A rebuilt log lists no keys.
-                await self._shared.note()
+                await self._shared.record()
             await self._remember()
             self._verified_term = term
 
@@ -284,7 +284,7 @@ class PolicyStore:
                     continue
                 new = signed
                 # A majority holds the keys, so they may be used.
-                await self._shared.note()
+                await self._shared.record()
                 index = await self._log.compare_and_set(POLICY_KEY, new.encode(), self._version)
                 if index is not None:
                     self.record = new

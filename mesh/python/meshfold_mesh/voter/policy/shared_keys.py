@@ -95,7 +95,7 @@ class SharedKeys:
                 raise FrameRejected("commit", f"another key than the log notes: {name[:80]}")
             self._store.adopt(name, key)
 
-    async def note(self) -> None:
+    async def record(self) -> None:
         """Write the digests of new keys to the log, and delete those of keys that are gone.
 
         Raises as the log.

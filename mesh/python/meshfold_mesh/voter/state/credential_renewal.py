@@ -1,7 +1,7 @@
 """Renews what expires of a member: its login, its identity, and its grants.
 
 The voter that leads signs with its own issuer, and only extends the time.
-A grant is renewed as far as its terms say, and a revoked one never is.
+A grant is renewed as far as its renewal policy says, and a revoked one never is.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from meshfold_mesh.member.enrolment.local_enrolment import (
 )
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.subjects import Subjects
-from meshfold_mesh.voter.state.renewal_policy import FOR_EVER, RENEWABLE, RenewalTerms, logged_terms
+from meshfold_mesh.voter.state.renewal_policy import FOR_EVER, RENEWABLE, RenewalPolicy, logged_renewal_policy
 from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_security import Grant, Identity
 
@@ -37,7 +37,7 @@ __all__ = (
     "GRANTS",
     "RENEW_BEFORE_MS",
     "CredentialRenewal",
-    "Renewed",
+    "RenewalResult",
     "is_default",
     "is_revoked",
     "logged_grants",
@@ -51,14 +51,14 @@ RENEW_BEFORE_MS: Final = GRANT_MS // 3
 
 
 @dataclass(frozen=True, slots=True)
-class Renewed:
+class RenewalResult:
     """What was renewed. A field is empty if nothing was due."""
 
     login: str = ""
     identity: bytes = b""
     #: a login that can only ask for a new one
     narrow: str = ""
-    grants: Mapping[Grant, RenewalTerms] = field(default_factory=dict[Grant, RenewalTerms])
+    grants: Mapping[Grant, RenewalPolicy] = field(default_factory=dict[Grant, RenewalPolicy])
 
 
 @lru_cache(maxsize=1024)
@@ -115,7 +115,7 @@ class CredentialRenewal:
     ) -> None:
         self._rules = rules
         #: grants that are signed, and not yet in the log
-        self.being_written: dict[Grant, RenewalTerms] = {}
+        self.being_written: dict[Grant, RenewalPolicy] = {}
         self._context = context
         self._clock = clock
         self._trust = trust
@@ -124,7 +124,8 @@ class CredentialRenewal:
         self._authority = authority
 
     def renewable(self, node_pub: bytes) -> list[Grant]:
-        """The grants of a node that have terms and are not revoked, as far as this voter has applied the log.
+        """The grants of a node that have a renewal policy and are not revoked,
+        as far as this voter has applied the log.
 
         Expired ones are included: a node that was away for longer than its grants were valid gets them again.
         """
@@ -139,36 +140,42 @@ class CredentialRenewal:
                     matching.append(grant)
         return matching
 
-    def terms_of(self, grant: Grant, member: Identity) -> RenewalTerms | None:
-        """The terms on which a grant of a member is renewed. None if it ends with its own time."""
-        terms = logged_terms(self._log, grant)
-        if terms is None and (
+    def renewal_policy_of(self, grant: Grant, member: Identity) -> RenewalPolicy | None:
+        """The renewal policy on which a grant of a member is renewed. None if it ends with its own time."""
+        renewal_policy = logged_renewal_policy(self._log, grant)
+        if renewal_policy is None and (
             is_default(grant, member, is_open=self._rules.is_open)
             or grant.hash.hex() in _local_grant(self._context.state_dir / "nodes", member)
         ):
             return FOR_EVER
-        return terms
+        return renewal_policy
 
     def is_renewable(self, grant: Grant, member: Identity) -> bool:
         """Whether a member that asks for keys shortly before the end of this grant gets a new one."""
-        terms = self.terms_of(grant, member)
-        return terms is not None and terms.lasts_beyond(grant.not_after_ms)
+        renewal_policy = self.renewal_policy_of(grant, member)
+        return renewal_policy is not None and renewal_policy.lasts_beyond(grant.not_after_ms)
 
     def generations(self, grant: Grant, holder: Identity | None) -> list[Grant]:
         """A grant with those that it replaced and that replaced it, as far as the log has them."""
 
-        def terms_of(other: Grant) -> RenewalTerms | None:
-            return logged_terms(self._log, other) if holder is None else self.terms_of(other, holder)
+        def renewal_policy_of(other: Grant) -> RenewalPolicy | None:
+            return (
+                logged_renewal_policy(self._log, other)
+                if holder is None
+                else self.renewal_policy_of(other, holder)
+            )
 
-        terms = terms_of(grant)
-        if terms is None:
+        renewal_policy = renewal_policy_of(grant)
+        if renewal_policy is None:
             return [grant]
         logged = logged_grants(self._log, grant.subject_pub)
         return [
-            other for other in logged if other.capabilities == grant.capabilities and terms_of(other) == terms
+            other
+            for other in logged
+            if other.capabilities == grant.capabilities and renewal_policy_of(other) == renewal_policy
         ]
 
-    def renew(self, member: Identity, valid: list[Grant], grace_ms: int, *, login: bool) -> Renewed:
+    def renew(self, member: Identity, valid: list[Grant], grace_ms: int, *, login: bool) -> RenewalResult:
         """Renew what a member needs.
 
         :param valid: its grants that are neither revoked nor expired
@@ -192,47 +199,50 @@ class CredentialRenewal:
             else ""
         )
         narrow = narrow_login(authority, member, subjects, voters) if login else ""
-        return Renewed(jwt, identity, narrow, grants)
+        return RenewalResult(jwt, identity, narrow, grants)
 
-    def missing_by_rules(self, member: Identity, grace_ms: int) -> dict[Grant, RenewalTerms]:
+    def missing_by_rules(self, member: Identity, grace_ms: int) -> dict[Grant, RenewalPolicy]:
         """Sign the grants that the rules give a member, and of which it has no generation yet."""
         now_ms = self._clock.now_ms()
         wanted = self._rules.current.grants_of(member.name, now_ms)
         if not wanted or self._trust.is_retired(member):
             return {}
         held = {
-            (grant.capabilities, logged_terms(self._log, grant)) for grant in self.renewable(member.node_pub)
+            (grant.capabilities, logged_renewal_policy(self._log, grant))
+            for grant in self.renewable(member.node_pub)
         }
         held.update(
-            (grant.capabilities, terms)
-            for grant, terms in self.being_written.items()
+            (grant.capabilities, renewal_policy)
+            for grant, renewal_policy in self.being_written.items()
             if grant.tag == member.tag
         )
-        fresh: dict[Grant, RenewalTerms] = {}
+        fresh: dict[Grant, RenewalPolicy] = {}
         for capabilities, until_ms in wanted:
-            terms = RenewalTerms(by_rules=True, until_ms=until_ms)
-            if (capabilities, terms) not in held:
-                end_ms = terms.cut(now_ms + extension_ms(grace_ms) + GRANT_MS)
+            renewal_policy = RenewalPolicy(by_rules=True, until_ms=until_ms)
+            if (capabilities, renewal_policy) not in held:
+                end_ms = renewal_policy.cap(now_ms + extension_ms(grace_ms) + GRANT_MS)
                 grant = self._authority.issuer.issue_grant(member.node_pub, capabilities, not_after_ms=end_ms)
                 if grant.not_after_ms > now_ms:
-                    fresh[grant] = terms
+                    fresh[grant] = renewal_policy
         return fresh
 
     def _renew_grants(
         self, member: Identity, valid: list[Grant], now_ms: int, grace_ms: int
-    ) -> dict[Grant, RenewalTerms]:
+    ) -> dict[Grant, RenewalPolicy]:
         held = [*valid, *self.renewable(member.node_pub)]
-        by_terms: dict[RenewalTerms, list[Grant]] = {}
+        by_renewal_policy: dict[RenewalPolicy, list[Grant]] = {}
         for grant in held:
-            terms = self.terms_of(grant, member)
-            if terms is not None and (
-                not terms.by_rules or self._rules.gives(member.name, grant, terms, now_ms)
+            renewal_policy = self.renewal_policy_of(grant, member)
+            if renewal_policy is not None and (
+                not renewal_policy.by_rules or self._rules.gives(member.name, grant, renewal_policy, now_ms)
             ):
-                by_terms.setdefault(terms, []).append(grant)
+                by_renewal_policy.setdefault(renewal_policy, []).append(grant)
         return {
-            grant: terms
-            for terms, renewable in by_terms.items()
-            for grant in renew_grants(self._authority, member, held, renewable, now_ms, grace_ms, terms)
+            grant: renewal_policy
+            for renewal_policy, renewable in by_renewal_policy.items()
+            for grant in renew_grants(
+                self._authority, member, held, renewable, now_ms, grace_ms, renewal_policy
+            )
         }
 
 
@@ -257,7 +267,7 @@ def renew_grants(
     renewable: Iterable[Grant],
     now_ms: int,
     grace_ms: int = 0,
-    terms: RenewalTerms = FOR_EVER,
+    renewal_policy: RenewalPolicy = FOR_EVER,
 ) -> list[Grant]:
     """Issue new grants for the renewable ones that have less than a third of their time left.
 
@@ -265,11 +275,11 @@ def renew_grants(
     So they get one new grant, and none if that would not end later.
 
     :param held: the node's grants that are not revoked, and if they are not renewable, not expired
-    :param renewable: those of them that have these `terms`
+    :param renewable: those of them that have this `renewal_policy`
     :param grace_ms: the grace period, which the grants have to outlast
     """
     after_grace_ms = now_ms + extension_ms(grace_ms)
-    until_ms = terms.cut(after_grace_ms + GRANT_MS)
+    until_ms = renewal_policy.cap(after_grace_ms + GRANT_MS)
     by_end = attrgetter("not_after_ms")
     last_end_ms = {grant.capabilities: grant.not_after_ms for grant in sorted(held, key=by_end)}
     newest = {grant.capabilities: grant for grant in sorted(renewable, key=by_end)}

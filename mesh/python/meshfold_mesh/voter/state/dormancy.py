@@ -24,7 +24,7 @@ from meshfold_mesh.voter.state.rules_log import RulesLog
 from meshfold_security import Identity
 from meshfold_security.identity import utc
 
-__all__ = ("Dormancy",)
+__all__ = ("DormancyTracker",)
 
 #: The time in the log is updated after this part of `dormant_after`, or after a day.
 #: A member has that much more time.
@@ -36,7 +36,7 @@ ASKS_MS: Final = 15 * 60_000
 WAITING_MS: Final = 60_000
 
 
-class Dormancy:
+class DormancyTracker:
     """When each member was last here, as far as one voter has applied the log."""
 
     def __init__(
@@ -87,8 +87,8 @@ class Dormancy:
         limit = duration_text(self._limit_ms(member) or 0)
         return f"{member.name} was last here at {utc(self._seen_ms(member))}, and is dormant after {limit}"
 
-    async def note_seen(self, member: Identity) -> None:
-        """Note that a member is here, if that is due.
+    async def mark_seen(self, member: Identity) -> None:
+        """Record that a member is here, if that is due.
 
         A time of a clock that was ahead is replaced. Raises as the log.
         """

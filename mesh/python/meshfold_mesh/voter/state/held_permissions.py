@@ -57,8 +57,8 @@ class HeldPermissions:
         saved = self._log.state.values.get(HELD_SINCE + node_pub.hex())
         return [] if saved is None else msgspec.msgpack.decode(saved.value, type=list[HeldPermission])
 
-    async def note(self, grant: Grant) -> None:
-        """Note the rights of a grant.
+    async def record(self, grant: Grant) -> None:
+        """Record the rights of a grant.
 
         Call it just before the grant is written to the log. Raises as the log.
         """

@@ -97,7 +97,7 @@ class MemberRegistry:
     def _holds(self, identity: Identity, name: str) -> bool:
         return identity.name == name and not self.is_retired(identity.node_pub)
 
-    async def note(self, identity: Identity) -> None:
+    async def record(self, identity: Identity) -> None:
         """Write the identity of a member, if it is new and its key is not revoked.
 
         Call it after `PolicyStore.lead`.

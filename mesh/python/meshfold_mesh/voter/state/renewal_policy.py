@@ -1,9 +1,9 @@
-"""`RenewalTerms`: why a grant is renewed, and until when.
+"""`RenewalPolicy`: why a grant is renewed, and until when.
 
 The control log has them beside each grant that is renewed.
 
-The grants of one holder with the same capabilities and the same terms are *generations* of one right.
-The voters renew the newest, and revoke all of them together.
+The grants of one holder with the same capabilities and the same renewal policy are *generations* of one
+right. The voters renew the newest, and revoke all of them together.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ import msgspec
 from meshfold_consensus import RaftLog
 from meshfold_security import Grant
 
-__all__ = ("FOR_EVER", "RENEWABLE", "RenewalTerms", "logged_terms")
+__all__ = ("FOR_EVER", "RENEWABLE", "RenewalPolicy", "logged_renewal_policy")
 
-#: Prefix of the log keys with the terms, before the hash of the grant.
+#: Prefix of the log keys with the renewal policy, before the hash of the grant.
 RENEWABLE: Final = "standing/"
 
 
-class RenewalTerms(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The terms of one right."""
+class RenewalPolicy(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The renewal policy of one right."""
 
     #: whether the rules give it. If not, an invitation did
     by_rules: bool = False
@@ -33,7 +33,7 @@ class RenewalTerms(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether the right ends after a time."""
         return self.until_ms is None or at_ms < self.until_ms
 
-    def cut(self, end_ms: int) -> int:
+    def cap(self, end_ms: int) -> int:
         """Return a time, or the end of the right if that is earlier."""
         return end_ms if self.until_ms is None else min(end_ms, self.until_ms)
 
@@ -42,11 +42,11 @@ class RenewalTerms(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.json.encode(self)
 
 
-#: The terms of what an invitation gives.
-FOR_EVER: Final = RenewalTerms()
+#: The renewal policy of what an invitation gives.
+FOR_EVER: Final = RenewalPolicy()
 
 
-def logged_terms(log: RaftLog, grant: Grant) -> RenewalTerms | None:
-    """The terms of a grant, as far as this voter has applied the log. None if it has none."""
+def logged_renewal_policy(log: RaftLog, grant: Grant) -> RenewalPolicy | None:
+    """The renewal policy of a grant, as far as this voter has applied the log. None if it has none."""
     saved = log.state.values.get(RENEWABLE + grant.hash.hex())
-    return None if saved is None else msgspec.json.decode(saved.value, type=RenewalTerms)
+    return None if saved is None else msgspec.json.decode(saved.value, type=RenewalPolicy)

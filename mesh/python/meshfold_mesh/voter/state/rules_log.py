@@ -14,7 +14,7 @@ from meshfold_mesh.member.consumer_names import allow_running
 from meshfold_mesh.protocol.rules import EARLIER_MAX, Revision
 from meshfold_mesh.protocol.site_names import LINK_PREFIX
 from meshfold_mesh.rules import NO_RULES, GrantedPermissions, MeshRules, parse_rules
-from meshfold_mesh.voter.state.renewal_policy import RenewalTerms
+from meshfold_mesh.voter.state.renewal_policy import RenewalPolicy
 from meshfold_security import Grant
 
 __all__ = ("RulesLog",)
@@ -107,9 +107,11 @@ class RulesLog:
                 "other rules were applied at the same time", fix="run `meshfold plan` again"
             )
 
-    def gives(self, node: str, grant: Grant, terms: RenewalTerms, now_ms: int) -> bool:
-        """Whether a node has to hold a grant with these capabilities and terms."""
-        return GrantedPermissions(grant.capabilities, terms.until_ms) in self.current.grants_of(node, now_ms)
+    def gives(self, node: str, grant: Grant, renewal_policy: RenewalPolicy, now_ms: int) -> bool:
+        """Whether a node has to hold a grant with these capabilities and renewal policy."""
+        return GrantedPermissions(grant.capabilities, renewal_policy.until_ms) in self.current.grants_of(
+            node, now_ms
+        )
 
     def lets_run(self, node: str, consumer: str) -> bool:
         """Whether the rules let a node run a consumer with failover."""

@@ -12,7 +12,7 @@ from meshfold_core.errors import FrameRejected
 from meshfold_core.model.address import Address
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.store import Declared
+from meshfold_mesh.protocol.store import DeclareResponse
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.store.catalog import StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.stream import CALL_S, StoreStream
@@ -42,7 +42,7 @@ class Attester:
         stream: StoreStream,
         head: StreamHead,
         routes: Container[str],
-        declared: Callable[[str, bytes], Declared],
+        declared: Callable[[str, bytes], DeclareResponse],
     ) -> None:
         self._me = me
         self._directory = directory

@@ -1,4 +1,4 @@
-"""`Gauge`: finds out how much the broker can store, while this voter leads.
+"""`CapacityProbe`: finds out how much the broker can store, while this voter leads.
 
 A server tells that only to its system account. But it refuses a stream that reserves more than it has. So the
 gauge asks for ever smaller empty streams, and deletes the first one that it gets. The stream of the mesh
@@ -16,9 +16,9 @@ from meshfold_mesh.log.client.jetstream import NO_PLACEMENT
 from meshfold_mesh.voter.store.catalog import StoreCatalog
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.stream import StoreStream, StreamInfo
-from meshfold_mesh.voter.store.stream_monitor import StreamKeeper
+from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
 
-__all__ = ("Gauge",)
+__all__ = ("CapacityProbe",)
 
 #: The first and the last size that is tried. Each is seven eighths of the one before.
 LARGEST_BYTES: Final = 2**43
@@ -29,15 +29,15 @@ EVERY_S: Final = 3600.0
 PROBLEM: Final = "size of the store"
 
 
-class Gauge:
+class CapacityProbe:
     """Measures when this voter begins to lead, after the server may have restarted, and every hour."""
 
     def __init__(
-        self, problems: Problems, catalog: StoreCatalog, keeper: StreamKeeper, stream: StoreStream
+        self, problems: Problems, catalog: StoreCatalog, monitor: StreamMonitor, stream: StoreStream
     ) -> None:
         self._problems = problems
         self._catalog = catalog
-        self._keeper = keeper
+        self._monitor = monitor
         self._stream = stream
         self._lock = asyncio.Lock()
         #: term and outages of the last measurement, and when the next is due, by the clock of the event loop
@@ -48,7 +48,7 @@ class Gauge:
         """Measure whenever that is due, until cancelled."""
         while True:
             await asyncio.sleep(LOOK_S)
-            if (ledger := self._keeper.current) is None:
+            if (ledger := self._monitor.current) is None:
                 self._problems.clear(PROBLEM)
             else:
                 await self.measure_if_due(ledger)
@@ -67,7 +67,7 @@ class Gauge:
                 if not ledger.quotas.stream_limit_bytes:
                     size_bytes = await self._measure(info)
                     await self._catalog.put_capacity(size_bytes)
-                    (self._keeper.current or ledger).quotas.measured_bytes = size_bytes
+                    (self._monitor.current or ledger).quotas.measured_bytes = size_bytes
             except MeshfoldError as error:
                 self._report(ledger, error)
             else:

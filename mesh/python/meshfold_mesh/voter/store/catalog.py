@@ -18,9 +18,9 @@ from typing import Final, Literal, TypeVar
 import msgspec
 
 from meshfold_consensus import RaftLog
-from meshfold_mesh.member.consumer_names import JOURNALS, TaskName
+from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.protocol.consumers import ConsumerKind, TaskProgress
-from meshfold_mesh.protocol.store import Anchor, Retention, Writer
+from meshfold_mesh.protocol.store import Retention, StreamOffset, Writer
 from meshfold_mesh.voter.policy.policy_store import POLICY_KEY
 from meshfold_mesh.voter.state.credential_renewal import GRANTS, logged_grant
 from meshfold_mesh.voter.state.rules_log import RulesLog
@@ -40,7 +40,7 @@ class StreamHead(msgspec.Struct, frozen=True):
 
     stream: str
     generation: str
-    counted: Anchor = Anchor()
+    counted: StreamOffset = StreamOffset()
     #: how often the broker has lost data
     losses: int = 0
     #: everything behind `counted` was stored after this time, by the clock of a voter
@@ -105,7 +105,7 @@ def task_key(name: str, node: str, task: str) -> str:
 
 def is_compacted(address: str, record: RouteRecord) -> bool:
     """Whether a route holds a state, whose writer removes the entries that it has replaced."""
-    return record.delivery == "latest" or address.startswith(JOURNALS)
+    return record.delivery == "latest" or address.startswith(CHANGELOGS)
 
 
 class StoreCatalog:
@@ -242,9 +242,9 @@ class StoreCatalog:
         await self._put(f"signer/{node_pub.hex()}", node_pub)
 
     async def remove(self, address: str) -> None:
-        """Remove all records of a route. With a journal goes the record of its task."""
+        """Remove all records of a route. With a changelog goes the record of its task."""
         writers = [f"writer/{address}/{tag}" for tag in self.writers(address)]
-        task = TaskName.of_journal(address)
+        task = TaskName.of_changelog(address)
         of_task = (
             [f"{kind}/{task_key(task.consumer, '', task.task)}" for kind in ("command", "consumer")]
             if task

@@ -30,7 +30,7 @@ from meshfold_mesh.member.consumer_names import (
     require_consumer_control,
     require_consumer_grant,
 )
-from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.consumers import (
     CONSUMER_CANCEL,
     CONSUMER_COMMAND,
@@ -175,7 +175,7 @@ class ConsumerRecords:
                 return PendingCommand(None)
         return PendingCommand(command)
 
-    async def _set_tasks(self, sender: Identity, query: SetTasks) -> Nothing:
+    async def _set_tasks(self, sender: Identity, query: SetTasks) -> Empty:
         require_consumer_grant(self._book, sender, query.name, Action.OWN)
         values = await self._values(task_key(query.name, "", ""))
         async with self._changing_commands:
@@ -221,7 +221,7 @@ class ConsumerRecords:
         if self._command(key) is not None:
             await self._log.delete(COMMANDS + key)
 
-    async def _move(self, sender: Identity, query: MoveTask) -> Nothing:
+    async def _move(self, sender: Identity, query: MoveTask) -> Empty:
         name = query.task.name
         token = query.task.token
         require_consumer_grant(self._book, sender, name, Action.OWN)
@@ -233,7 +233,7 @@ class ConsumerRecords:
             earlier = at_broker if to_disk else on_disk
             if query.to != "nowhere":
                 if any(_decode(value).token > token for value in at_broker.values()):
-                    # Another node has taken over, so the journal refuses the sender.
+                    # Another node has taken over, so the changelog refuses the sender.
                     return NOTHING
                 key = task_key(name, sender.name if to_disk else "", record.task)
                 with self._quotas.reserved((f"consumer/{key}", record)):
@@ -322,12 +322,12 @@ class ConsumerRecords:
             # The refusal would reveal that it exists, and what it reads.
             raise unknown from None
         short = Address.parse(routes[0]).short if routes else ""
-        self._audit.note(
+        self._audit.record(
             sender.name, f"{action} consumer", short, True, f"{consumer.name} {consumer.node}".strip()
         )
         return records
 
-    async def _submit(self, sender: Identity, query: SubmitCommand) -> Nothing:
+    async def _submit(self, sender: Identity, query: SubmitCommand) -> Empty:
         records = await self._controlled(sender, query.consumer, query.action)
         readers = {key: record for key, record in records.items() if not record.is_removed}
         name = query.consumer.name
@@ -355,14 +355,14 @@ class ConsumerRecords:
         stored = [_count(route, state) for route, state in states]
         return ConsumerCommand(query.id, query.action, end_ns, query.event, stored, now_ms)
 
-    async def _cancel(self, sender: Identity, query: ConsumerName) -> Nothing:
+    async def _cancel(self, sender: Identity, query: ConsumerName) -> Empty:
         records = await self._controlled(sender, query, "cancel the command of")
         async with self._changing_commands:
             for key in records:
                 await self._log.delete(COMMANDS + key)
         return NOTHING
 
-    async def _unregister(self, sender: Identity, query: ConsumerName) -> Nothing:
+    async def _unregister(self, sender: Identity, query: ConsumerName) -> Empty:
         forgotten = await self._controlled(sender, query, "unregister")
         moved = [key for key, value in (await self._values(f"{query.name} ")).items() if _has_moved(value)]
         for key in dict.fromkeys([*forgotten, *moved]):

@@ -132,6 +132,6 @@ class ForeignMessages:
             raise NotLeader("another voter has led meanwhile")
         removed = await self._stream.purge(self._name, pattern, end)
         if removed:
-            self._audit.note(
+            self._audit.record(
                 self._node_name, "store", pattern, False, "foreign messages were removed", count=removed
             )

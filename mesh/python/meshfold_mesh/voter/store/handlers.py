@@ -21,12 +21,12 @@ from meshfold_core.schema.descriptor import parse_description
 from meshfold_mesh.live.payloads.server import authorize
 from meshfold_mesh.member.authorization import grants_about, require_action, require_admin
 from meshfold_mesh.member.connection import BrokerConnection
-from meshfold_mesh.member.consumer_names import JOURNALS, TaskName
+from meshfold_mesh.member.consumer_names import CHANGELOGS, TaskName
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.enrolment.link_grants import carried, carries
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.call import NOTHING, Nothing
+from meshfold_mesh.protocol.call import NOTHING, Empty
 from meshfold_mesh.protocol.site_names import LINK_PREFIX, account_of, is_mirror
 from meshfold_mesh.protocol.store import (
     DURABLE_CHECK,
@@ -43,38 +43,38 @@ from meshfold_mesh.protocol.store import (
     DURABLE_STORE,
     DURABLE_TRIM,
     WRITERS_TOLD_MAX,
-    AskGeneration,
-    AskSchema,
-    AskState,
-    Checked,
+    CheckResponse,
     CheckStream,
     ChunkWriter,
-    Declare,
-    Declared,
-    Described,
+    DeclareResponse,
+    DeclareRoute,
     FetchChunk,
-    Following,
+    FollowResponse,
     FollowRoutes,
     Generation,
+    GenerationQuery,
     ListRoutes,
     Proof,
-    Prove,
+    ProofQuery,
     PullEntries,
-    Purge,
-    Purged,
+    PurgeRequest,
+    PurgeResponse,
     Retention,
     RoutePage,
     RouteState,
-    StateAnswer,
+    RouteStateQuery,
+    RouteStateResponse,
+    SchemaQuery,
+    SchemaResponse,
     StoreSummary,
-    Trim,
-    Trimmed,
+    TrimRequest,
+    TrimResponse,
     Writer,
     chunk_id,
 )
 from meshfold_mesh.rpc.responder import Handlers
 from meshfold_mesh.voter.state.rules_log import RulesLog
-from meshfold_mesh.voter.store.capacity_probe import Gauge
+from meshfold_mesh.voter.store.capacity_probe import CapacityProbe
 from meshfold_mesh.voter.store.catalog import RouteRecord, StoreCatalog, is_compacted
 from meshfold_mesh.voter.store.consumer_check import ConsumerCheck
 from meshfold_mesh.voter.store.consumer_quotas import ConsumerQuotas
@@ -87,7 +87,7 @@ from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.schemas import admit_schema, description_of
 from meshfold_mesh.voter.store.scrubber import Scrubber
 from meshfold_mesh.voter.store.stream import StoreStream
-from meshfold_mesh.voter.store.stream_monitor import StreamKeeper
+from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
 from meshfold_mesh.voter.store.usage import RouteUsage
 from meshfold_security import Identity
 from meshfold_security.capability import matches
@@ -127,7 +127,7 @@ class StoreHandlers:
         self._stored = StoredRoutes(self._catalog, self._usage)
         self._stream = StoreStream(me, connection)
         self._revocations = RevocationTimes(me.clock, trust.book, self._catalog)
-        self._keeper = StreamKeeper(
+        self._monitor = StreamMonitor(
             me=me,
             trust=trust,
             connection=connection,
@@ -136,11 +136,11 @@ class StoreHandlers:
             stream=self._stream,
             revocations=self._revocations,
         )
-        self._scrubber = Scrubber(me, connection, diagnostics.problems, self._keeper, self._stream)
+        self._scrubber = Scrubber(me, connection, diagnostics.problems, self._monitor, self._stream)
         self.consumer_check = ConsumerCheck(me.clock, trust.book, log, self._catalog, self._stream)
         self._consumers = ConsumerQuotas(self._stream, trust.directory)
-        self._gauge = Gauge(diagnostics.problems, self._catalog, self._keeper, self._stream)
-        LimitHandlers(trust.book, handlers, self._catalog, self._keeper, self._gauge, self._require)
+        self._gauge = CapacityProbe(diagnostics.problems, self._catalog, self._monitor, self._stream)
+        LimitHandlers(trust.book, handlers, self._catalog, self._monitor, self._gauge, self._require)
         handlers.serve(DURABLE_DECLARE, self.declare)
         handlers.serve(DURABLE_FOLLOW, self.follow)
         handlers.serve(DURABLE_PULL, self.pull)
@@ -165,14 +165,14 @@ class StoreHandlers:
             state=self._stored.state,
         )
 
-    def journals(self) -> list[str]:
-        """Return the addresses of the journals of all tasks that consumers have.
+    def changelogs(self) -> list[str]:
+        """Return the addresses of the changelogs of all tasks that consumers have.
 
         Empty unless this voter leads.
         """
         if self._catalog.leading_term() is None:
             return []
-        tasks = {address: TaskName.of_journal(address) for address in self._catalog.addresses(JOURNALS)}
+        tasks = {address: TaskName.of_changelog(address) for address in self._catalog.addresses(CHANGELOGS)}
         return [address for address, task in tasks.items() if task is not None and self._tasks.has_task(task)]
 
     def start(self, scope: Scope) -> None:
@@ -181,17 +181,17 @@ class StoreHandlers:
         def on_failure(name: str, error: BaseException) -> None:
             scope.report(name, f"{name} has failed: {error_text(error)}; see the log, and restart this voter")
 
-        scope.defer(self._keeper.leave)
+        scope.defer(self._monitor.leave)
         self._revocations.start(scope)
         # These read what any writer has stored. If that ended the node, one entry could end all voters,
         # at each start.
         reading = scope.child("stream", on_failure=on_failure)
-        reading.spawn("keeping durable routes", self._keeper.run())
+        reading.spawn("keeping durable routes", self._monitor.run())
         reading.spawn("checking stored entries", self._scrubber.run())
         reading.spawn("measuring the store", self._gauge.run())
 
     def on_policy(self) -> None:
-        """Note the time of new revocations."""
+        """Record the time of new revocations."""
         self._revocations.notice()
 
     def _require(self, sender: Identity, action: Action, route: str) -> Address:
@@ -210,13 +210,13 @@ class StoreHandlers:
         book.require(sender.tag, Action.OWN if owns else action, address)
         return address
 
-    async def declare(self, sender: Identity, query: Declare) -> Declared:
+    async def declare(self, sender: Identity, query: DeclareRoute) -> DeclareResponse:
         """Answer `durable_declare`. See `DurableLog.declare`."""
         address = self._require(sender, Action.OWN, query.route)
         text = address.text
         if address.placeholders:
             raise WiringError(f"{address.short} has placeholders, so nobody can store it", item=address.short)
-        async with self._keeper.checked(text) as ledger:
+        async with self._monitor.checked(text) as ledger:
             known = ledger.routes.get(text)
             if known is not None:
                 self._check_writers(sender, text)
@@ -255,7 +255,7 @@ class StoreHandlers:
                 item=address,
             )
 
-    def _record(self, sender: Identity, query: Declare, known: RouteRecord | None) -> RouteRecord:
+    def _record(self, sender: Identity, query: DeclareRoute, known: RouteRecord | None) -> RouteRecord:
         token = Token.parse(query.token) if query.token else Token("", 0)
         if known is not None:
             _check_fits(query, token, known)
@@ -286,13 +286,13 @@ class StoreHandlers:
             pinned=known is not None and known.pinned,
         )
 
-    async def follow(self, sender: Identity, query: FollowRoutes) -> Following:
+    async def follow(self, sender: Identity, query: FollowRoutes) -> FollowResponse:
         """Answer `durable_follow`: create a consumer for a node that owns the routes or may read them."""
         addresses = {self._require(sender, Action.META_READ, route) for route in query.routes}
         head = self._catalog.head()
         name = await self._stream.find_promptly(None if head is None else head.stream)
         if name is None:
-            async with self._keeper.checked(None) as ledger:
+            async with self._monitor.checked(None) as ledger:
                 name = ledger.head.stream
         if query.replaces:
             await self._stream.discard_pull_consumer(name, sender.tag, query.replaces)
@@ -329,9 +329,11 @@ class StoreHandlers:
                 name, sender.tag, token, subjects, seq=seq, since_ns=from_ns, pulled=True
             )
         writers = [writer for address in states for writer in self._catalog.writers(address).values()]
-        return Following(backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:], name if is_pulled else "")
+        return FollowResponse(
+            backlog, since_ns, states, writers[-WRITERS_TOLD_MAX:], name if is_pulled else ""
+        )
 
-    async def pull(self, sender: Identity, query: PullEntries) -> Nothing:
+    async def pull(self, sender: Identity, query: PullEntries) -> Empty:
         """Answer `durable_pull`.
 
         The name of a consumer has the tag of its reader, so a node reaches only its own.
@@ -353,7 +355,7 @@ class StoreHandlers:
         if head is None or writer is None or decision.limits:
             raise PayloadGone(f"the store has no payload for {sender.name}", event="", route=address.short)
         if chunk.number == INDEX and not chunk.offset:
-            self._diagnostics.audit.note(sender.name, "open payload", address.short, True, chunk.reference)
+            self._diagnostics.audit.record(sender.name, "open payload", address.short, True, chunk.reference)
         subject = self._connection.subjects.chunk(chunk_id(query.producer, chunk), address)
         await self._stream.send_message(
             head.stream, subject, query.after, f"{self._connection.subjects.inbox(sender.tag)}.{query.inbox}"
@@ -361,12 +363,12 @@ class StoreHandlers:
         return ChunkWriter(writer.identity)
 
     def _usage(self, address: str) -> RouteUsage:
-        if (ledger := self._keeper.current) is not None and address in ledger.routes:
+        if (ledger := self._monitor.current) is not None and address in ledger.routes:
             return ledger.usage(address)
         head = self._catalog.head()
         return self._catalog.usage(address, "" if head is None else head.generation)
 
-    async def state(self, sender: Identity, query: AskState) -> StateAnswer:
+    async def state(self, sender: Identity, query: RouteStateQuery) -> RouteStateResponse:
         """Answer `durable_state`: delivery guarantee, retention and usage of a route."""
         address = self._require(sender, Action.META_READ, query.route)
         await self._catalog.lead()
@@ -374,14 +376,14 @@ class StoreHandlers:
         gap_after = None if address.placeholders else query.gap_after
         if state is not None and gap_after is not None and gap_after >= state.expired_seq:
             self._scrubber.suspect(address.text)
-        return StateAnswer(state)
+        return RouteStateResponse(state)
 
-    async def schema(self, sender: Identity, query: AskSchema) -> Described:
+    async def schema(self, sender: Identity, query: SchemaQuery) -> SchemaResponse:
         """Answer `durable_schema`."""
         address = self._require(sender, Action.META_READ, query.route)
         await self._catalog.lead()
         record = self._catalog.route(address.text)
-        return Described(description_of(query.schema_id, () if record is None else record.schemas))
+        return SchemaResponse(description_of(query.schema_id, () if record is None else record.schemas))
 
     async def routes(self, sender: Identity, query: ListRoutes) -> RoutePage:
         """Answer `durable_routes`: the durable routes that the sender may read."""
@@ -391,13 +393,13 @@ class StoreHandlers:
         patterns.update(carried(book.grants_of(sender.tag)))
         return self._stored.page(query, patterns)
 
-    async def generation(self, sender: Identity, query: AskGeneration) -> Generation:
+    async def generation(self, sender: Identity, query: GenerationQuery) -> Generation:
         """Answer `durable_generation`."""
         self._require(sender, Action.META_READ, query.route)
-        ledger = await self._keeper.ledger()
+        ledger = await self._monitor.ledger()
         return Generation(ledger.head.generation, ledger.quota(account_of(query.route, sender.name)))
 
-    async def check(self, sender: Identity, query: CheckStream) -> Checked:
+    async def check(self, sender: Identity, query: CheckStream) -> CheckResponse:
         """Answer `durable_check`.
 
         A link names its last entries, because the ledger misses only what it has counted.
@@ -407,20 +409,20 @@ class StoreHandlers:
             require_admin(self._trust.book, sender, "check the store")
         for route in sorted({entry.route for entry in query.entries}):
             self._require(sender, Action.OWN, route)
-        await self._keeper.check()
-        ledger = await self._keeper.ledger()
+        await self._monitor.check()
+        ledger = await self._monitor.ledger()
         head = ledger.head
         counted = ledger.counted
         for entry in query.entries:
             if entry.route not in lost and await ledger.lacks(entry.route, entry.seq, entry.digest):
                 lost.append(entry.route)
-        return Checked(head.generation, lost, counted.seq, ledger.saved_seq)
+        return CheckResponse(head.generation, lost, counted.seq, ledger.saved_seq)
 
-    async def prove(self, sender: Identity, query: Prove) -> Proof:
+    async def prove(self, sender: Identity, query: ProofQuery) -> Proof:
         """Answer `durable_prove`: the writer of an entry, and the attestation that should name it."""
         address = self._require(sender, Action.META_READ, query.route)
         await self._catalog.lead()
-        ledger = await self._keeper.ledger()
+        ledger = await self._monitor.ledger()
         writer = self._catalog.writer(address.text, query.producer)
         if writer is None:
             return Proof("none")
@@ -430,7 +432,7 @@ class StoreHandlers:
         proof = await self._search(ledger, address, identity, query)
         return msgspec.structs.replace(proof, writer=renewed if renewed.grants else writer)
 
-    async def _search(self, ledger: Ledger, address: Address, writer: Identity, query: Prove) -> Proof:
+    async def _search(self, ledger: Ledger, address: Address, writer: Identity, query: ProofQuery) -> Proof:
         name = ledger.head.stream
         signed = ledger.signed.seq
         after = query.after
@@ -448,7 +450,7 @@ class StoreHandlers:
                     break
                 if attestation.last_seq >= query.seq:
                     is_saved = message.seq <= ledger.saved_seq
-                    self._keeper.is_save_due |= query.is_urgent and not is_saved
+                    self._monitor.is_save_due |= query.is_urgent and not is_saved
                     return Proof("found", attestation=attestation.raw, is_saved=is_saved)
         else:
             return Proof("more", after=after)
@@ -459,13 +461,13 @@ class StoreHandlers:
             pending = not await ledger.lacks(address.text, query.seq, query.digest)
         return Proof("pending" if pending else "none")
 
-    async def trim(self, sender: Identity, query: Trim) -> Trimmed:
+    async def trim(self, sender: Identity, query: TrimRequest) -> TrimResponse:
         """Answer `durable_trim`: an owner removes the entries of a state that it has replaced.
 
         :raises WiringError: if the route holds events, which only its retention removes
         """
         address = self._require(sender, Action.OWN, query.route).text
-        async with self._keeper.checked(address) as ledger:
+        async with self._monitor.checked(address) as ledger:
             if address in ledger.routes and not is_compacted(address, ledger.routes[address]):
                 raise WiringError(
                     f"only its retention removes events of {query.route}",
@@ -480,9 +482,9 @@ class StoreHandlers:
             )
             if valid:
                 await ledger.trim(address, query.before_seq, query.mark)
-            return Trimmed(valid)
+            return TrimResponse(valid)
 
-    async def purge(self, sender: Identity, query: Purge) -> Purged:
+    async def purge(self, sender: Identity, query: PurgeRequest) -> PurgeResponse:
         """Answer `durable_purge`: an administrator removes everything of a route, and frees its space.
 
         :raises WiringError: if the route is not durable
@@ -493,15 +495,15 @@ class StoreHandlers:
         state = self._stored.state(address.text)
         if state is None or address.placeholders:
             raise WiringError(f"{address.short} is not a durable route", item=address.short)
-        async with self._keeper.checked(address.text) as ledger:
+        async with self._monitor.checked(address.text) as ledger:
             if address.text in ledger.routes:
                 await ledger.trim(
                     address.text, (await self._stream.info(ledger.head.stream)).state.last_seq + 1
                 )
                 await ledger.remove(address.text)
-        return Purged(address.short, state.events, state.size_bytes)
+        return PurgeResponse(address.short, state.events, state.size_bytes)
 
-    async def store(self, sender: Identity, query: Nothing) -> StoreSummary:
+    async def store(self, sender: Identity, query: Empty) -> StoreSummary:
         """Answer `durable_store`: the stream's settings and size."""
         require_action(self._trust.book, sender, Action.META_READ, "see the store")
         name = await self._stream.find()
@@ -522,7 +524,7 @@ class StoreHandlers:
         )
 
 
-def _check_fits(query: Declare, token: Token, known: RouteRecord) -> None:
+def _check_fits(query: DeclareRoute, token: Token, known: RouteRecord) -> None:
     if (query.delivery == "latest") != (known.delivery == "latest") and not is_mirror(query.route):
         stored_with = "latest=True" if known.delivery == "latest" else "retention="
         declared_with = "latest=True" if query.delivery == "latest" else "retention="

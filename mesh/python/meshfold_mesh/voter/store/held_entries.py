@@ -13,12 +13,12 @@ from typing import Final, NamedTuple
 
 from meshfold_core.model.address import Address
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.entry import Label
-from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.log.entry import EntryLabel
+from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.voter.store.foreign_messages import ForeignMessages
 from meshfold_security.stored import DIGESTS_MAX
 
-__all__ = ("HeldEntries", "HeldEntry", "Place")
+__all__ = ("HeldEntries", "HeldEntry", "ResumePoint")
 
 #: If a writer owns its route again, its entries of this time before are signed, too. It may not have noticed
 #: the revocation, and would store them again behind later ones. So the entries of a former owner are removed
@@ -26,10 +26,10 @@ __all__ = ("HeldEntries", "HeldEntry", "Place")
 REGRANTED_NS: Final = 2 * 10**9
 
 
-class Place(NamedTuple):
+class ResumePoint(NamedTuple):
     """Where another leader can continue to count. See `Head`."""
 
-    counted: Anchor
+    counted: StreamOffset
     after_ms: int
 
 
@@ -37,8 +37,8 @@ class HeldEntry(NamedTuple):
     """An entry of a former owner, which waits for its removal."""
 
     message: StreamMessage
-    label: Label
-    before: Place
+    label: EntryLabel
+    before: ResumePoint
     #: by the clock of the event loop
     remove_at: float
 
@@ -54,11 +54,13 @@ class HeldEntries:
         self._now_s = now_s
         self._held: dict[tuple[Address, bytes], deque[HeldEntry]] = {}
 
-    def hold(self, key: tuple[Address, bytes], message: StreamMessage, label: Label, before: Place) -> None:
+    def hold(
+        self, key: tuple[Address, bytes], message: StreamMessage, label: EntryLabel, before: ResumePoint
+    ) -> None:
         """Keep an entry for `REGRANTED_NS`."""
         held = self._held.setdefault(key, deque())
         if len(held) >= DIGESTS_MAX:
-            self._give_up_oldest(held)
+            self._evict_oldest(held)
         held.append(HeldEntry(message, label, before, self._now_s() + REGRANTED_NS / 1e9))
 
     def just_before(self, key: tuple[Address, bytes], time_ns: int) -> list[HeldEntry]:
@@ -68,7 +70,7 @@ class HeldEntries:
         """
         held = self._held.get(key, deque())
         while held and held[0].message.time_ns < time_ns - REGRANTED_NS:
-            self._give_up_oldest(held)
+            self._evict_oldest(held)
         return list(held)
 
     def release(self, key: tuple[Address, bytes]) -> None:
@@ -79,15 +81,15 @@ class HeldEntries:
         """Give up the entries whose time is over."""
         for key, held in list(self._held.items()):
             while held and held[0].remove_at <= self._now_s():
-                self._give_up_oldest(held)
+                self._evict_oldest(held)
             if not held:
                 del self._held[key]
 
-    def earliest(self) -> Place | None:
+    def earliest(self) -> ResumePoint | None:
         """The place before the first entry that is held. Call it after `expire`."""
         places = (held[0].before for held in self._held.values())
         return min(places, key=lambda place: place.counted.seq, default=None)
 
-    def _give_up_oldest(self, held: deque[HeldEntry]) -> None:
+    def _evict_oldest(self, held: deque[HeldEntry]) -> None:
         message = held.popleft().message
         self._foreign.add(message.seq, message.subject)

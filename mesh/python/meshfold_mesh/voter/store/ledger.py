@@ -18,19 +18,19 @@ from msgspec import structs
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_core.model.address import Address
 from meshfold_mesh.log.client.entry_reader import StreamMessage
-from meshfold_mesh.log.entry import LABEL_HEADER, Label, ticket_for
+from meshfold_mesh.log.entry import LABEL_HEADER, EntryLabel, ticket_for
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import is_mirror
-from meshfold_mesh.protocol.store import Declared, Quota
+from meshfold_mesh.protocol.store import DeclareResponse, Quota
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.store.attester import Attester
 from meshfold_mesh.voter.store.catalog import StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.foreign_messages import ForeignMessages
-from meshfold_mesh.voter.store.held_entries import HeldEntries, Place
-from meshfold_mesh.voter.store.owners import Owners
+from meshfold_mesh.voter.store.held_entries import HeldEntries, ResumePoint
+from meshfold_mesh.voter.store.owners import OwnershipHistory
 from meshfold_mesh.voter.store.quotas import Quotas
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.route_usages import RouteUsages
@@ -80,9 +80,11 @@ class Ledger:
         #: the last message that was counted, and the last one up to which all attestations are stored
         self.counted = self.signed = head.counted
         #: up to here, all foreign messages are removed as well
-        self._settled = Place(head.counted, head.after_ms)
+        self._settled = ResumePoint(head.counted, head.after_ms)
         self._times = StoreTimes(head.after_ms)
-        self._owners = Owners(me.clock, trust.directory, trust.book, trust.starts, catalog, revocations)
+        self._owners = OwnershipHistory(
+            me.clock, trust.directory, trust.book, trust.starts, catalog, revocations
+        )
         self._attester = Attester(
             me=me,
             directory=trust.directory,
@@ -141,9 +143,9 @@ class Ledger:
             quotas.credit_bytes,
         )
 
-    def declared(self, address: str, writer: bytes) -> Declared:
+    def declared(self, address: str, writer: bytes) -> DeclareResponse:
         """What a writer needs to store entries of a route."""
-        return Declared(
+        return DeclareResponse(
             self.head.stream, self.head.generation, ticket_for(self.routes[address].secret, writer)
         )
 
@@ -160,7 +162,7 @@ class Ledger:
         self._times.reach(message.seq - 1)
         if not await self._count(message):
             self._foreign.add(message.seq, message.subject)
-        self.counted = message.anchor
+        self.counted = message.stream_offset
         self.urgent |= self._foreign.is_due
 
     async def _count(self, message: StreamMessage) -> bool:
@@ -197,12 +199,12 @@ class Ledger:
         self._held.hold(key, message, label, self._place())
         return True
 
-    def _has_room(self, address: str, message: StreamMessage, label: Label) -> bool:
+    def _has_room(self, address: str, message: StreamMessage, label: EntryLabel) -> bool:
         """Whether a message is counted already, or its writer's quota admits it."""
         node = self._usages.name_of(address, label.writer)
         return message.seq <= self.usage(address).last_seq or self.quotas.admit(node, _size_of(message))
 
-    def _label(self, message: StreamMessage, address: str) -> Label | None:
+    def _label(self, message: StreamMessage, address: str) -> EntryLabel | None:
         """Return the label of a message, or None if no writer of the route has made one for it."""
         record = self.routes.get(address)
         headers = message.headers
@@ -214,10 +216,10 @@ class Ledger:
         stream = self.head.stream
         if not headers.keys() <= HEADERS or headers.get("Nats-Expected-Stream", stream) != stream:
             return None
-        return Label.check(headers.get(LABEL_HEADER, ""), record.secret, message.subject, int(size))
+        return EntryLabel.check(headers.get(LABEL_HEADER, ""), record.secret, message.subject, int(size))
 
     def _add(
-        self, address: str, kind: str, message: StreamMessage, label: Label, more_bytes: int = 0
+        self, address: str, kind: str, message: StreamMessage, label: EntryLabel, more_bytes: int = 0
     ) -> bool:
         """Add a message to the usage of its route, unless that has it.
 
@@ -233,11 +235,13 @@ class Ledger:
         retention = self.routes[address].retention
         events = label.events if kind == "s" else None
         payer = _attested_writer(message, label) if kind == "sc" else label.writer
-        self._usages.add(address, payer, message.anchor, _size_of(message) + more_bytes, events)
+        self._usages.add(address, payer, message.stream_offset, _size_of(message) + more_bytes, events)
         self.urgent |= usage.limited_bytes > retention.size_bytes * 9 // 8
         return True
 
-    def _accept(self, key: tuple[Address, bytes], kind: str, message: StreamMessage, label: Label) -> bool:
+    def _accept(
+        self, key: tuple[Address, bytes], kind: str, message: StreamMessage, label: EntryLabel
+    ) -> bool:
         """Count a message of an owner.
 
         An entry gets an attestation, and so do those that were refused just before it.
@@ -270,8 +274,8 @@ class Ledger:
         self.signed = self.counted
         self._settled = self._held.earliest() or self._place()
 
-    def _place(self) -> Place:
-        return Place(self.counted, self._times.after_ms)
+    def _place(self) -> ResumePoint:
+        return ResumePoint(self.counted, self._times.after_ms)
 
     async def expire(self, addresses: set[str], now_ns: int) -> None:
         """See `RouteUsages.expire`."""
@@ -352,7 +356,7 @@ def _size_of(message: StreamMessage) -> int:
     return MESSAGE_BYTES + len(message.subject.encode()) + headers_bytes + int(size)
 
 
-def _attested_writer(message: StreamMessage, label: Label) -> bytes:
+def _attested_writer(message: StreamMessage, label: EntryLabel) -> bytes:
     """The writer whose entries an attestation names; its signer if the subject names none."""
     try:
         return bytes.fromhex(message.subject.split(".")[3][:16])

@@ -14,14 +14,14 @@ from meshfold_core.errors import TooLarge, WiringError
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.member.authorization import require_admin
-from meshfold_mesh.protocol.call import Nothing
+from meshfold_mesh.protocol.call import Empty
 from meshfold_mesh.protocol.site_names import account_of
 from meshfold_mesh.protocol.store import (
     DURABLE_QUOTA,
     DURABLE_RETENTION,
     DURABLE_SET_QUOTA,
     DURABLE_USAGE,
-    AskGeneration,
+    GenerationQuery,
     NodeUsage,
     Quota,
     Retention,
@@ -30,10 +30,10 @@ from meshfold_mesh.protocol.store import (
     StoreUsage,
 )
 from meshfold_mesh.rpc.responder import Handlers
-from meshfold_mesh.voter.store.capacity_probe import Gauge
+from meshfold_mesh.voter.store.capacity_probe import CapacityProbe
 from meshfold_mesh.voter.store.catalog import StoreCatalog, is_compacted
 from meshfold_mesh.voter.store.quotas import Quotas
-from meshfold_mesh.voter.store.stream_monitor import StreamKeeper
+from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
 from meshfold_security import GrantStore, Identity
 
 __all__ = ("LimitHandlers",)
@@ -54,13 +54,13 @@ class LimitHandlers:
         book: GrantStore,
         handlers: Handlers,
         catalog: StoreCatalog,
-        keeper: StreamKeeper,
-        gauge: Gauge,
+        monitor: StreamMonitor,
+        gauge: CapacityProbe,
         require: Callable[[Identity, Action, str], Address],
     ) -> None:
         self._book = book
         self._catalog = catalog
-        self._keeper = keeper
+        self._monitor = monitor
         self._gauge = gauge
         self._require = require
         handlers.serve(DURABLE_QUOTA, self.quota)
@@ -68,18 +68,18 @@ class LimitHandlers:
         handlers.serve(DURABLE_SET_QUOTA, self.set_quota)
         handlers.serve(DURABLE_RETENTION, self.set_retention)
 
-    async def quota(self, sender: Identity, query: AskGeneration) -> Quota:
+    async def quota(self, sender: Identity, query: GenerationQuery) -> Quota:
         """Answer `durable_quota`, for a writer whose credit is used up."""
         self._require(sender, Action.OWN, query.route)
-        ledger = await self._keeper.ledger()
+        ledger = await self._monitor.ledger()
         if not ledger.quotas.measured_bytes:
             await self._gauge.measure_if_due(ledger)
         return ledger.quota(account_of(query.route, sender.name))
 
-    async def usage(self, sender: Identity, query: Nothing) -> StoreUsage:
+    async def usage(self, sender: Identity, query: Empty) -> StoreUsage:
         """Answer `durable_usage`: the nodes that use most, and all with a fixed quota."""
         require_admin(self._book, sender, "see who uses the store")
-        ledger = await self._keeper.ledger()
+        ledger = await self._monitor.ledger()
         await self._gauge.measure_if_due(ledger)
         quotas = ledger.quotas
         largest = heapq.nlargest(LISTED_MAX, sorted(quotas.used), key=quotas.used.__getitem__)
@@ -92,8 +92,8 @@ class LimitHandlers:
         :raises TooLarge: if the fixed quotas would not fit into the store, or be too many
         """
         require_admin(self._book, sender, "set a quota")
-        await self._gauge.measure_if_due(await self._keeper.ledger())
-        async with self._keeper.checked(None) as ledger:
+        await self._gauge.measure_if_due(await self._monitor.ledger())
+        async with self._monitor.checked(None) as ledger:
             quotas = ledger.quotas
             fixed = {node: size_bytes for node, size_bytes in quotas.fixed.items() if node != query.node}
             if query.size_bytes is not None:
@@ -119,7 +119,7 @@ class LimitHandlers:
         require_admin(self._book, sender, "set the retention of a route", (address.text,))
         await self._catalog.lead()
         _check_retention_is_settable(address, self._catalog)
-        async with self._keeper.checked(address.text) as ledger:
+        async with self._monitor.checked(address.text) as ledger:
             _check_retention_is_settable(address, self._catalog)
             known = ledger.routes[address.text]
             retention = Retention(*structs.astuple(query.retention or known.retention))

@@ -1,4 +1,4 @@
-"""`Owners`: whether the writer of a message owned its route when the message was stored.
+"""`OwnershipHistory`: whether the writer of a message owned its route when the message was stored.
 
 A label proves only who wrote it. Tickets do not end,
 and a server may accept a login long after its grants have ended.
@@ -12,7 +12,7 @@ from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
 from meshfold_mesh.log.client.proofs import learn_writer
-from meshfold_mesh.log.entry import Label
+from meshfold_mesh.log.entry import EntryLabel
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.voter.store.catalog import StoreCatalog
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
@@ -21,13 +21,13 @@ from meshfold_security.capability import matches
 from meshfold_security.identity import SKEW_MS
 from meshfold_security.incarnations import IncarnationRegistry
 
-__all__ = ("Owners",)
+__all__ = ("OwnershipHistory",)
 
 #: Former owners whose ends are remembered.
 ENDS_MAX: Final = 4096
 
 
-class Owners:
+class OwnershipHistory:
     """The owners of durable routes, for the leader of one term. Times are in ms since 1970."""
 
     def __init__(
@@ -53,7 +53,7 @@ class Owners:
             book.set_policy(policy)
         revocations.notice()
 
-    def is_refused_copy(self, label: Label) -> bool:
+    def is_refused_copy(self, label: EntryLabel) -> bool:
         """Whether a message is from a copy of its writer that an operator has refused."""
         return self._starts.is_refused(label.writer, label.incarnation)
 

@@ -13,7 +13,7 @@ from typing import Final
 from meshfold_core.concurrency.tasks import all_of
 from meshfold_mesh.protocol.replicas import member_of
 from meshfold_mesh.protocol.site_names import account_of, is_mirror
-from meshfold_mesh.protocol.store import Anchor
+from meshfold_mesh.protocol.store import StreamOffset
 from meshfold_mesh.protocol.subjects import Subjects
 from meshfold_mesh.voter.store.catalog import RouteRecord, StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.quotas import Quotas
@@ -83,7 +83,7 @@ class RouteUsages:
             self._names[tag] = member_of(Identity.parse(writer.identity).name)
         return self._names[tag]
 
-    def add(self, address: str, tag: bytes, at: Anchor, size_bytes: int, events: int | None) -> None:
+    def add(self, address: str, tag: bytes, at: StreamOffset, size_bytes: int, events: int | None) -> None:
         """Count a message of a route, and charge a writer for it. See `RouteUsage.add`."""
         usage = self.of(address)
         node = self.name_of(address, tag)

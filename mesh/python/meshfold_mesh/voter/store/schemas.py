@@ -13,7 +13,7 @@ from meshfold_core.schema.codec import canonical, identity_of, said
 from meshfold_core.schema.compatibility import check_successor
 from meshfold_core.schema.descriptor import parse_description
 from meshfold_mesh.base.converters import DESCRIPTION_BYTES_MAX, outline_of
-from meshfold_mesh.protocol.store import Declare
+from meshfold_mesh.protocol.store import DeclareRoute
 
 __all__ = ("admit_schema", "description_of")
 
@@ -26,7 +26,7 @@ LISTED_BYTES_MAX: Final = 4096
 KIND_CHARACTERS_MAX: Final = 64
 
 
-def admit_schema(query: Declare, earlier: tuple[bytes, ...]) -> tuple[tuple[bytes, ...], bytes]:
+def admit_schema(query: DeclareRoute, earlier: tuple[bytes, ...]) -> tuple[tuple[bytes, ...], bytes]:
     """Return `RouteRecord.schemas` and `RouteRecord.outline` with the schema of a producer.
 
     :raises SchemaMismatch: if it is no descriptor,

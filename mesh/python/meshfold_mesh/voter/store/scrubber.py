@@ -17,10 +17,10 @@ from meshfold_core.model.problems import Problems
 from meshfold_mesh.log.client.entry_reader import EntryReader
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.store import Anchor, Following
+from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.stream import StoreStream
-from meshfold_mesh.voter.store.stream_monitor import StreamKeeper
+from meshfold_mesh.voter.store.stream_monitor import StreamMonitor
 
 __all__ = ("Scrubber",)
 
@@ -35,20 +35,20 @@ IDLE_BEATS: Final = 2
 
 
 class Scrubber:
-    """Marks the ledger as damaged if entries are missing. The keeper then begins a new generation."""
+    """Marks the ledger as damaged if entries are missing. The monitor then begins a new generation."""
 
     def __init__(
         self,
         me: ThisNode,
         connection: BrokerConnection,
         problems: Problems,
-        keeper: StreamKeeper,
+        monitor: StreamMonitor,
         stream: StoreStream,
     ) -> None:
         self._me = me
         self._connection = connection
         self._problems = problems
-        self._keeper = keeper
+        self._monitor = monitor
         self._stream = stream
         self._due: set[str] = set()
         self._wake = asyncio.Event()
@@ -68,9 +68,11 @@ class Scrubber:
             due = self._due
             self._due = set()
             everything = loop.time() >= all_at
-            if (ledger := self._keeper.current) is not None:
+            if (ledger := self._monitor.current) is not None:
                 for address in list(ledger.routes) if everything else sorted(due):
-                    with contextlib.suppress(MeshfoldError):  # The keeper reports a store that does not work.
+                    with contextlib.suppress(
+                        MeshfoldError
+                    ):  # The monitor reports a store that does not work.
                         if address in ledger.routes and not await self._is_readable(ledger, address):
                             ledger.damaged = True
             all_at = loop.time() + EVERY_S if everything else all_at
@@ -107,14 +109,14 @@ class Scrubber:
         name = ledger.head.stream
         subjects = [self._stream.entries_subject(address)]
 
-        async def create(inbox: str, after: Anchor) -> Following:
-            if self._keeper.current is not ledger:
+        async def create(inbox: str, after: StreamOffset) -> FollowResponse:
+            if self._monitor.current is not ledger:
                 raise StoreDamaged("the ledger was replaced")
             tag = self._me.identity.tag
-            return Following(
+            return FollowResponse(
                 await self._stream.consume(name, tag, inbox, subjects, seq=after.seq + 1, headers_only=True)
             )
 
         return EntryReader(
-            self._me, self._connection, self._problems, self._stream.jetstream, create, Anchor()
+            self._me, self._connection, self._problems, self._stream.jetstream, create, StreamOffset()
         )

@@ -35,7 +35,7 @@ class StoreTimes:
             self._end = _End(info.state.last_seq, asked_ms)
 
     def reach(self, seq: int) -> None:
-        """Note that no message up to this number is left to count."""
+        """Record that no message up to this number is left to count."""
         if self._end is not None and seq >= self._end.seq:
             self.after_ms = self._end.at_ms
             self._end = None

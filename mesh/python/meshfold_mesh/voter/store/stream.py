@@ -33,7 +33,7 @@ from meshfold_mesh.log.client.jetstream import (
 )
 from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.this_node import ThisNode
-from meshfold_mesh.protocol.store import PULL_UNUSED_S, Anchor, PullEntries
+from meshfold_mesh.protocol.store import PULL_UNUSED_S, PullEntries, StreamOffset
 
 __all__ = ("StoreStream", "StoredMessage", "StreamInfo")
 
@@ -222,7 +222,7 @@ class StoreStream:
             return await self.find()
         return known if self._degraded else await self._promptly(self.find)
 
-    async def start_after(self, name: str, after: Anchor, since_ns: int) -> tuple[int, int]:
+    async def start_after(self, name: str, after: StreamOffset, since_ns: int) -> tuple[int, int]:
         """Return `seq` and `since_ns` for a consumer that continues after a message,
         or from a time if that one is gone.
         """

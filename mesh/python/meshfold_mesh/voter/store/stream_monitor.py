@@ -1,4 +1,4 @@
-"""`StreamKeeper`: while this voter leads, it reads the headers of all new messages into a ledger,
+"""`StreamMonitor`: while this voter leads, it reads the headers of all new messages into a ledger,
 and checks the stream.
 
 If the broker has lost data, a new generation begins: the stream is counted again, and the writers refill it.
@@ -23,13 +23,13 @@ from meshfold_mesh.member.connection import BrokerConnection
 from meshfold_mesh.member.diagnostics import Diagnostics
 from meshfold_mesh.member.this_node import ThisNode
 from meshfold_mesh.member.trust import MeshTrust
-from meshfold_mesh.protocol.store import Anchor, Following
+from meshfold_mesh.protocol.store import FollowResponse, StreamOffset
 from meshfold_mesh.voter.store.catalog import StoreCatalog, StreamHead
 from meshfold_mesh.voter.store.ledger import Ledger
 from meshfold_mesh.voter.store.revocation_times import RevocationTimes
 from meshfold_mesh.voter.store.stream import StoreStream
 
-__all__ = ("StreamKeeper",)
+__all__ = ("StreamMonitor",)
 
 #: Seconds between two rounds of attestations, and between two checks of the stream.
 SETTLE_S: Final = 1.0
@@ -43,7 +43,7 @@ PROBLEM: Final = "durable store"
 _log = get_logger("meshfold.mesh")
 
 
-class StreamKeeper:
+class StreamMonitor:
     """Keeps the stream of a mesh. It sends nothing until a route is durable."""
 
     def __init__(
@@ -144,7 +144,7 @@ class StreamKeeper:
         if last is not None:
             what = "the broker has lost stored events; their producers store them again"
             _log.warning("%s: %s", self._me.name, what)
-            self._diagnostics.audit.note(self._me.name, "store", name, False, what)
+            self._diagnostics.audit.record(self._me.name, "store", name, False, what)
         return head
 
     async def run(self) -> None:
@@ -165,14 +165,14 @@ class StreamKeeper:
         if not isinstance(error, NotLeader):
             self._diagnostics.problems.report(PROBLEM, f"durable routes are not kept: {error}")
 
-    async def _follow(self, ledger: Ledger, inbox: str, after: Anchor) -> Following:
+    async def _follow(self, ledger: Ledger, inbox: str, after: StreamOffset) -> FollowResponse:
         if self.current is ledger:
             async with self.checked(None):
                 pass
         if self.current is not ledger:
             raise StoreDamaged("the ledger was replaced")
         name = ledger.head.stream
-        return Following(
+        return FollowResponse(
             await self._stream.consume(
                 name, self._me.identity.tag, inbox, (), seq=after.seq + 1, headers_only=True
             )

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from meshfold_mesh.protocol.store import Anchor, Retention
+from meshfold_mesh.protocol.store import Retention, StreamOffset
 
 __all__ = ("RouteUsage",)
 
@@ -41,7 +41,7 @@ class RouteUsage(msgspec.Struct):
     size_bytes: int = 0
     #: the last message that was counted, and the last entry
     last_seq: int = 0
-    newest: Anchor = Anchor()
+    newest: StreamOffset = StreamOffset()
     #: messages before this number are to be removed
     floor_seq: int = 0
     #: the last entry among them
@@ -93,7 +93,7 @@ class RouteUsage(msgspec.Struct):
         self.charges = {writer: size_bytes for writer, size_bytes in left if size_bytes}
         return refunds
 
-    def add(self, at: Anchor, size_bytes: int, events: int | None, retention: Retention) -> None:
+    def add(self, at: StreamOffset, size_bytes: int, events: int | None, retention: Retention) -> None:
         """Count a message. `events` is None for an attestation."""
         if not self.spans or (
             len(self.spans) < SPANS_MAX and _is_full(self.spans[-1], at.time_ns, retention)
