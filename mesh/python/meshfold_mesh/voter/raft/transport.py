@@ -53,7 +53,7 @@ class _Outgoing(NamedTuple):
 
 
 class RaftTransport:
-    """The transport of one voter. Implements `meshfold_consensus.Wire`."""
+    """The transport of one voter. Implements `meshfold_consensus.RaftTransport`."""
 
     def __init__(
         self,
