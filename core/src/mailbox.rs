@@ -5,7 +5,7 @@
 //!   waiting or leased.
 //! - An entry that is returned goes back to its place in its lane. During its pause the whole lane waits, or only its
 //!   key.
-//! - An expired lease counts as a negative acknowledgement. After the last attempt, the entry goes to the poison route.
+//! - An expired lease counts as a negative acknowledgement. After the last attempt, the entry becomes a dead letter.
 //! - The current time is passed with each call.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -167,9 +167,9 @@ pub struct Delivery {
     pub doubtful: bool,
 }
 
-/// An entry for the poison route.
+/// An entry for the dead-letter route.
 #[derive(Clone, Debug)]
-pub struct Poisoned {
+pub struct DeadLetter {
     /// The event.
     pub event: Arc<Event>,
     /// The group whose attempts are used up.
@@ -184,7 +184,7 @@ enum End {
     Retry,
     /// With this pause, ns.
     RetryAfter(i64),
-    Poison,
+    DeadLetter,
     RanOut,
 }
 
@@ -202,8 +202,8 @@ pub struct Mailbox {
     leased: HashMap<u64, String>,
     /// Leases as (deadline, ticket).
     ends: BTreeSet<(i64, u64)>,
-    /// Entries for the poison route, until the engine takes them.
-    pub poisoned: VecDeque<Poisoned>,
+    /// Entries for the dead-letter route, until the engine takes them.
+    pub dead_letters: VecDeque<DeadLetter>,
     /// Number of events on disk. The caller reads them back.
     pub(crate) spilled: u64,
     /// How many of these are from an earlier run. They were not yet counted as offered.
@@ -230,7 +230,7 @@ impl Mailbox {
             tickets: 0,
             leased: HashMap::new(),
             ends: BTreeSet::new(),
-            poisoned: VecDeque::new(),
+            dead_letters: VecDeque::new(),
             spilled: 0,
             left_over: 0,
             records: BTreeSet::new(),
@@ -575,12 +575,16 @@ impl Mailbox {
     }
 
     /// Return an entry that could not be handled. If `retryable`, it waits at the head of its lane for the next
-    /// attempt. Otherwise it goes to the poison route.
+    /// attempt. Otherwise it goes to the dead-letter route.
     pub fn nack(&mut self, ticket: u64, retryable: bool, now: i64, why: &str) -> Settled {
         let Some(group) = self.leased.get(&ticket).cloned() else {
             return self.settled(ticket, true);
         };
-        let end = if retryable { End::Retry } else { End::Poison };
+        let end = if retryable {
+            End::Retry
+        } else {
+            End::DeadLetter
+        };
         self.give_back(&group, ticket, now, why, end);
         Settled::Done
     }
@@ -607,10 +611,10 @@ impl Mailbox {
         let Some(entry) = self.entries.get(&lease.arrival) else {
             return;
         };
-        if end == End::Poison || lease.attempt >= self.policy.attempts_max {
-            group.counters.poisoned += 1;
+        if end == End::DeadLetter || lease.attempt >= self.policy.attempts_max {
+            group.counters.dead_letters += 1;
             group.lanes.finish(&entry.event, lease.arrival);
-            self.poisoned.push_back(Poisoned {
+            self.dead_letters.push_back(DeadLetter {
                 event: entry.event.clone(),
                 group: name.into(),
                 reason: format!("{name}, attempt {}: {why}", lease.attempt),
@@ -707,9 +711,9 @@ impl Mailbox {
         self.changes
     }
 
-    /// Whether there are entries for the poison route.
-    pub fn has_poisoned(&self) -> bool {
-        !self.poisoned.is_empty()
+    /// Whether there are entries for the dead-letter route.
+    pub fn has_dead_letters(&self) -> bool {
+        !self.dead_letters.is_empty()
     }
 
     /// The oldest record on disk whose entry is in memory. All records before it are settled.

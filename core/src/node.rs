@@ -185,7 +185,7 @@ pub struct StageDescription {
     pub kind: String,
     /// The configuration as JSON.
     pub with: String,
-    /// Current figures.
+    /// Current metrics.
     pub gauges: Vec<(&'static str, u64)>,
 }
 

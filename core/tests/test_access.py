@@ -159,7 +159,7 @@ def test_a_revoked_grant_ends_what_it_began() -> None:
 
 async def test_a_stream_ends_when_its_grant_does() -> None:
     graph, clock, reader, view = made()
-    graph.access.grant(reader, TEMPERATURE, Action.META_READ | Action.PAYLOAD_OPEN, lasts=10.0)
+    graph.access.grant(reader, TEMPERATURE, Action.META_READ | Action.PAYLOAD_OPEN, duration=10.0)
     seen: list[float] = []
     async for event in view.stream(TEMPERATURE):
         seen.append(event.value)
@@ -173,7 +173,7 @@ async def test_a_stream_ends_when_its_grant_does() -> None:
 @pytest.mark.parametrize("hours", [-1, 1])
 def test_setting_the_wall_clock_neither_ends_nor_prolongs_a_grant(hours: int) -> None:
     graph, clock, reader, view = made()
-    graph.access.grant(reader, TEMPERATURE, Action.OWN, lasts=60.0)
+    graph.access.grant(reader, TEMPERATURE, Action.OWN, duration=60.0)
     clock.set_wall(clock.now()[0] + hours * 3600 * 10**9)
     clock.advance(59)
     view.publish(TEMPERATURE, 2.0)
@@ -185,7 +185,7 @@ def test_setting_the_wall_clock_neither_ends_nor_prolongs_a_grant(hours: int) ->
 
 def test_a_grant_ends_with_its_time() -> None:
     graph, clock, reader, view = made()
-    graph.access.grant(reader, TEMPERATURE, Action.OWN, lasts=1.0)
+    graph.access.grant(reader, TEMPERATURE, Action.OWN, duration=1.0)
     view.publish(TEMPERATURE, 2.0)
     clock.advance(2)
     with pytest.raises(GrantDenied):
@@ -197,7 +197,7 @@ def test_what_is_passed_on_is_never_more_and_ends_with_its_source() -> None:
     helper = graph.access.principal("helper")
     view = graph.view(helper)
     held = graph.access.grant(
-        boss, "read.logical.kiln-7.>", Action.META_READ | Action.OWN | Action.DELEGATE, lasts=100.0
+        boss, "read.logical.kiln-7.>", Action.META_READ | Action.OWN | Action.DELEGATE, duration=100.0
     )
     for pattern, actions in (
         (">", Action.META_READ),
@@ -207,7 +207,7 @@ def test_what_is_passed_on_is_never_more_and_ends_with_its_source() -> None:
     ):
         with pytest.raises(GrantDenied, match="DELEGATE"):
             graph.access.grant(helper, pattern, actions, by=boss)
-    passed = graph.access.grant(helper, TEMPERATURE, Action.META_READ, lasts=1000.0, by=boss)
+    passed = graph.access.grant(helper, TEMPERATURE, Action.META_READ, duration=1000.0, by=boss)
     assert passed.not_after == held.not_after
     assert view.latest(TEMPERATURE) is not None
     with pytest.raises(GrantDenied):

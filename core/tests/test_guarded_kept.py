@@ -25,7 +25,7 @@ MARKS = route("plant", "heat", "marks", schema=Schema.int())
 def test_a_write_goes_on_waiting_in_the_next_life(tmp_path: Path) -> None:
     with Keyspace(tmp_path / "k") as store:
         graph = Graph(name="plant")
-        assert graph.writes.keep(store) == 0
+        assert graph.writes.persist(store) == 0
         graph.writes.publish(TARGET, 1, not_before_epoch=3)
         graph.writes.publish(
             TARGET,
@@ -41,7 +41,7 @@ def test_a_write_goes_on_waiting_in_the_next_life(tmp_path: Path) -> None:
         assert [event.value for event in graph.writes.run().sent] == [2]
     with Keyspace(tmp_path / "k") as store:
         again = Graph(name="plant")
-        assert again.writes.keep(store, TARGET, ACKS, DEAD, MARKS) == 3
+        assert again.writes.persist(store, TARGET, ACKS, DEAD, MARKS) == 3
         assert [row[0] for row in again.writes.snapshot().pending] == [1, 2, 3]
         assert again.writes.scheduler().epoch == 1
         with pytest.raises(WiringError, match="not after 1"):
@@ -54,7 +54,7 @@ def test_a_write_goes_on_waiting_in_the_next_life(tmp_path: Path) -> None:
         assert again.writes.publish(TARGET, 5).number == 4
     with Keyspace(tmp_path / "k") as store:
         last = Graph(name="plant")
-        assert last.writes.keep(store, TARGET) == 1
+        assert last.writes.persist(store, TARGET) == 1
 
 
 @pytest.mark.covers("M75")
@@ -66,7 +66,7 @@ def test_what_a_crash_left_on_its_way_is_sent_again_and_says_so(tmp_path: Path) 
         from meshfold.core.stores import Keyspace
         target = route("plant", "heat", "target", schema=Schema.int())
         graph = Graph(name="plant")
-        graph.writes.keep(Keyspace(sys.argv[1]), target)
+        graph.writes.persist(Keyspace(sys.argv[1]), target)
         graph.writes.publish(target, 40)
         graph.writes.publish(target, 41, not_before_epoch=2)
         graph.observe(target, lambda event: os._exit(9))
@@ -77,29 +77,29 @@ def test_what_a_crash_left_on_its_way_is_sent_again_and_says_so(tmp_path: Path) 
     assert done.returncode == 9
     with Keyspace(tmp_path / "k") as store:
         graph = Graph(name="plant")
-        assert graph.writes.keep(store, TARGET) == 2
+        assert graph.writes.persist(store, TARGET) == 2
         first, second = (event for _ in range(2) for event in graph.writes.run().sent)
         assert (first.value, sorted(first.taints)) == (40, ["DELIVERY_DUPLICATED", "SCHED_READY"])
         assert (second.value, second.taints) == (41, ["SCHED_GATED"])
     with Keyspace(tmp_path / "k") as store:
-        assert Graph(name="plant").writes.keep(store, TARGET) == 0
+        assert Graph(name="plant").writes.persist(store, TARGET) == 0
 
 
 @pytest.mark.covers("M75")
 def test_what_cannot_be_taken_up_is_told_and_stays_in_the_store(tmp_path: Path) -> None:
     with Keyspace(tmp_path / "k") as store:
         graph = Graph(name="plant")
-        graph.writes.keep(store)
+        graph.writes.persist(store)
         graph.writes.publish(TARGET, 1)
         with pytest.raises(WiringError, match="are waiting already"):
-            graph.writes.keep(store)
+            graph.writes.persist(store)
         with pytest.raises(WiringError, match="is not a route of this graph"):
-            Graph(name="plant").writes.keep(store)
+            Graph(name="plant").writes.persist(store)
         other = route("plant", "heat", "target", schema=Schema.str())
         with pytest.raises(SchemaMismatch):
-            Graph(name="plant").writes.keep(store, other)
-        assert Graph(name="elsewhere").writes.keep(store) == 0
-        assert Graph(name="plant").writes.keep(store, TARGET) == 1
+            Graph(name="plant").writes.persist(store, other)
+        assert Graph(name="elsewhere").writes.persist(store) == 0
+        assert Graph(name="plant").writes.persist(store, TARGET) == 1
         store.put(("guarded", "plant", "write", 7), b"nonsense")
         with pytest.raises(StoreDamaged, match="not a guarded write"):
-            Graph(name="plant").writes.keep(store, TARGET)
+            Graph(name="plant").writes.persist(store, TARGET)

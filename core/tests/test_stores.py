@@ -297,7 +297,7 @@ def test_replay_is_marked_bounded_and_tells_what_is_missing(tmp_path: Path) -> N
         events = published(graph, 20)
         for event in events:
             log.append(event)
-        oldest = log.forget_before(9)
+        oldest = log.delete_before(9)
         other = Graph(name="other")
         got: list[Event[int]] = []
         other.observe(LEVEL, got.append)

@@ -12,7 +12,7 @@ use crate::errors::error;
 use crate::event::Event;
 use crate::route::RouteBase;
 
-/// (name, members, waiting, leased, (deliveries, redeliveries, acks, nacks, poisoned)).
+/// (name, members, waiting, leased, (deliveries, redeliveries, acks, nacks, dead_letters)).
 type GroupRow = (String, Vec<String>, usize, usize, [u64; 5]);
 
 /// The start of the guard that delays a job. The rest is a wall time in ns.
@@ -163,9 +163,9 @@ impl JobTable {
         self.mailbox.deadline()
     }
 
-    /// Remove the poisoned jobs, and return them as (job, group, reason).
-    fn take_poisoned(&mut self, py: Python<'_>) -> Vec<(Event, String, String)> {
-        let all = self.mailbox.poisoned.drain(..);
+    /// Remove the dead letters, and return them as (job, group, reason).
+    fn take_dead_letters(&mut self, py: Python<'_>) -> Vec<(Event, String, String)> {
+        let all = self.mailbox.dead_letters.drain(..);
         all.map(|one| {
             let job = Event::new(one.event, self.route.clone_ref(py));
             (job, one.group, one.reason)
@@ -196,7 +196,13 @@ impl JobTable {
     fn groups(&self) -> Vec<GroupRow> {
         let all = self.mailbox.groups().into_iter();
         all.map(|(name, members, waiting, leased, c)| {
-            let counts = [c.deliveries, c.redeliveries, c.acks, c.nacks, c.poisoned];
+            let counts = [
+                c.deliveries,
+                c.redeliveries,
+                c.acks,
+                c.nacks,
+                c.dead_letters,
+            ];
             (name, members, waiting, leased, counts)
         })
         .collect()

@@ -50,7 +50,7 @@ pub(crate) fn attach_mailbox(
     ingress: &Bound<'_, RouteBase>,
     name: String,
     policy: &str,
-    poison: Option<&Bound<'_, RouteBase>>,
+    dead_letter_route: Option<&Bound<'_, RouteBase>>,
     on_ready: Py<PyAny>,
     spill: Option<Py<EventLogBase>>,
 ) -> PyResult<MailboxBase> {
@@ -59,10 +59,10 @@ pub(crate) fn attach_mailbox(
         serde_json::from_str(policy).map_err(|why| wrong(py, &why.to_string(), ""))?;
     policy
         .check()
-        .map_err(|why| wrong(py, &format!("{name}: {why}"), "see MailboxDescriptor"))?;
+        .map_err(|why| wrong(py, &format!("{name}: {why}"), "see Graph.mailbox"))?;
     let base = graph.get();
     let index = base.index(py, ingress)?;
-    let poison = poison.map(|r| base.index(py, r)).transpose()?;
+    let dead_letter_route = dead_letter_route.map(|r| base.index(py, r)).transpose()?;
     let mut mailbox = Mailbox::new(policy);
     let spill = match spill {
         Some(log) => {
@@ -77,7 +77,7 @@ pub(crate) fn attach_mailbox(
         }
         None => None,
     };
-    let kind = Kind::Mail(Box::new(Mail::new(mailbox, poison)));
+    let kind = Kind::Mail(Box::new(Mail::new(mailbox, dead_letter_route)));
     let callback = Some(Callback::Mail(on_ready, spill));
     let edge = base.attach_edge(py, index, name, "mailbox", kind, false, callback)?;
     Ok(MailboxBase {
@@ -283,7 +283,7 @@ impl MailboxBase {
         let before = mail.mailbox.changes();
         let found = mail.mailbox.receive(group, member, now);
         // Leases or delays may have ended, so other consumers may find something, too.
-        let others = mail.mailbox.has_poisoned() || mail.mailbox.changes() != before;
+        let others = mail.mailbox.has_dead_letters() || mail.mailbox.changes() != before;
         let deadline = mail.mailbox.deadline();
         drop(state);
         if others {
@@ -347,8 +347,8 @@ impl MailboxBase {
         }
     }
 
-    /// Return the current figures of the mailbox.
-    fn figures<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
+    /// Return the current metrics of the mailbox.
+    fn metrics<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let graph = self.graph.get();
         let now = graph.now(py)?;
         let mut state = graph.state();
@@ -367,12 +367,18 @@ impl MailboxBase {
         ];
         drop(state);
         let out = PyDict::new(py);
-        for (name, figure) in plain {
-            out.set_item(name, figure)?;
+        for (name, metric) in plain {
+            out.set_item(name, metric)?;
         }
         let rows = PyList::empty(py);
         for (name, members, waiting, leased, c) in groups {
-            let counts = (c.deliveries, c.redeliveries, c.acks, c.nacks, c.poisoned);
+            let counts = (
+                c.deliveries,
+                c.redeliveries,
+                c.acks,
+                c.nacks,
+                c.dead_letters,
+            );
             rows.append((name, members, waiting, leased, counts))?;
         }
         out.set_item("groups", rows)?;

@@ -99,8 +99,8 @@ fn describe(py: Python<'_>, graph: &GraphBase, node: Description) -> PyResult<Op
     let mut stages = Vec::with_capacity(node.stages.len());
     for stage in &node.stages {
         let gauges = PyDict::new(py);
-        for (name, figure) in &stage.gauges {
-            gauges.set_item(name, figure)?;
+        for (name, metric) in &stage.gauges {
+            gauges.set_item(name, metric)?;
         }
         let config = load.call1((&stage.with,))?;
         stages.push(StageInfo {

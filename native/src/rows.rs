@@ -87,7 +87,7 @@ row! {
 }
 
 row! {
-    /// One stage of an operator: its kind, its configuration, and current figures such as depth or credit.
+    /// One stage of an operator: its kind, its configuration, and current metrics such as depth or credit.
     StageInfo {
         kind: String,
         config: Py<PyDict>,

@@ -40,7 +40,6 @@ OTHERS = {
     "Tracing.start roots_per_s",
     "Transport.barrier timeout_s",
     "Transport.request timeout_s",
-    "Work lease_s",
 }
 
 

@@ -1,4 +1,4 @@
-//! Mailboxes as edges: incoming events, entries that go to sinks, to the poison route or to disk.
+//! Mailboxes as edges: incoming events, entries that go to sinks, to the dead-letter route or to disk.
 
 use std::sync::Arc;
 
@@ -18,18 +18,18 @@ pub struct Mail {
     /// Groups whose entries are published on a route: (group, member, route).
     pub sinks: Vec<(String, String, usize)>,
     /// The route for entries that no consumer could handle.
-    pub poison: Option<usize>,
+    pub dead_letter_route: Option<usize>,
     turn: usize,
     joined: usize,
 }
 
 impl Mail {
     /// Create a mailbox without consumers.
-    pub fn new(mailbox: Mailbox, poison: Option<usize>) -> Self {
+    pub fn new(mailbox: Mailbox, dead_letter_route: Option<usize>) -> Self {
         Self {
             mailbox,
             sinks: Vec::new(),
-            poison,
+            dead_letter_route,
             turn: 0,
             joined: 0,
         }
@@ -178,17 +178,17 @@ impl Engine {
         self.mail.retain(|waiting| *waiting != id);
     }
 
-    /// Continue after a consumer did something: forward poisoned entries, and find consumers that can continue.
+    /// Continue after a consumer did something: forward dead letters, and find consumers that can continue.
     pub fn settle_mail(&mut self, id: u32) {
         let Some(mail) = self.mail(id) else { return };
-        let poison = mail.poison;
-        let poisoned: Vec<_> = mail.mailbox.poisoned.drain(..).collect();
+        let dead_letter_route = mail.dead_letter_route;
+        let dead_letters: Vec<_> = mail.mailbox.dead_letters.drain(..).collect();
         let deadline = mail.mailbox.deadline();
         self.due = self.due.min(deadline.unwrap_or(i64::MAX));
         self.wakes.push_back(id);
-        for lost in poisoned {
-            let why = format!("{} poison: {}", self.name(id), lost.reason);
-            if let Some(route) = poison {
+        for lost in dead_letters {
+            let why = format!("{} dead letter: {}", self.name(id), lost.reason);
+            if let Some(route) = dead_letter_route {
                 let item = Item::enter(&lost.event, Value::None, 0);
                 let name: Arc<str> = why.as_str().into();
                 if self.within(id, route, item.taints)

@@ -21,8 +21,8 @@ pub struct GroupCounters {
     pub acks: u64,
     /// Deliveries that were returned by a member or whose lease expired.
     pub nacks: u64,
-    /// Entries sent to the poison route.
-    pub poisoned: u64,
+    /// Entries sent to the dead-letter route.
+    pub dead_letters: u64,
 }
 
 /// The answer to `ack` and `nack`.

@@ -1,5 +1,5 @@
-//! What a mailbox needs to move between nodes: its state as bytes, permanent groups, and a second chance for poisoned
-//! entries.
+//! What a mailbox needs to move between nodes: its state as bytes, permanent groups, and a second chance for
+//! dead-lettered entries.
 //!
 //! The events are saved in blocks, apart from the progress of the groups. A full block does not change, so it is
 //! written only once.

@@ -616,7 +616,7 @@ impl Operator for Inbox {
 
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         let ticks = &self.state.ticks;
-        let figures = [
+        let metrics = [
             (
                 "depth",
                 ticks.len() + self.tick.as_ref().map_or(0, Tick::depth),
@@ -630,7 +630,7 @@ impl Operator for Inbox {
             ("dead", self.state.dead.len()),
             ("stopped", usize::from(self.stopped)),
         ];
-        figures.map(|(name, figure)| (name, figure as u64)).into()
+        metrics.map(|(name, metric)| (name, metric as u64)).into()
     }
 
     fn isolate(&mut self, on: bool) {

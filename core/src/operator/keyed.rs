@@ -163,7 +163,7 @@ impl<S: Clone> Keyed<S> {
         self.evicted
     }
 
-    /// The figures for listings.
+    /// The metrics for listings.
     pub(super) fn gauges(&self) -> [(&'static str, u64); 2] {
         [("keys", self.len() as u64), ("evicted", self.evicted)]
     }

@@ -183,7 +183,7 @@ pub trait Operator: Send {
         0
     }
 
-    /// Figures for listings, such as depth, credit or open windows.
+    /// Metrics for listings, such as depth, credit or open windows.
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Corrections up to this are treated as normal disorder, ns.
+/// Corrections up to this are treated as normal out-of-orderness, ns.
 const STEP_MIN: i64 = 1_000_000_000;
 
 /// Compares the wall clock with the steady clock, to detect that the wall clock was set back.

@@ -99,7 +99,7 @@ pub struct TimeSettings {
     pub watermark: bool,
     /// Without that port: how much earlier than the latest time an item may be and still be in time, ns.
     #[serde(default)]
-    pub disorder: i64,
+    pub out_of_orderness: i64,
     /// How far behind the watermark a result can still be corrected, ns.
     #[serde(default)]
     pub grace: i64,
@@ -197,7 +197,7 @@ pub struct Clock {
     time: Option<Expr>,
     /// See `TimeSettings`.
     pub watermark: bool,
-    disorder: i64,
+    out_of_orderness: i64,
     /// See `TimeSettings`.
     pub grace: i64,
     idle: Option<i64>,
@@ -271,19 +271,19 @@ impl Clock {
     /// Compile the settings.
     pub fn compile(settings: &TimeSettings) -> Result<Self, BuildError> {
         let below = |given: Option<i64>, least: i64| given.is_some_and(|ns| ns < least);
-        if settings.disorder < 0
+        if settings.out_of_orderness < 0
             || settings.grace < 0
             || below(settings.idle, 1)
             || below(settings.ahead_max, 0)
         {
             return Err(BuildError(
-                "disorder, grace and ahead_max cannot be negative, and idle must be above 0".into(),
+                "out_of_orderness, grace and ahead_max cannot be negative, and idle must be above 0".into(),
             ));
         }
         Ok(Self {
             time: settings.time.as_ref().map(Expr::compile).transpose()?,
             watermark: settings.watermark,
-            disorder: settings.disorder,
+            out_of_orderness: settings.out_of_orderness,
             grace: settings.grace,
             idle: settings.idle,
             ahead_max: settings.ahead_max,
@@ -295,13 +295,13 @@ impl Clock {
     }
 
     /// Return how far the watermark stays behind the latest time, ns. A watermark from a route is used as it is. A
-    /// computed watermark must be 1 ns before the earliest item that `disorder` still allows, because it excludes items
-    /// at its own time.
+    /// computed watermark must be 1 ns before the earliest item that `out_of_orderness` still allows,
+    /// because it excludes items at its own time.
     fn behind(&self) -> i64 {
         if self.watermark {
             0
         } else {
-            self.disorder.saturating_add(1)
+            self.out_of_orderness.saturating_add(1)
         }
     }
 
@@ -340,7 +340,7 @@ impl Watermark {
         self.at
     }
 
-    /// Return the watermark as a figure for listings.
+    /// Return the watermark as a metric for listings.
     pub(super) fn gauge(&self) -> Option<(&'static str, u64)> {
         Some(("watermark", u64::try_from(self.at?).ok()?))
     }

@@ -77,7 +77,7 @@ trait Behavior: Send {
         0
     }
 
-    /// Figures for listings.
+    /// Metrics for listings.
     fn gauges(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
     }

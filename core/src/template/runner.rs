@@ -200,13 +200,13 @@ impl Runner {
         }
         let why = outcome.as_ref().err();
         let failures = failures.saturating_add(1);
-        let figures = [
+        let metrics = [
             failures as usize,
             self.dead.len(),
             inputs_of(&given).0.unwrap_or(0),
         ];
         let said = std::iter::once(why.map_or(Value::None, |why| Value::text(why)))
-            .chain(figures.map(Value::count))
+            .chain(metrics.map(Value::count))
             .chain(rewired(events, self.wires.get(port..).unwrap_or_default()));
         out.emit(
             kept.clone()

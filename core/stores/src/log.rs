@@ -301,7 +301,7 @@ impl EventLog {
     }
 
     /// Delete files whose records are all below `index`. Returns the number of the oldest remaining record.
-    pub fn forget_before(&mut self, index: u64) -> Result<u64, StoreError> {
+    pub fn delete_before(&mut self, index: u64) -> Result<u64, StoreError> {
         while self.segments.len() > 1 && self.segments[1].first <= index {
             let path = &self.segments[0].path;
             fs::remove_file(path).map_err(|error| StoreError::io(path, &error))?;

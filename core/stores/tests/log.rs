@@ -208,7 +208,7 @@ fn old_files_are_forgotten_whole() {
     for seq in 1..=20 {
         log.append(&events(&[100], seq)).unwrap();
     }
-    let first = log.forget_before(11).unwrap();
+    let first = log.delete_before(11).unwrap();
     assert!((2..=11).contains(&first), "{first}");
     assert_eq!(numbers(&mut log), (first..=20).collect::<Vec<_>>());
 }

@@ -1,4 +1,4 @@
-"""Work whose dead-letter store is full waits, says so, and loses no event."""
+"""A consumer whose dead-letter store is full waits, says so, and loses no event."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a new version of a work does with the saved state. Each test is a row of docs/guide/deploy.md."""
+"""What a new version of a pipeline does with the saved state. Each test is a row of docs/guide/deploy.md."""
 
 from __future__ import annotations
 

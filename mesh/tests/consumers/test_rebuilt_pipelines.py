@@ -1,4 +1,4 @@
-"""Work goes on after the voters were rebuilt, which makes fencing tokens very large."""
+"""A pipeline continues after the voters were rebuilt, which makes fencing tokens very large."""
 
 from __future__ import annotations
 

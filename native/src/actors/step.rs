@@ -423,9 +423,9 @@ impl StepBase {
     fn gauges(&self) -> PyResult<std::collections::HashMap<&'static str, u64>> {
         let mut state = self.graph()?.state();
         let inbox = state.engine.inbox(self.number());
-        let figures = inbox
+        let metrics = inbox
             .map(|inbox| [inbox.gauges(), vec![("unconfirmed", inbox.unconfirmed())]].concat());
-        Ok(figures.into_iter().flatten().collect())
+        Ok(metrics.into_iter().flatten().collect())
     }
 
     /// Write the inputs of a tick, for a worker process, into the buffer that `room(size)` returns.

@@ -36,7 +36,7 @@ impl EventLogBase {
     }
 
     pub(crate) fn forget_inner(&self, index: u64) -> Result<u64, StoreError> {
-        locked(&self.log).forget_before(index)
+        locked(&self.log).delete_before(index)
     }
 
     pub(crate) fn left_at(&self) -> Result<u64, StoreError> {
@@ -122,8 +122,8 @@ impl EventLogBase {
     }
 
     /// Delete files whose records are all below `index`. Return the number of the oldest remaining record.
-    fn forget_before(&self, py: Python<'_>, index: u64) -> PyResult<u64> {
-        let done = py.detach(|| locked(&self.log).forget_before(index));
+    fn delete_before(&self, py: Python<'_>, index: u64) -> PyResult<u64> {
+        let done = py.detach(|| locked(&self.log).delete_before(index));
         done.map_err(|error| refused(py, &error))
     }
 

@@ -50,7 +50,7 @@ class Limit:
 
 @dataclass
 class Result:
-    """What a work has made of one reading."""
+    """What a consumer has made of one reading."""
 
     reading: int
     grams: int

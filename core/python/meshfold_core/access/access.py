@@ -126,7 +126,7 @@ class Access:
     _exports: list[str] = field(default_factory=list[str])
     _entries: deque[AuditEntry] = field(default_factory=lambda: deque(maxlen=AUDIT_ENTRIES_MAX))
     _count: int = 0
-    _tell: Callable[[AuditEntry], object] | None = None
+    _callback: Callable[[AuditEntry], object] | None = None
 
     def principal(self, name: str) -> Principal:
         """Make a principal. Code that holds the returned object has its rights.
@@ -171,19 +171,19 @@ class Access:
         pattern: str | Route[Any],
         actions: Action,
         *,
-        lasts: Duration | None = None,
+        duration: Duration | None = None,
         by: Principal | None = None,
     ) -> LocalGrant:
         """Allow a principal some actions on routes.
 
         :param pattern: a route, its address, or `prefix.>` for all addresses that begin with `prefix.`
-        :param lasts: how long the grant is valid. None: it is valid until revoked
+        :param duration: how long the grant is valid. None: it is valid until revoked
         :param by: the principal that delegates the grant.
             It needs DELEGATE and all of `actions` on all routes of the pattern. None: the owner
         :raises WiringError: for an invalid pattern, no action, or more than 16,384 grants
         :raises GrantDenied: if `by` may not delegate this, or a principal is unknown
         """
-        lasts = None if lasts is None else to_seconds(lasts, "lasts")
+        duration = None if duration is None else to_seconds(duration, "duration")
         self.require_known(holder)
         text = _pattern(pattern)
         if not actions:
@@ -191,7 +191,7 @@ class Access:
                 "a grant needs at least one action", fix="use a value of Action", item="actions"
             )
         now = self.now()
-        not_after = None if lasts is None else now + int(lasts * 1e9)
+        not_after = None if duration is None else now + int(duration * 1e9)
         parent = None if by is None else self._parent(by, text, actions, now)
         if parent is not None and parent.not_after is not None:
             not_after = parent.not_after if not_after is None else min(not_after, parent.not_after)
@@ -274,15 +274,15 @@ class Access:
         name = "owner" if who is None else who.name
         entry = AuditEntry(self._count, self.wall(), name, action, address, seq, allowed, because)
         self._entries.append(entry)
-        if self._tell is not None:
-            self._tell(entry)
+        if self._callback is not None:
+            self._callback(entry)
 
-    def audit_to(self, tell: Callable[[AuditEntry], object] | None) -> None:
+    def audit_to(self, callback: Callable[[AuditEntry], object] | None) -> None:
         """Set a function that receives every new audit entry,
         for instance to publish it or write it to an event log.
         """
-        require_plain("the audit", tell)
-        self._tell = tell
+        require_plain("the audit", callback)
+        self._callback = callback
 
     def entries(self, since: int = 0) -> Iterator[AuditEntry]:
         """Return the audit entries in memory, oldest first, beginning with number `since`.

@@ -524,7 +524,7 @@ def snapshot_of(
     """
     if base is None:
         raise WiringError(f"no mailbox is named {name}", fix="make it with graph.mailbox", item=name)
-    metrics = base.figures()
+    metrics = base.metrics()
     credit = next(row for row in credit_of_edges(graph) if row.edge == base.edge)
     groups = tuple(
         GroupSnapshot(group, tuple(members), waiting, leased, *counts)

@@ -252,7 +252,7 @@ class Kernel(GraphBase, Closing):
         the coroutine never runs. That counts as a failure.
 
         An `fn` that raises does not stop the publisher or other observers. Its error is counted in
-        `failures()`. A named reader of the store saves no position behind that event, so its next run
+        `failures()`. A consumer of the store saves no offset behind that event, so its next run
         delivers it again. `Node.on` tries again at once.
 
         >>> seen = []

@@ -41,7 +41,7 @@ class EventStream(Subscription, Stream[Event[T]], Generic[T]):
     def dropped(self) -> int:
         return sum(self.counters.dropped.values())
 
-    def leave_out(self, is_unwanted: Callable[[Event[T]], bool]) -> None:
+    def exclude(self, is_unwanted: Callable[[Event[T]], bool]) -> None:
         """Skip the events for which a function is true.
 
         They count as delivered, and `columns` still has them.

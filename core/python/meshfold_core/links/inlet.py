@@ -77,7 +77,7 @@ class Inlet:
         self._told: Callable[[], object] | None = None
         #: number of batches refused because too many were waiting
         self.refused = 0
-        #: if set, it is called instead of `go_on` when credit returns, so that its owner chooses the thread
+        #: if set, it is called instead of `resume` when credit returns, so that its owner chooses the thread
         self.on_room: Callable[[], object] | None = None
 
     def push(
@@ -167,7 +167,7 @@ class Inlet:
             self._listens = True
             when_room(self._graph, partial(_go_on, weakref.ref(self)), self._route, needs)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Deliver waiting events for which credit has returned, then call the function set by `on_credit`."""
         with self._lock:
             self._listens = False
@@ -254,4 +254,4 @@ class Inlet:
 def _go_on(held: weakref.ref[Inlet]) -> None:
     inlet = held()
     if inlet is not None:
-        (inlet.on_room or inlet.go_on)()
+        (inlet.on_room or inlet.resume)()

@@ -36,7 +36,7 @@ class Tap(Edge):
         """
         return self._queue.drain(max_events, max_bytes)
 
-    def tell_credit(self, call: Callable[[], Iterable[RemoteReader]]) -> None:
+    def set_credit_callback(self, call: Callable[[], Iterable[RemoteReader]]) -> None:
         """Set the source of information about readers on other nodes.
 
         `graph.flow.credit()` then includes their credit.

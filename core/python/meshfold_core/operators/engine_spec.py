@@ -126,7 +126,10 @@ def event_clock(
 ) -> tuple[list[Stage], dict[str, Any]]:
     """Return the stages that set the event time, and the time settings of the operator."""
     clock: dict[str, Any] = {"watermark": watermark is not None}
-    clock |= {"disorder": event_ns(out_of_orderness, "out_of_orderness"), "grace": event_ns(grace, "grace")}
+    clock |= {
+        "out_of_orderness": event_ns(out_of_orderness, "out_of_orderness"),
+        "grace": event_ns(grace, "grace"),
+    }
     if idle is not None:
         clock["idle"] = positive_ns(idle, "idle")
     if ahead_max is not None:

@@ -71,14 +71,14 @@ class Scheduler:
         self.epoch = 0
         self._kept: KeptWrites | None = None
 
-    def keep(self, store: Keyspace, routes: Iterable[Route[Any]]) -> int:
-        """Store waiting writes durably; see `Writes.keep`."""
+    def persist(self, store: Keyspace, routes: Iterable[Route[Any]]) -> int:
+        """Store waiting writes durably; see `Writes.persist`."""
         kept = KeptWrites(store, self._graph.name)
         with self._lock:
             if self._kept is not None or self._pending:
                 raise WiringError(
                     "guarded writes are waiting already",
-                    fix="call keep() before the first guarded write",
+                    fix="call persist() before the first guarded write",
                     item="store",
                 )
             self._pending = kept.load(self._graph, {r.addr.tag: r for r in routes})

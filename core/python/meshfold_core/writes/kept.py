@@ -114,7 +114,7 @@ def _route(graph: GraphBase, routes: Mapping[bytes, Route[Any]], address: str, s
     if known is None:
         raise WiringError(
             f"a stored guarded write uses {address}, which is not a route of this graph",
-            fix="pass the route to graph.writes.keep, or declare it first",
+            fix="pass the route to graph.writes.persist, or declare it first",
             item=address,
         )
     if known.schema.id != schema:

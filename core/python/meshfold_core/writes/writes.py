@@ -196,7 +196,7 @@ class Writes:
             parents=[parent if isinstance(parent, str) else parent.id for parent in parents or ()],
         )
 
-    def keep(self, store: Keyspace, *routes: Route[Any]) -> int:
+    def persist(self, store: Keyspace, *routes: Route[Any]) -> int:
         """Store guarded writes durably from now on, and continue with those in the store.
 
         Return the number of the latter.
@@ -210,7 +210,7 @@ class Writes:
         :raises SchemaMismatch: if such a route has another schema now
         :raises StoreDamaged: if the stored data is not a guarded write
         """
-        return self.scheduler().keep(store, routes)
+        return self.scheduler().persist(store, routes)
 
     def scheduler(self) -> Scheduler:
         """Return the scheduler of this graph's guarded writes."""

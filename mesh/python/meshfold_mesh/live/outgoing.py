@@ -122,7 +122,7 @@ class OutgoingBridge(Publisher):
         self._queue = SendQueue(me.graph, me.clock, route, flow, self._on_ready)
 
         if self._credit is not None:
-            self._queue.tap.tell_credit(self._credit.credit.readers)
+            self._queue.tap.set_credit_callback(self._credit.credit.readers)
         self._scope.defer(self._close_queue)
         self._scope.defer(self._flush)
         if write_server is not None:

@@ -161,7 +161,7 @@ class NodeRoutes:
         graph = self._tail_graph(r) if has_history else self._lifecycle.graph
         stream = graph.stream(r, replay_latest=r.latest, capacity=capacity, overflow="drop_oldest")
         if not r.is_durable:
-            stream.leave_out(partial(self._is_retained, since_ns))
+            stream.exclude(partial(self._is_retained, since_ns))
         try:
             read = partial(self._tail, r, since_ns) if has_history else partial(self.ensure_read, r)
             self._lifecycle.declare(f"the stream of {r.text}", read)

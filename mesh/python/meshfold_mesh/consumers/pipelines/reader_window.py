@@ -63,7 +63,7 @@ class ReaderWindow:
             own=True,
             on_ready=lambda: scope.call_soon_threadsafe(self._has_events.set),
         )
-        self._tap.tell_credit(self._credit)
+        self._tap.set_credit_callback(self._credit)
 
     @property
     def is_full(self) -> bool:

@@ -248,7 +248,7 @@ class QueueTask(Task):
         return due if due is None or due > now else now + RECHECK_NS
 
     def _dead_letter_exhausted(self) -> None:
-        for job, group, reason in self._table.take_poisoned():
+        for job, group, reason in self._table.take_dead_letters():
             attempts = self._rejected.pop((job.id, group), self.settings.attempts_max)
             self._dead_letter(job, group, reason, attempts=attempts)
         if (expired := self._table.expired) > self._expired:

@@ -164,7 +164,7 @@ class DurableReader(Bridge):
             await self._credit.wait()
             self._credit.clear()
             async with self._queues.delivering(keep=keep):
-                self._inlet.go_on()
+                self._inlet.resume()
         if is_match:
             forget_producer(graph, batch.route, *ids)
         account.delivered = account.delivered + count

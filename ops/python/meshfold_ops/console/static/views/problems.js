@@ -5,7 +5,7 @@ import { ago, byName, clip, clock, count, href, plural, sum } from "../format.js
 import { Action, Card, Head, Table, badge, note, problem, prose, reasons, routeLink, waiting } from "../parts.js";
 
 const FIRST_ROWS = 8;
-const WITHHELD = "An exception can hold any value, so it takes the right to read all routes, or to administer the mesh.";
+const WITHHELD = "An exception can hold any value, so it requires permission to read all routes, or to administer the mesh.";
 const PROBLEMS = [
   ["Severity", ([severity]) => badge(severity, severity === "error" ? "bad" : "warn")],
   ["What is wrong, and what to do", ([, line]) => prose(line), "wide"],
