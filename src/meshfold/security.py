@@ -1,6 +1,8 @@
-"""Identities, grants, keys and encrypted frames.
+"""Capabilities and caveats, the building blocks of a grant.
 
-Functions take and return bytes, and raise a typed error for invalid input. Nothing here uses the network.
+A `Capability` allows a set of actions on the addresses that match a pattern, and a `Caveat` restricts it
+further. Use `matches` and `covers` to compare capabilities the way a node does when it authorizes a request.
+Nothing in this module uses the network.
 """
 
 from meshfold_core.errors import ClockSkew as ClockSkew

@@ -1,6 +1,6 @@
-"""Identities, grants, keys and encrypted frames.
+"""Identities, grants, key management and frame encryption.
 
-The other packages import these names. The public ones are in `meshfold.security`.
+This module exports the names that the other Meshfold packages import. The public API is `meshfold.security`.
 """
 
 from meshfold_core.errors import (

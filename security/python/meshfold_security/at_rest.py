@@ -1,4 +1,7 @@
-"""`AtRestCipher`: encrypts what a node writes to its own disk, with a key that it can derive offline."""
+"""Encryption at rest for data on a node's own disk.
+
+The key is derived from the node's identity key, so the node can read its data while it is offline.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +15,16 @@ from meshfold_security.keys import NodeKeys
 __all__ = ("AtRestCipher",)
 
 _SUITE: Final = 1
-#: In front of each ciphertext: the salt of its key, and its number under that key.
+#: The prefix of each ciphertext: the salt of its key, and its counter under that key.
 _HEADER: Final = struct.Struct(">16sQ")
 
 
 class AtRestCipher:
-    """Each instance encrypts with a new random salt, so a restart or a restored backup repeats no nonce.
+    """Encrypts and decrypts data that only this node needs to read.
 
-    :param purpose: part of the key. A ciphertext can be decrypted only with the same one
+    Each instance uses a new random salt, so neither a restart nor a restored backup can reuse a nonce.
+
+    :param purpose: an input to the key derivation. Decryption requires the same value as encryption
     """
 
     def __init__(self, keys: NodeKeys, purpose: bytes) -> None:

@@ -1,15 +1,15 @@
-"""The audit log: a hash chain of entries with signed heads.
+"""A tamper-evident audit log: a hash chain of entries with signed heads.
 
-Each line is a JSON document with its keys in alphabetical order.
-`prev` is the SHA-256 of the line before, or zeros in the first line.
+Each line is a JSON document with its keys in alphabetical order. Its field `prev` is the SHA-256 of the
+previous line, or zeros in the first line. There are two kinds of line:
 
-- An entry has `seq` (from 1), `at_ms`, and what happened:
-  `who`, `action`, `route`, `allowed`, `because`, `grant` and `count`.
-- A head has `head` (the last `seq` that it covers), `at_ms`, and `sig`,
-  a signature over "MF1 audit" NUL the line without `sig`.
+- An entry has `seq` (starting at 1), `at_ms`, and the fields that describe the decision: `who`, `action`,
+  `route`, `allowed`, `because`, `grant` and `count`.
+- A head has `head` (the last `seq` that it covers), `at_ms` and `sig`. The signature covers "MF1 audit", a
+  NUL byte, and the line without `sig`.
 
-So changed, removed and inserted entries are detected.
-Entries that are cut off at the end are detected by everyone who has seen a later head.
+Verification detects any entry that was changed, removed or inserted. A truncated log can be detected only by
+a verifier that has seen a later head.
 """
 
 from __future__ import annotations

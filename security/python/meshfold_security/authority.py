@@ -1,6 +1,7 @@
-"""`Authority`: the root keys of a mesh. One key signs identities, the other signs grants.
+"""The root keys of a mesh.
 
-The root keys stay offline. An `Issuer` signs on behalf of the root while the mesh runs.
+An `Authority` has two keys: one signs identities and the other signs grants. Both stay offline. While the
+mesh runs, an `Issuer` signs on their behalf.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ __all__ = ("Authority", "Signer")
 
 
 class Signer(IdentitySigner):
-    """Issues identities and grants: the authority,
-    or an issuer whose grants follow its delegation, `parent`.
+    """Issues identities and grants. This is the base class of `Authority` and `Issuer`.
+
+    An issuer passes its delegation as `parent`, and every grant that it issues extends that chain.
     """
 
     def __init__(
@@ -42,7 +44,7 @@ class Signer(IdentitySigner):
         policy_epoch: int = 0,
         depth_left: int = 0,
     ) -> Grant:
-        """Sign a grant for `subject_pub`. Raises like `Grant.issue`."""
+        """Sign a grant for `subject_pub`. Raises the same errors as `Grant.issue`."""
         return Grant.issue(
             KeySigner(self._grant_key),
             cluster=self.cluster,

@@ -1,8 +1,8 @@
-"""Backups that any voter can write, and that only the holder of the root key can open.
+"""Encrypted backups that any voter can write, but only the holder of the root key can read.
 
-The backup key is an X25519 key that is derived from the root. Voters have its public half, which the root has
-signed. A voter encrypts for it with HPKE, and signs the result with its issuer. The root has certified that
-issuer, so one secret both opens and checks a backup.
+The backup key is an X25519 key derived from the root key. Voters have only its public half, signed by the
+root. A voter encrypts a backup to that key with HPKE and signs the result with its issuer. Because the root
+has certified that issuer, the root key is enough to both verify and decrypt a backup.
 """
 
 from __future__ import annotations
@@ -41,12 +41,12 @@ def _private_key(root: Authority) -> X25519PrivateKey:
 class SealedBackup(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """An encrypted and signed backup."""
 
-    #: the root under its passphrase or key file. It has to be opened first
+    #: the root key, encrypted with its passphrase or key file. A restore decrypts it first
     sealed_root: bytes
-    #: of the issuer that has signed
+    #: the certificate of the issuer that signed the backup
     certificate: bytes
     box: bytes
-    #: of the other fields
+    #: the issuer's signature over the other fields
     signature: bytes
 
     @classmethod
@@ -54,7 +54,7 @@ class SealedBackup(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
         """Encrypt and sign a backup.
 
         :raises FrameRejected: with reason `sig` if the root has not signed the key,
-            so that nobody could open the backup
+            because such a backup could never be decrypted
         """
         verify(issuer.certificate.root_pub, KEY_DOMAIN, key_record[:32], key_record[32:])
         # The certificate is bound to the box, so that no other issuer can pass the box off as its own.
@@ -80,7 +80,7 @@ class SealedBackup(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
     def open(self, root: Authority) -> bytes:
         """Check that an issuer of this root has signed the backup, and return its content.
 
-        The issuer may have been removed since.
+        The backup stays valid if the issuer has since been removed from the mesh.
 
         :raises FrameRejected: if the certificate or the signature is not valid,
             or the backup is for another key

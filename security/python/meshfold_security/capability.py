@@ -1,8 +1,8 @@
-"""Capabilities: which actions are allowed on which addresses.
+"""Capabilities, which allow actions on the addresses that match a pattern.
 
 A pattern is an exact address, a prefix of whole tokens followed by `>`, or `>` alone, which matches every
-address. A token `*` matches any one token. There are no other wildcards and no regular expressions, so two
-patterns can always be compared, and cheaply.
+address. The token `*` matches any single token. There are no other wildcards and no regular expressions, so
+checking whether one pattern covers another is always possible and cheap.
 """
 
 from __future__ import annotations
@@ -34,9 +34,12 @@ _ALL_ACTIONS: Final = sum(Action)
 
 @dataclass(frozen=True, slots=True)
 class Capability:
-    """Actions that are allowed on the addresses of a pattern, within limits.
+    """A set of actions that are allowed on the addresses matching a pattern.
 
-    `caveats` are the limits (`meshfold_security.caveat`), sorted by kind.
+    :param actions: the allowed actions, combined with `|`
+    :param pattern: an address of six dot-separated tokens, or fewer tokens followed by `>`. As in a NATS
+        subject, `*` matches any single token
+    :param caveats: restrictions such as rate limits, sorted by kind, with at most one of each kind
     """
 
     actions: Action
@@ -61,9 +64,9 @@ def check_pattern(pattern: str) -> None:
 
 
 def matches(pattern: str, address: Address) -> bool:
-    """Return whether the pattern matches the address.
+    """Return whether `pattern` matches `address`.
 
-    If that has placeholders, it must match every name in their places.
+    If the address contains placeholders, the pattern must match every value that they can take.
     """
     return pattern_covers(pattern, address.pattern)
 
@@ -81,7 +84,7 @@ def pattern_covers(parent: str, child: str) -> bool:
 
 
 def has_wildcard(pattern: str) -> bool:
-    """Return whether a pattern has a `*`. It then names no single node of the key tree."""
+    """Return whether a pattern contains `*`. Such a pattern maps to no single node of the key tree."""
     return "*" in pattern
 
 
@@ -100,7 +103,11 @@ def pattern_overlap(pattern: str, other: str) -> str | None:
 
 
 def covers(parent: Capability, child: Capability) -> bool:
-    """Return whether `child` allows nothing that `parent` does not allow."""
+    """Return whether `parent` allows everything that `child` allows.
+
+    This is the rule for delegation. The child's actions must be a subset of the parent's, its pattern must
+    match no additional address, and it must carry each of the parent's caveats in an equal or stricter form.
+    """
     narrower = child.actions & ~parent.actions == 0
     return (
         narrower

@@ -1,15 +1,14 @@
-"""Caveats: the limits of a capability.
+"""Caveats, which restrict a capability.
 
-A delegated grant may only tighten them. A link with an unknown caveat is refused.
-
-Each caveat is encoded as kind (1 byte), length (1 byte) and value:
+Delegation can only tighten a caveat. A grant link with an unknown caveat is rejected, because the restriction
+could not be enforced. Each caveat is encoded as its kind (1 byte), its length (1 byte) and its value:
 
 - 1: events per second, u32
 - 2: bytes per second, u64
-- 4: maximum bytes of an opened payload, u64
-- 5: ms since 1970, u64; nothing that was published before that time can be opened
+- 4: the maximum size of a decrypted payload in bytes, u64
+- 5: a time in ms since 1970, u64. Events that were published before it cannot be decrypted
 
-Caveats are sorted by kind, and a kind occurs at most once. So a set of caveats has exactly one encoding.
+Caveats are sorted by kind and each kind occurs at most once, so a set of caveats has exactly one encoding.
 """
 
 from __future__ import annotations
@@ -27,7 +26,13 @@ _FORMS: Final = {1: ">I", 2: ">Q", 4: ">Q", 5: ">Q"}
 
 
 class CaveatKind(IntEnum):
-    """What a caveat limits."""
+    """The quantity that a caveat restricts.
+
+    - `EVENTS_PER_S`: the event rate, in events per second.
+    - `BYTES_PER_S`: the data rate, in bytes per second.
+    - `OPEN_BYTES`: the size of a single payload, in bytes.
+    - `SINCE_MS`: the publication time of the oldest readable event, in milliseconds since 1970.
+    """
 
     EVENTS_PER_S = 1
     BYTES_PER_S = 2
@@ -37,14 +42,18 @@ class CaveatKind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Caveat:
-    """One limit. `values` is one number."""
+    """A restriction on a capability, such as a rate limit.
+
+    :param kind: the quantity that is restricted
+    :param values: a tuple with one number, the limit, in the unit of `kind`
+    """
 
     kind: CaveatKind
     values: tuple[int, ...]
 
     @property
     def limit(self) -> int:
-        """Its number."""
+        """The value of the limit, in the unit of `kind`."""
         return self.values[0]
 
 

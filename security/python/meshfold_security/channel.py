@@ -1,17 +1,18 @@
-"""Secure channels (MC1): requests and answers between two incarnations,
-without a signature or key exchange for each.
+"""Secure channels (MC1) for requests and responses between two node incarnations.
 
-The first request and its answer are signed boxes. Each carries a new X25519 key. Both sides derive a key
-for each direction from these, bound to the mesh, both identities and both incarnations. Layouts, with
-sizes in bytes:
+A channel avoids a signature and a key exchange for every message. Only the first request and its response are
+signed HPKE boxes, and each carries an ephemeral X25519 key. From these keys, both sides derive one key for
+each direction, bound to the mesh, both identities and both incarnations.
 
-request: magic 'MC' | version 1 | kind 1 | age 4 (ms) | recipient 8 | sender 8 | channel 16 | counter
-8 | ciphertext
-answer:  magic 'MA' | version 1 | counter 8 | ciphertext
+Message layouts, with sizes in bytes:
 
-A request is bound to its header and subject, an answer to the header of its request. `age` is the age of the
-channel by the sender's monotonic clock. So a request that the broker held back is refused, even if the wall
-clocks differ.
+    request:  magic 'MC' | version 1 | kind 1 | age 4 (ms) | recipient 8 | sender 8 | channel 16
+              | counter 8 | ciphertext
+    response: magic 'MA' | version 1 | counter 8 | ciphertext
+
+A request is bound to its header and subject, and a response to the header of its request. `age` is the age of
+the channel on the sender's monotonic clock. It lets the recipient reject a request that the broker has
+delayed, even if the two wall clocks disagree.
 """
 
 from __future__ import annotations
@@ -60,9 +61,10 @@ class KeyShare:
         self.public = self._private.public_key().public_bytes_raw()
 
     def agree(self, cluster: bytes, suite: int, initiator: Party, responder: Party) -> Channel:
-        """Derive the channel, once.
+        """Derive the channel's keys. This erases the private key, so it can be called only once.
 
-        One party has this share. The other's must come from a message that it signed.
+        One of the parties must have this share. The other party's share must come from a message that it
+        signed.
 
         :raises FrameRejected: with reason `key` if the other share is unusable
         """
@@ -115,7 +117,7 @@ class Channel(ForkGuarded):
         return head + self._keys[0].seal(self._sent, body, head + subject.encode())
 
     def open_request(self, kind: int, request: bytes, subject: str, now_ms: int) -> bytes:
-        """Decrypt a request, at most once. A refused one changes nothing.
+        """Decrypt a request, at most once. A rejected one changes nothing.
 
         :raises FrameRejected: with reason `short`, `kind`, `replay`, `tag` or `age`
         """
@@ -128,12 +130,12 @@ class Channel(ForkGuarded):
             raise FrameRejected("kind", "a request of another kind")
         distance = self._top - counter
         if distance >= 0 and (distance >= WINDOW or self._seen >> distance & 1):
-            raise FrameRejected("replay", "the request was seen before, or is too old to tell")
+            raise FrameRejected("replay", "the request is a duplicate, or is older than the replay window")
         body = self._keys[1].open(counter, request[REQUEST_HEADER.size :], head + subject.encode())
         if body is None:
             raise FrameRejected("tag", "the request cannot be decrypted")
         if now_ms - self.begun_ms - age_ms > CLOCK_MS_MAX:
-            raise FrameRejected("age", "the request was held back")
+            raise FrameRejected("age", "the request was delayed for too long in transit")
         if distance < 0:
             self._top = counter
             self._seen = (self._seen << min(-distance, WINDOW) | 1) & _WINDOW_BITS
@@ -143,16 +145,16 @@ class Channel(ForkGuarded):
         return body
 
     def seal_response(self, body: bytes, request: bytes) -> bytes:
-        """Encrypt the answer to a request."""
+        """Encrypt the response to a request."""
         self.check_fork()
         self._sent += 1
         head = _RESPONSE_HEADER.pack(RESPONSE, self._sent)
         return head + self._keys[0].seal(self._sent, body, head + request[: REQUEST_HEADER.size])
 
     def open_response(self, response: bytes, request: bytes) -> bytes:
-        """Decrypt the answer to a request.
+        """Decrypt the response to a request.
 
-        :raises FrameRejected: with reason `tag` if it is not authentic, or answers another request
+        :raises FrameRejected: with reason `tag` if it is not authentic, or belongs to another request
         """
         self.check_fork()
         head = response[: _RESPONSE_HEADER.size]
@@ -160,7 +162,7 @@ class Channel(ForkGuarded):
         counter = int.from_bytes(head[len(RESPONSE) :])
         body = self._keys[1].open(counter, sealed, head + request[: REQUEST_HEADER.size])
         if body is None:
-            raise FrameRejected("tag", "the answer cannot be decrypted")
+            raise FrameRejected("tag", "the response cannot be decrypted")
         return body
 
     def erase(self) -> None:

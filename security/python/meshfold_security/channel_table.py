@@ -1,14 +1,14 @@
-"""The secure channels of one node: which one to use, when it is replaced,
-and what is said about one that is unknown.
+"""The secure channels of one node: lookup, rotation, expiry and resets.
 
-A node answers a request on an unknown channel with a reset. Layout, with sizes in bytes:
+A node responds to a request on an unknown channel with a signed reset. Its layout, with sizes in bytes:
 
-magic 'MU' | version 1 | unused 8 (ms) | signature 64 over "MC1 reset" NUL the fields before,
-and the header of the request
+    magic 'MU' | version 1 | unused 8 (ms) | signature 64
 
-For the time `unused`, the node has accepted no request on any channel that it does not know now. If the
-request is younger, it was not executed, and can be sent again. So a broker cannot make a request run twice by
-showing it to two incarnations.
+The signature covers "MC1 reset", a NUL byte, the preceding fields, and the header of the request.
+
+The field `unused` states that, for this long, the node has accepted no request on any channel that it no
+longer knows. A request that is younger than that was therefore not executed, and is safe to retry. This
+prevents a broker from having a request executed twice by delivering it to two incarnations.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ RESET_DOMAIN: Final = b"MC1 reset"
 #: of a channel that carried shredded values stays in memory for longer than the replaced wrapping key.
 ROTATE_MS: Final = 60_000
 ACCEPT_MS: Final = ROTATE_MS + CLOCK_MS_MAX
-#: Channels in each direction, and from one node. Commands run as the same node, many at once.
+#: The maximum number of channels in each direction, and from one peer.
+#: Concurrent CLI commands share one node identity, so a peer can need many.
 CHANNELS_MAX: Final = 32_768
 CHANNELS_EACH_MAX: Final = 32
 
@@ -70,7 +71,7 @@ class ChannelTable:
     def add_incoming(self, channel: Channel) -> None:
         """Accept requests on a channel.
 
-        With too many, the one of its peer that was unused longest is dropped.
+        If its peer has too many channels, the least recently used one is evicted.
         """
         if len(known := self._from.get(channel.peer, ())) >= CHANNELS_EACH_MAX:
             self._drop_incoming(min(known, key=lambda other: max(other.used_ms, other.begun_ms)))
@@ -87,19 +88,19 @@ class ChannelTable:
             del self._from[channel.peer]
 
     def expire(self, now_ms: int) -> None:
-        """Drop the channels that have ended, so that their keys leave the memory."""
+        """Remove expired channels, so that their keys do not stay in memory."""
         for table, drop in ((self._incoming, self._drop_incoming), (self._outgoing, self.drop_outgoing)):
             while table and now_ms - (oldest := next(iter(table.values()))).begun_ms >= ACCEPT_MS:
                 drop(oldest)
 
     def reset(self, keys: NodeKeys, request: bytes, now_ms: int) -> bytes:
-        """Return the answer to a request on an unknown channel."""
+        """Return the response to a request on an unknown channel."""
         head = RESET + (now_ms - self._forgotten_ms).to_bytes(8)
         return head + keys.sign(RESET_DOMAIN, head + request[: REQUEST_HEADER.size])
 
 
 def open_reset(reset: bytes, request: bytes, node_pub: bytes) -> int:
-    """Return for how many ms before its reset a node has certainly not executed a request.
+    """Verify a reset, and return its `unused` time in ms. A request younger than that was not executed.
 
     :raises FrameRejected: with reason `sig` if the node did not sign it for this request
     """

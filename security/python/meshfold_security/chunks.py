@@ -1,14 +1,16 @@
-"""Splits batches that are too large for one frame into chunks, and reassembles them.
+"""Chunking and reassembly of batches that are too large for one frame.
 
-A batch is split as `length of the metadata u32 | metadata | payload`. The payload section of each chunk
-contains a part of 512 KiB; the last part may be shorter, and its frame has the flag LAST. The metadata
-section contains the position of the part: index u32 | number of chunks u32 | name of the batch 32.
+A batch is serialized as `length of the metadata u32 | metadata | payload` and split into parts of 512 KiB.
+Each part is the payload section of one frame. The last part may be shorter, and its frame has the flag LAST.
+The metadata section identifies the part: `index u32 | number of chunks u32 | name of the batch 32`.
 
-- The sender gives no two batches the same name. Each chunk is authenticated with its position,
-  so the whole needs no hash.
-- The number and size of incomplete batches are limited, per sender and in total.
-  The oldest are dropped first.
-- A refused chunk changes nothing.
+Invariants:
+
+- A sender never gives two batches the same name. Each chunk is authenticated together with its index, so the
+  reassembled batch needs no hash.
+- The number of incomplete batches is limited per sender and in total, and so is their total size. The oldest
+  batch is evicted first.
+- A rejected chunk changes no state.
 """
 
 from __future__ import annotations
@@ -82,7 +84,7 @@ class Reassembler:
         self.evicted = 0
 
     def fingerprint(self) -> bytes:
-        """Return a digest of the incomplete batches. Refused chunks do not change it."""
+        """Return a digest of the incomplete batches. Rejected chunks do not change it."""
         state = [(key, whole.count, whole.name, sorted(whole.parts)) for key, whole in self._open.items()]
         return hashlib.sha256(repr(state).encode()).digest()
 
@@ -106,7 +108,7 @@ class Reassembler:
         if whole is not None and (whole.count, whole.name) != (count, name):
             raise FrameRejected("chunk", "the chunk belongs to another batch")
         if whole is not None and index in whole.parts:
-            raise FrameRejected("chunk", "the chunk has arrived before")
+            raise FrameRejected("chunk", "the chunk is a duplicate")
         if whole is None:
             whole = self._begin(key, _PartialBatch(count, name))
         whole.parts[index] = chunk.part

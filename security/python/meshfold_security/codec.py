@@ -1,4 +1,7 @@
-"""`Reader`: parses binary records with a fixed layout."""
+"""A parser for binary records with a fixed layout.
+
+`Reader` checks every length, so a truncated or oversized record raises `FrameRejected` and nothing else.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +38,12 @@ class Reader:
         return struct.unpack(form, self.take(struct.calcsize(form)))
 
     def text(self) -> str:
-        """Return the next text: a length byte followed by UTF-8."""
+        """Return the next string: a length byte followed by UTF-8."""
         (size,) = self.unpack(">B")
         try:
             return self.take(size).decode()
         except UnicodeDecodeError:
-            raise FrameRejected("format", "a text is not valid UTF-8") from None
+            raise FrameRejected("format", "a string is not valid UTF-8") from None
 
     def end(self) -> None:
         """Check that no bytes are left."""

@@ -1,7 +1,8 @@
-"""Compresses sections with zstd before encryption, and decompresses them with a limit.
+"""zstd compression of frame sections, with a limit on the decompressed size.
 
-`zstandard` allocates the size that the compressed data states, and then ignores `max_output_size`.
-So `unpack` checks the stated size first; the output cannot be larger.
+Sections are compressed before they are encrypted. `zstandard` allocates whatever size the compressed data
+declares, and ignores `max_output_size` in that case. To stop decompression bombs, `unpack` checks the
+declared size first. The output can never exceed it.
 """
 
 from __future__ import annotations
@@ -38,11 +39,10 @@ _CONTEXTS: Final = _Contexts()
 
 @cache
 def _keep_free_memory() -> None:
-    """Stop glibc from returning the buffers of each large frame to the system,
-    which costs a page fault for every 4 KiB.
+    """Stop glibc from returning the buffers of large frames to the operating system.
 
-    It keeps twice the size of the largest block that was freed:
-    see the dynamic `M_MMAP_THRESHOLD` in mallopt(3).
+    Returning them costs a page fault for every 4 KiB of the next frame. glibc retains twice the size of the
+    largest block that was freed; see the dynamic `M_MMAP_THRESHOLD` in mallopt(3).
     """
     bytes(SECTION_BYTES_MAX)
 

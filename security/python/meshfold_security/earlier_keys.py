@@ -1,14 +1,12 @@
-"""Decides who may have the key of an epoch that has ended.
+"""Access control for the keys of past epochs.
 
-Nouns
-- A **held right** says since when a node has had one class of keys for a pattern, without a break.
-- The **period** of a key is the time in which a route was sealed with it.
+A `HeldPermission` records since when a node has continuously held one class of keys for a pattern. A
+`KeyPeriod` is the time during which a route was encrypted with one key. The rules are:
 
-Rules
-- A node that has a right now gets every key whose term ended after it got that right.
-- REPLAY_READ adds the keys from before that: all, or with a time those whose term ended after it.
-- A right to read that is itself limited to events since a time gets no key from REPLAY_READ that began
-  before that time.
+- A node that has a permission now gets every key whose period ended after it received that permission.
+- REPLAY_READ adds older keys: all of them or, if it has a start time, those whose period ended after it.
+- If the read permission is itself limited to events since some time, REPLAY_READ adds no key whose period
+  began before that time.
 """
 
 from __future__ import annotations
@@ -34,12 +32,12 @@ class HeldPermission(NamedTuple):
     since_ms: int
 
     def covers(self, other: HeldPermission) -> bool:
-        """Return whether it is about all keys of another right."""
+        """Return whether this permission includes all keys of another one."""
         return self.key_class == other.key_class and pattern_covers(self.pattern, other.pattern)
 
 
 class KeyPeriod(NamedTuple):
-    """From when until when a key was used, in ms since 1970."""
+    """The start and the end of a key's use, in ms since 1970."""
 
     began_ms: int
     ended_ms: int
@@ -56,10 +54,10 @@ def _permissions_of(capabilities: Iterable[Capability], since_ms: int) -> list[H
 def held_permissions(
     held: Sequence[HeldPermission], standing: Iterable[Capability], added: Iterable[Capability], now_ms: int
 ) -> list[HeldPermission]:
-    """Return the rights of a node after a change, without those that add nothing to another.
+    """Return a node's permissions after a change, without those that another one makes redundant.
 
-    :param standing: the capabilities that it still has. A right that they do not cover has had a break
-    :param added: those that it gets now
+    :param standing: the capabilities that the node keeps. A permission that they do not cover was interrupted
+    :param added: the capabilities that the node receives now
     """
     kept = _permissions_of(standing, now_ms)
     permissions = [permission for permission in held if any(other.covers(permission) for other in kept)]
@@ -82,9 +80,9 @@ def held_permissions(
 
 
 def key_period_of(rotations: Iterable[KeyRotation], address: Address, vector: Vector) -> KeyPeriod | None:
-    """Return the term of a route's key.
+    """Return the period during which a route's key was in use.
 
-    None if it has not ended, or is that of a shreddable route and no longer listed.
+    Returns None if the key is still in use, or if it belongs to a shreddable route and is no longer listed.
 
     :param raises: the key rotations since the mesh was created
     """
@@ -114,7 +112,7 @@ def may_have(
 ) -> bool:
     """Return whether a node may have an earlier key of a route.
 
-    :param capabilities: those of its valid grants
+    :param capabilities: the capabilities of the node's valid grants
     """
     matching = [capability for capability in capabilities if matches(capability.pattern, address)]
     limits_ms = [_since_ms(reading) for reading in matching if key_class in key_classes(reading.actions)]

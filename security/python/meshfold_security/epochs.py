@@ -1,14 +1,16 @@
-"""Key epochs: they decide which key encrypts a route, and when the key changes.
+"""Key epochs, which determine the key that encrypts a route and when that key changes.
 
-The keys form a tree. Each node of the tree is an address prefix, and has a public epoch number. A key
-rotation raises the epoch of a node and sets the epochs below it to 0. The new key cannot be derived from the
-old keys of that node, or of the nodes below.
+The keys form a tree. Each node of the tree is an address prefix and has a public epoch number. A key rotation
+increments the epoch of one node and resets the epochs below it to 0. The new key cannot be derived from the
+old keys of that node or of its descendants.
 
-A frame names its key by a vector: the epochs of the root and of the six prefixes of its address. A shreddable
-route has keys outside the tree. Its vector contains OUTSIDE six times, and then the epoch of the route.
+A frame identifies its key by a vector: the epochs of the root and of the six prefixes of its address. A
+shreddable route has keys outside the tree, so its vector is OUTSIDE six times followed by the route's epoch.
 
-The epoch of a node only rises, and a vector always names the same key.
-The number of recorded rotations is limited.
+Invariants:
+
+- The epoch of a node only increases, and a vector always identifies the same key.
+- The total size of the recorded rotations is bounded.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ DEPTH: Final = 6
 ZERO: Final[Vector] = (0,) * (DEPTH + 1)
 #: Marks the vector of a route outside the tree. No node of the tree can have this epoch.
 OUTSIDE: Final = 65_535
-#: The highest epoch of a node. After that, its parent is raised instead.
+#: The highest epoch of a node. A further rotation applies to its parent instead.
 EPOCH_MAX: Final = OUTSIDE - 1
 #: How long frames of an epoch are accepted after the next one has begun,
 #: because a sender may have been disconnected.
@@ -47,7 +49,7 @@ OVERLAP_MS: Final = 60_000
 #: Maximum size of the rotations in a policy record,
 #: so that the record fits into one message together with the revocations.
 ROTATIONS_BYTES_MAX: Final = 320 * 1024
-#: New epochs are announced a few seconds before they begin, and at most so long before.
+#: New epochs are announced a few seconds before they begin, and never earlier than this.
 ANNOUNCED_MS_MAX: Final = 10_000
 _FORWARD_MS: Final = 2**63
 _CLASSES: Final = 3
@@ -183,8 +185,9 @@ class Epochs:
         return self.span(tokens, at_ms)[0]
 
     def span(self, tokens: tuple[str, ...], at_ms: int) -> tuple[Vector, int, int]:
-        """Return the vector that a sender uses at a time, and from when until when it is used,
-        in ms since 1970.
+        """Return the vector that a sender uses at a time, and the start and end of its use.
+
+        All times are in ms since 1970.
         """
         line = self.timeline(tokens)
         current = line[0][1]
@@ -209,7 +212,7 @@ class Epochs:
         """Return what to do with a frame that names `vector`.
 
         `known`: open it. `next`: keep it for a moment, because it uses the next epoch, which has not been
-        announced here yet. `no`: refuse it.
+        announced here yet. `no`: reject it.
         """
         line = self.timeline(tokens)
         for place, (_, known) in enumerate(line):
@@ -306,8 +309,9 @@ class Epochs:
 
 
 def _follows(last: Vector, vector: Vector) -> bool:
-    """Return whether `vector` follows `last`: one epoch is one higher,
-    those above it are equal and those below it are 0.
+    """Return whether `vector` directly follows `last`.
+
+    That is the case if one epoch is incremented, those above it are equal, and those below it are 0.
     """
     for place, (old, new) in enumerate(zip(last, vector, strict=True)):
         if old != new:

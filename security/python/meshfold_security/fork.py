@@ -1,7 +1,7 @@
-"""Erases secrets in a forked child process.
+"""Fork safety for objects that hold secrets.
 
-Two processes with the same subkey and the same counter would use a nonce twice.
-So a child must never encrypt with the keys of its parent. Open a node after the fork instead.
+Two processes with the same subkey and the same counter would reuse a nonce, so a child process must never
+encrypt with its parent's keys. The keys are erased in the child, which has to open its own node.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class ForkGuarded(ABC):
         """
         if getpid() != self._pid:
             raise KeyMissing(
-                "keys cannot be used after a fork, because parent and child would use nonces twice",
+                "keys cannot be used after a fork, because the parent and the child would reuse nonces",
                 fix="open the node after the fork, or start processes with the spawn method",
                 because="fork",
             )

@@ -1,4 +1,7 @@
-"""The header of a frame (MF1), 96 bytes, and its flags. docs/reference/wire.md describes the layout."""
+"""The 96-byte header of a frame (MF1) and its flags.
+
+docs/reference/wire.md specifies the layout. The header is not encrypted, but it is authenticated.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +35,8 @@ SUITE_CHACHA20_POLY1305: Final = 2
 SUITES: Final = frozenset((SUITE_AES_256_GCM, SUITE_CHACHA20_POLY1305))
 #: The fields of the header in their order. For event frames, security/src/frame.rs writes the header.
 _FORM: Final = struct.Struct(">2sBBBBH8s8s8sQIIQQII8s14sH")
-#: Where fields of the header are, for code that looks at a frame before it is opened. Nothing there
-#: is verified yet. A request on a secure channel has the tags of its recipient and its sender in
-#: the same places.
+#: The locations of header fields, for code that inspects a frame before it is verified.
+#: A request on a secure channel has the tags of its recipient and its sender in the same places.
 N_EVENTS: Final = slice(6, 8)
 ADDRESS_TAG: Final = slice(8, 16)
 SENDER_TAG: Final = slice(16, 24)
@@ -54,7 +56,7 @@ class Flags:
     ZSTD_PAYLOAD: Final = 4
     SIG: Final = 8
     LAST: Final = 16
-    #: of a stored frame; see `linked_frames.py`
+    #: set only on stored frames; see `linked_frames.py`
     LINKED: Final = 32
     ALL: Final = 63
 

@@ -1,11 +1,12 @@
-"""Grants (MG1): chains of signed links. The subject of each link signs the next one.
+"""Grants (MG1): chains of signed links that delegate capabilities.
 
-Layout of a link, with sizes in bytes:
+The subject of each link signs the next link, and each link may only narrow the one before it. The layouts of
+a link and of a capability, with sizes in bytes:
 
-magic 'MG' | ver 1 | flags 0 | caps_len 2 | cluster 16 | issuer_pub 32 | subject_pub 32 |
-parent_hash 32 | nonce 16
-| not_before 8 | not_after 8 (ms) | policy_epoch 4 | depth_left 1 | n_caps 1 | caps | signature 64
-cap: actions 2 | pattern (length byte) | caveats_len 1 | caveats
+    link: magic 'MG' | ver 1 | flags 0 | caps_len 2 | cluster 16 | issuer_pub 32 | subject_pub 32
+          | parent_hash 32 | nonce 16 | not_before 8 | not_after 8 (ms) | policy_epoch 4 | depth_left 1
+          | n_caps 1 | caps | signature 64
+    cap:  actions 2 | pattern (length byte) | caveats_len 1 | caveats
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ CHAIN_BYTES_MAX: Final = 4096
 #: `not_before_ms` of a grant that is valid immediately,
 #: even if the signer's clock is ahead of the verifier's.
 AT_ONCE: Final = 0
-#: `not_after_ms` of the delegation of an issuer. It holds for the issuer's term, which `GrantStore` knows.
+#: `not_after_ms` of the delegation of an issuer. It expires with the issuer,
+#: and `GrantStore` tracks when that is.
 NO_END: Final = 2**63 - 1
 _HEAD: Final = ">2sBBH16s32s32s32s16sQQIBB"
 
@@ -173,7 +175,7 @@ class Grant:
         It checks the format only, not the rules of a chain.
 
         :param depth_left: how many further links may follow
-        :raises FrameRejected: with reason `key`, `size` or `pattern` if every verifier would refuse the link
+        :raises FrameRejected: with reason `key`, `size` or `pattern` if every verifier would reject the link
         """
         check_ed25519_public(subject_pub)
         caps = _encode_caps(capabilities)
@@ -270,8 +272,9 @@ class Grant:
 
 
 def newest_generations(grants: Collection[Grant]) -> list[Grant]:
-    """Return the grants of one holder without those that another replaces:
-    one that allows the same, and ends later.
+    """Return the grants of one holder, without those that are superseded.
+
+    A grant is superseded by one that allows the same and expires later.
     """
     last_end_ms: dict[object, int] = {}
     for grant in grants:

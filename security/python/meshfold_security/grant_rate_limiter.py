@@ -1,7 +1,8 @@
-"""`GrantRateLimiter`: enforces the rate limits of grants (`meshfold_security.caveat`), at the receiver.
+"""Enforcement of a grant's rate limits at the receiver.
 
-Each grant has a token bucket for each kind of limit. A bucket contains at most the amount of one second.
-A frame that exceeds a limit is refused as a whole, and takes nothing from the buckets.
+The limits are caveats (`meshfold_security.caveat`). Each grant has one token bucket for each kind of limit,
+and a bucket holds at most one second's worth of tokens. A frame that exceeds any limit is rejected as a whole
+and consumes no tokens.
 """
 
 from __future__ import annotations

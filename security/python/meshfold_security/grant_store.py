@@ -1,12 +1,13 @@
-"""`GrantStore`: the grants that a node knows, and the access decisions that follow from them.
+"""The grants that a node knows, and the access decisions that follow from them.
 
-Without a grant, access is denied.
+Invariants:
 
-- Only verified grants are added.
-- The policy epoch never goes back.
-- The grant of an issuer is valid only during that issuer's term.
-- Decisions are cached. The cache is cleared with every new grant, policy and term, and an entry expires with
-  its grant. So a cached decision is always the one that would be made now.
+- Access is denied unless a grant allows it.
+- A grant is stored only after it has been verified.
+- The policy epoch never decreases.
+- A grant from an issuer is valid only during that issuer's validity period.
+- A cached decision is always the one that would be computed now. The cache is cleared when a grant, the
+  policy or an issuer's expiry changes, and each entry expires with its grant.
 """
 
 from __future__ import annotations
@@ -33,12 +34,12 @@ __all__ = ("GrantStore", "Policy")
 HOLDERS_MAX: Final = 16_384
 GRANTS_EACH_MAX: Final = 64
 DECISIONS_MAX: Final = 16_384
-#: How many invalid grants are remembered, so that they are refused again without checking signatures.
+#: How many invalid grants are remembered, so that they are rejected again without checking signatures.
 REFUSED_MAX: Final = 4096
 #: How many signatures of new grants are checked for one node: in a burst, and per second after that.
 CHECKS_MAX: Final = 512
 CHECKS_PER_S: Final = 4
-#: Reasons that make a grant invalid for good. The reason `time` is not among them.
+#: Reasons that make a grant permanently invalid. The reason `time` is not among them.
 _PERMANENT_REASONS: Final = frozenset(("sig", "attenuation", "depth", "delegate", "cluster", "root", "key"))
 _NEVER_NS: Final = 2**63
 #: The error to raise for each reason of a denial.
@@ -49,8 +50,8 @@ _DENIALS: Final = {
 }
 #: Called for each new decision, and for each denial: (principal, action, address, decision).
 Decided = Callable[[bytes, Action, Address, Decision], None]
-#: Says how to allow what was refused, from the name of the node, the action, the address,
-#: and its name in messages.
+#: Returns the advice for a denial. It receives the node's name, the action, the address,
+#: and the address's display name.
 Advice = Callable[[str, Action, str, str], str]
 
 
@@ -103,7 +104,7 @@ class GrantStore:
     def add(self, grant: Grant, now_ms: int) -> None:
         """Verify a grant and store it.
 
-        If its holder has too many, it replaces one that allows the same and ends earlier.
+        If the holder is at its limit, the grant replaces one that allows the same and expires earlier.
 
         :param now_ms: the current time, in ms since 1970
         :raises FrameRejected: if the grant is invalid, or with reason `limit` if there are too many grants
@@ -167,7 +168,7 @@ class GrantStore:
     def _evict_invalid(self, held: dict[bytes, Grant]) -> None:
         """Remove expired grants, or revoked ones if none has expired.
 
-        Revoked grants are kept longer to explain refusals.
+        Revoked grants are kept longer to explain rejections.
         """
         faults = {key: fault[0] for key, grant in held.items() if (fault := self._fault(grant)) is not None}
         least = min(faults.values(), default=None)
@@ -187,16 +188,14 @@ class GrantStore:
         self._decisions.clear()
 
     def set_issuer_expiries(self, ends_ms: Mapping[bytes, int]) -> None:
-        """Set when the term of each issuer ends, in ms since 1970,
-        by the public key that signs its grants.
-        """
+        """Set when each issuer expires, in ms since 1970, by the public key that signs its grants."""
         self._issuer_expiries = ends_ms
         self._decisions.clear()
 
     def end_ms(self, link: Link) -> int:
-        """Return when a link ends, in ms since 1970.
+        """Return when a link expires, in ms since 1970.
 
-        A delegation ends with the term of its issuer, or at 0 if that is unknown.
+        A delegation expires with its issuer. The result is 0 if that issuer is unknown.
         """
         return (
             self._issuer_expiries.get(link.subject_pub, 0)
@@ -209,9 +208,7 @@ class GrantStore:
         return list(self._grants)
 
     def standing_of(self, tag: bytes) -> tuple[int, frozenset[bytes]]:
-        """Return a value that changes whenever decisions about this node may change,
-        except through the passing of time.
-        """
+        """Return a value that changes whenever decisions about this node may change, except by expiry."""
         return self.policy.epoch, frozenset(self._grants.get(tag, ()))
 
     def grants_of(self, tag: bytes) -> list[Grant]:
@@ -243,10 +240,7 @@ class GrantStore:
         return decision
 
     def probe(self, principal: bytes, action: Action, address: Address) -> Decision:
-        """Like `decide`, for an action that the node has not attempted.
-
-        A denial is not reported as a refusal.
-        """
+        """Like `decide`, but for an action that the node has not attempted, so a denial is not audited."""
         key = principal, action._value_, address.text
         hit = self._decisions.get(key)
         if hit is not None and self._wall_ns() < hit[1]:
@@ -260,9 +254,9 @@ class GrantStore:
         return decision[0]
 
     def allows_any(self, principal: bytes, actions: Collection[Action], address: Address) -> bool:
-        """Return whether a node may perform one of the actions.
+        """Return whether a node may perform at least one of the actions.
 
-        Only if it may perform none are they reported as refused.
+        Denials are audited only if it may perform none of them.
         """
         return any(self.probe(principal, action, address).allowed for action in actions) or any(
             self.decide(principal, action, address).allowed for action in actions
@@ -323,7 +317,7 @@ class GrantStore:
         )
 
     def opens_since(self, principal: bytes, action: Action, address: Address) -> int:
-        """Return since when events must have been published so that the node may perform the action on them.
+        """Return the publication time of the oldest event on which the node may perform the action.
 
         The result is in ms since 1970; 0 means that all events are allowed.
         With several grants, the earliest time counts.
@@ -337,14 +331,14 @@ class GrantStore:
         return min(times, default=0)
 
     def fingerprint(self) -> bytes:
-        """Return a digest of the grants and the policy. A refused grant or policy does not change it."""
+        """Return a digest of the grants and the policy. A rejected grant or policy does not change it."""
         held = sorted(key for grants in self._grants.values() for key in grants)
         state = repr((held, self.policy.epoch, sorted(self.policy.revoked)))
         return hashlib.sha256(state.encode()).digest()
 
 
 def _superseded_by(grant: Grant, held: Collection[Grant]) -> Grant:
-    """Return the first to end of the grants that allow the same as `grant`, and end before it.
+    """Return the earliest-expiring grant that allows the same as `grant` and expires before it.
 
     :raises FrameRejected: with reason `limit` if there is none
     """

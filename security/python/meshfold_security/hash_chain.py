@@ -1,8 +1,8 @@
-"""Hash chains: after one signature, a node can prove many times that it still runs.
+"""Hash chains, with which a node proves many times that it is alive at the cost of one signature.
 
-The node hashes a random value again and again, and signs the last hash, the anchor. Later it reveals the
-values in reverse order. Everybody can check a value with one hash, and nobody else can compute the next one
-(Lamport, "Password Authentication with Insecure Communication", 1981).
+The node hashes a random value repeatedly and signs the last hash, the anchor. It then reveals the values in
+reverse order. Any peer can verify a value with a single hash, but only the node knows the next one (Lamport,
+"Password Authentication with Insecure Communication", 1981).
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ class HashChain:
 
 
 def steps_between(known: bytes, link: bytes) -> int | None:
-    """Return how many links after an anchor or a known link this one comes.
+    """Return how many steps `link` comes after `known`, which is an anchor or an earlier link.
 
-    None if it is not a later one of that chain.
+    Returns None if `link` is not a later link of the same chain.
     """
     for steps in range(1, LINKS_MAX + 1):
         link = sha256(DOMAIN + link).digest()

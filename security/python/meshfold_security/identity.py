@@ -1,10 +1,11 @@
-"""The identity record of a node (ID1), signed by the mesh's identity key.
+"""The identity record of a node (ID1).
 
-Layout, with sizes in bytes:
+The record binds a node's name and roles to its public keys, and is signed by the mesh's identity key or by an
+issuer. Its layout, with sizes in bytes:
 
-magic 'ID' | version 1 | cluster 16 | serial 16 | node_pub 32 | wrap_pub 32 | login_pub 32 | not_before 8 |
-not_after 8 (ms)
-| name (length byte, UTF-8) | n_roles 1 | roles (each as name) | issuer_pub 32 | signature 64
+    magic 'ID' | version 1 | cluster 16 | serial 16 | node_pub 32 | wrap_pub 32 | login_pub 32
+    | not_before 8 | not_after 8 (ms) | name (length byte, UTF-8) | n_roles 1 | roles (each as name)
+    | issuer_pub 32 | signature 64
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ SKEW_MS: Final = 5_000
 
 
 def utc(at_ms: int) -> str:
-    """Format a time in milliseconds since 1970 for people, in UTC and to the minute."""
+    """Format a time in milliseconds since 1970 for display, in UTC and to the minute."""
     return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(at_ms / 1000))
 
 

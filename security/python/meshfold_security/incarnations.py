@@ -1,22 +1,22 @@
-"""Start records (SR1): they order the incarnations of a node, and reveal clones.
+"""Start records (SR1), which order the incarnations of a node and reveal clones.
 
-An incarnation is one run of a node's process. At each start, a node signs a start record.
-Layout, with sizes in bytes:
+An incarnation is one run of a node's process. Each time a node starts, it signs a start record. The layout,
+with sizes in bytes:
 
-magic 'SR' | version 1 | cluster 16 | node_pub 32 | incarnation 8 | predecessor 8 (zeros: the first) | hlc 8
-| signature 64 over "MF1 start" NUL the rest
+    magic 'SR' | version 1 | cluster 16 | node_pub 32 | incarnation 8 | predecessor 8 (zeros for the first)
+    | hlc 8 | signature 64 over "MF1 start" NUL the rest
 
-Each record names the incarnation before it, and is on disk before the node sends its first frame. `hlc` is
-the time of the start. If the clock was set back, it is one more than in the record before. It orders the
-incarnations only; frames with earlier timestamps are accepted.
+Each record names the previous incarnation, and is on disk before the node sends its first frame. `hlc` is the
+start time or, if the clock was set back, the previous record's value plus one. It is used only to order
+incarnations, so frames with earlier timestamps are still accepted.
 
-A clone is a second copy of the same keys. It shows when an incarnation sends frames after a later one has
-started. It is then unknown which copy is the right one, so all are refused until an operator decides. After
-that, the other copies are refused, and all incarnations that follow them.
+A clone is a second process that runs with the same keys. It is detected when an incarnation sends frames
+after a later one has started. There is no way to know which copy is legitimate, so all copies are fenced
+until an operator chooses one. From then on, the other copies and all their successors are rejected.
 
-Two incarnations with the same predecessor are a *restore*: the node runs from an older image. The restored
-one replaces the other. If that one, or its successor, is heard again, both are clones. A voter is never
-restored so, because it would have lost its votes.
+Two incarnations with the same predecessor indicate a restore from an older disk image. The restored
+incarnation replaces the other one. If the replaced incarnation or one of its successors sends again, both are
+treated as clones. A voter is never restored this way, because it would have lost its votes.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ FIRST: Final = bytes(8)
 START_OVERLAP_MS: Final = 60_000
 NODES_MAX: Final = 16_384
 INCARNATIONS_EACH_MAX: Final = 64
-#: Copies of one node that are named. Further ones are found after the decision.
+#: The maximum number of reported copies of one node. Further ones are detected after the operator's decision.
 COPIES_MAX: Final = 40
-#: How many refused incarnations are remembered. This is more than a policy can contain;
+#: How many rejected incarnations are remembered. This is more than a policy can contain;
 #: the oldest are dropped first.
 REFUSED_MAX: Final = 8192
 _FORM: Final = ">2sB16s32s8s8sQ"
@@ -106,7 +106,7 @@ class _Incarnation:
 
 @dataclass(slots=True)
 class _Clone:
-    """The copies of one node, which are all refused until an operator decides."""
+    """The copies of one node, which are all rejected until an operator decides."""
 
     why: str
     #: when the first two were found, by the wall clock of this node in ms
@@ -123,7 +123,7 @@ class IncarnationRegistry:
         #: The times of their starts may be those of wrong clocks
         self._incarnations: OrderedDict[bytes, list[_Incarnation]] = OrderedDict()
         self._fenced: dict[bytes, _Clone] = {}
-        #: (tag, incarnation) that an operator refused, and those that followed it, oldest first
+        #: (tag, incarnation) that an operator rejected, and those that followed it, oldest first
         self._rejected: OrderedDict[tuple[bytes, bytes], None] = OrderedDict()
 
     @property
@@ -132,15 +132,13 @@ class IncarnationRegistry:
         texts: dict[bytes, str] = {}
         for tag, clone in self._fenced.items():
             further = ", ".join(copy.hex() for copy in list(clone.copies)[2:])
-            texts[tag] = f"{clone.why}. Also refused are {further}" if further else clone.why
+            texts[tag] = f"{clone.why}. Further copies: {further}" if further else clone.why
         return texts
 
     def rivals(self, tag: bytes, incarnation: bytes) -> list[bytes]:
-        """Return the other copies that have run beside an incarnation.
+        """Return the other copies of a cloned node that ran at the same time as this incarnation.
 
-        There are none unless it belongs to a clone.
-
-        One that ran only before or after it may be the same copy, which was restarted.
+        A copy that ran only before or after it is left out, because it may be the same copy after a restart.
         """
         copies = self._fenced[tag].copies if tag in self._fenced else {}
         if incarnation not in copies:
@@ -171,7 +169,7 @@ class IncarnationRegistry:
             return False
         predecessors = [entry.record.predecessor for entry in incarnations]
         if record.incarnation in predecessors:
-            # Its last heartbeat came late.
+            # The record arrived after that of its successor.
             incarnations.insert(
                 predecessors.index(record.incarnation), _Incarnation(record, mono_ms, record.hlc)
             )
@@ -203,7 +201,7 @@ class IncarnationRegistry:
         :param wall_ms: the wall clock of this node, in ms
         :param mono_ms: the monotonic clock of this node, in ms
         :raises FrameRejected: with reason `incarnation` if there is a clone of the node, if an operator
-            refused the incarnation, or if it has ended
+            rejected the incarnation, or if it has ended
         """
         if tag in self._fenced or (tag, incarnation) in self._rejected:
             self.check_copy(tag, incarnation)
@@ -225,10 +223,10 @@ class IncarnationRegistry:
         """As `check`, for an incarnation that may have ended.
 
         :raises FrameRejected: with reason `incarnation` if there is a clone of the node, or an operator
-            refused the incarnation
+            rejected the incarnation
         """
         if self.is_refused(tag, incarnation):
-            raise FrameRejected("incarnation", "an operator refused this copy of the node")
+            raise FrameRejected("incarnation", "an operator rejected this copy of the node")
         if tag in self._fenced:
             # With `ended`, the signature of the frame is checked,
             # and `record_stale_frame` learns of a further copy.
@@ -236,7 +234,7 @@ class IncarnationRegistry:
             raise FrameRejected("incarnation", f"there are two copies of the node: {why}", ended=incarnation)
 
     def is_refused(self, tag: bytes, incarnation: bytes) -> bool:
-        """Return whether an operator refused an incarnation, or one that it follows."""
+        """Return whether an operator rejected an incarnation, or one that it follows."""
         return (tag, incarnation) in self._rejected
 
     @staticmethod
@@ -274,7 +272,11 @@ class IncarnationRegistry:
 
     @staticmethod
     def _record_copy(clone: _Clone, incarnations: list[_Incarnation], incarnation: bytes, hlc: int) -> None:
-        """A repeated frame of an ancestor is no copy: refusing that would refuse all of them."""
+        """Track a further copy of a cloned node.
+
+        A replayed frame of a common ancestor does not count, because rejecting that ancestor would reject
+        every copy.
+        """
         if incarnation in clone.copies:
             first, last = clone.copies[incarnation]
             clone.copies[incarnation] = (first, max(last, hlc))
@@ -284,7 +286,7 @@ class IncarnationRegistry:
             clone.copies[incarnation] = (hlc, hlc)
 
     def decide(self, refused: tuple[tuple[bytes, bytes], ...]) -> None:
-        """Apply the decision of the voters about clones: the (tag, incarnation) of each refused copy."""
+        """Apply the decision of the voters about clones: the (tag, incarnation) of each rejected copy."""
         decided: dict[bytes, None] = {}
         for tag, incarnation in refused:
             if (tag, incarnation) in self._rejected:
@@ -302,9 +304,9 @@ class IncarnationRegistry:
                 self._incarnations[tag] = kept
             decided[tag] = None
         for tag in decided:
-            # Copies that were not refused, and still run, are found again.
+            # Copies that were not rejected, and still run, are found again.
             if (clone := self._fenced.pop(tag, None)) is not None and tag in self._incarnations:
-                # The copy that goes on is the newest from now on.
+                # The surviving copy becomes the newest incarnation.
                 copies = clone.copies
                 self._incarnations[tag].sort(key=lambda entry: entry.record.incarnation in copies)
 

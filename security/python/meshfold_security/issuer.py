@@ -1,14 +1,14 @@
-"""Issuers: they sign identities and grants on behalf of the root, so that the root's keys can stay offline.
+"""Issuers, which sign identities and grants so that the root keys can stay offline.
 
-The root's identity key signs a certificate (IC1) for each issuer. Its layout, with sizes in bytes:
+An issuer is comparable to an intermediate certificate authority. The root's identity key signs a certificate
+(IC1) for each issuer. Its layout, with sizes in bytes:
 
-magic 'IC' | version 1 | cluster 16 | identity_pub 32 | grant_pub 32 | enrol_pub 32 (X25519) | not_before 8 |
-not_after 8 (ms)
-| root_pub 32 | signature 64
+    magic 'IC' | version 1 | cluster 16 | identity_pub 32 | grant_pub 32 | enrol_pub 32 (X25519)
+    | not_before 8 | not_after 8 (ms) | root_pub 32 | signature 64
 
-A grant from an issuer is a chain. Its first link is the delegation, which the root's grant key signed for the
-issuer. The delegation has no end of its own. The period of the certificate is the issuer's first term, which
-the voters extend (`term`).
+A grant from an issuer is a chain whose first link is the delegation, which the root's grant key signed for
+that issuer. The delegation has no expiry of its own. The certificate sets the issuer's initial validity
+period, and the voters extend it (`meshfold_security.issuer_validity`).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ EVERYTHING: Final = Action(sum(Action))
 
 @dataclass(frozen=True, slots=True)
 class IssuerCertificate:
-    """The certificate of an issuer: its public keys and its first term."""
+    """The certificate of an issuer: its public keys and its initial validity period."""
 
     cluster: bytes
     identity_pub: bytes
@@ -73,7 +73,7 @@ class IssuerCertificate:
         return cls(cluster, identity, grant, enrol, before, after, root, raw)
 
     def verify(self, *, cluster: bytes, root_pub: bytes) -> None:
-        """Check the mesh, the root and the signature. The caller checks the term.
+        """Check the mesh, the root and the signature. The caller checks the validity period.
 
         :raises FrameRejected: with reason `cluster`, `root` or `sig`
         """
@@ -89,7 +89,7 @@ class IssuerCertificate:
     ) -> IssuerCertificate:
         """Check what `Issuer.sign_with_certificate` returned, and return the certificate.
 
-        Its voter may have been removed.
+        This does not check that the issuer's voter is still a member.
 
         :raises FrameRejected: if no issuer of this mesh has signed the data
         """
@@ -122,8 +122,9 @@ class Trust:
         return self.authority_hash[:16].hex()
 
     def issuers(self) -> frozenset[bytes]:
-        """Return the public keys that sign identities:
-        the root's key and those of valid certificates, whatever their terms.
+        """Return the public keys that may sign identities.
+
+        These are the root's key and the keys of all correctly signed certificates, including expired ones.
         """
         issuer_keys = {self.identity_root}
         for raw in self.certificates:
@@ -195,9 +196,9 @@ class Issuer(Signer):
         return self._certified(authority, keys, not_before_ms, not_after_ms)
 
     def with_enrol_key(self, key: bytes) -> Issuer:
-        """Return this issuer with a later enrol key of its mesh.
+        """Return a copy of this issuer with a newer enrolment key.
 
-        The certificate still names the first one, so do not save it.
+        Do not save the copy, because its certificate still contains the original key.
         """
         enrol_key = X25519PrivateKey.from_private_bytes(key)
         return Issuer(self._identity_key, self._grant_key, enrol_key, self.certificate, self.delegation)

@@ -1,13 +1,14 @@
-"""The term of the issuers: until when nodes accept what they have signed.
+"""The validity period of issuers, during which nodes accept their signatures.
 
-The root key gives the first term, when it certifies an issuer or signs a voter list. After that each voter
-*confirms* from time to time that its voter list is still in force. The term lasts as long as the
-confirmations of a majority of that list do. So a minority cannot extend it, whatever time it signs, and no
-two clocks have to agree.
+The root key sets the initial period when it certifies an issuer or signs a voter list. After that, each voter
+periodically confirms that its voter list is still in force, and the period lasts as long as the confirmations
+of a majority of that list. A minority therefore cannot extend the period, whatever time it signs, and the
+voters' clocks do not need to agree.
 
-Layout of a confirmation (VC1), with sizes in bytes:
+The layout of a confirmation (VC1), with sizes in bytes:
 
-magic 'VC' | version 1 | cluster 16 | number of the voter list 8 | until 8 (ms) | node_pub 32 | signature 64
+    magic 'VC' | version 1 | cluster 16 | number of the voter list 8 | until 8 (ms) | node_pub 32
+    | signature 64
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _FORM: Final = ">2sB16sQQ32s"
 
 @dataclass(frozen=True, slots=True)
 class Confirmation:
-    """One voter's word that a voter list may count until a time."""
+    """One voter's signed statement that a voter list is valid until a given time."""
 
     cluster: bytes
     number: int

@@ -1,21 +1,24 @@
-"""The enrolment protocol: how a new node joins a mesh with a token.
+"""The enrolment protocol, by which a new node joins a mesh with a token.
 
-Messages are bytes; this module uses no network.
+A join token admits one node. A fleet token admits a fixed number of nodes, each under its own name. The
+operator delivers the token out of band. It contains a secret that is never transmitted: requests and
+responses are authenticated with it (HMAC-SHA256) and encrypted with HPKE. A broker that reads, delays,
+replays or forges messages learns no key and cannot join.
 
-A join token admits one node. A fleet token admits a fixed number of nodes, each with its own name.
+This module only encodes and decodes messages. Their layouts, with sizes in bytes:
 
-The operator gives the token to the new node outside the mesh. The token contains a secret that is never sent.
-Requests and answers are authenticated with it (HMAC-SHA256) and encrypted with HPKE. A broker that reads,
-delays, repeats or forges messages learns no key and cannot join.
+    request:  token_id 16 | HPKE to the issuer's enrol key of (body | HMAC under k_request over the
+              request's transcript)
+    body:     node_pub 32 | wrap_pub 32 | login_pub 32 | nonce 16 | signature 64 by node_pub
+    response: kind 1 | ...
 
-    request: token_id 16 | HPKE to the issuer's enrol key of (body | HMAC under k_request over the
-    request's transcript)
-    body:    node_pub 32 | wrap_pub 32 | login_pub 32 | nonce 16 | signature 64 by node_pub
-    answer:  kind 1 | ...
-      kind 1 granted: HPKE to wrap_pub of (document | signature 64 by the issuer | HMAC under k_answer over
-      both transcripts) kind 2 refused: code, text (length byte each) | HMAC under k_answer over the token's
-      id, the body, code and text kind 3 unknown: the issuer knows no token with this id; this answer cannot
-      be authenticated
+The rest of a response depends on its kind:
+
+- 1, granted: HPKE to wrap_pub of (document | signature 64 by the issuer | HMAC under k_answer over both
+  transcripts).
+- 2, rejected: code and message (length byte each) | HMAC under k_answer over the token's id, the body, the
+  code and the message.
+- 3, unknown: the issuer has no token with this id. This response cannot be authenticated.
 """
 
 from __future__ import annotations
@@ -100,15 +103,15 @@ class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
         return f"{self.name}-{hashlib.sha256(b'MF1 fleet name' + node_pub).hexdigest()[:FLEET_SUFFIX_CHARS]}"
 
     def encode(self) -> str:
-        """Return the token as text without spaces."""
+        """Return the token as a string without spaces."""
         return PREFIX + base64.urlsafe_b64encode(msgspec.msgpack.encode(self)).decode().rstrip("=")
 
     @classmethod
     def decode(cls, text: str) -> JoinToken:
-        """Parse the text of a token.
+        """Parse an encoded token.
 
-        :raises ConfigError: if the text is not a valid token.
-            The message does not contain the text, because it is secret
+        :raises ConfigError: if the string is not a valid token.
+            The message does not include the input, because it is secret
         """
         text = text.strip()
         try:
@@ -128,7 +131,7 @@ class JoinToken(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
                 raise ValueError
         except (ValueError, msgspec.MsgspecError):
             raise ConfigError(
-                "the text is not a join token, or it is incomplete",
+                "the value is not a join token, or it is incomplete",
                 fix=f"copy the whole token: one word that begins with {PREFIX}",
                 item="token",
             ) from None
@@ -178,7 +181,7 @@ def _mac(key: bytes, *parts: bytes) -> bytes:
 
 
 def new_body(keys: NodeKeys, token: JoinToken) -> bytes:
-    """Create the body of a join request. Keep it for retries: the same body gets the same answer."""
+    """Create the body of a join request. Keep it for retries: the same body gets the same response."""
     body = keys.node_pub + keys.wrap_pub + keys.login_pub + os.urandom(16)
     return body + keys.sign(REQUEST_DOMAIN, token.cluster + token.id + body)
 
@@ -222,7 +225,7 @@ def seal_response(document: bytes, token: JoinToken, request: JoinRequest, issue
 
 
 def seal_rejection(code: str, text: str, token: JoinToken, body: bytes) -> bytes:
-    """Create a refusal that is authenticated with the token, so that nobody else can forge it."""
+    """Create a rejection that is authenticated with the token, so that it cannot be forged."""
     parts = [part.encode()[:255] for part in (code, text)]
     signed_data = b"".join(bytes([len(part)]) + part for part in parts)
     return (
@@ -231,33 +234,33 @@ def seal_rejection(code: str, text: str, token: JoinToken, body: bytes) -> bytes
 
 
 def open_response(data: bytes, token: JoinToken, keys: NodeKeys, body: bytes) -> tuple[bytes, bytes]:
-    """Decrypt an answer, on the side of the new node. Returns the document and the issuer's signature of it.
+    """Decrypt a response, on the side of the new node. Returns the document and the issuer's signature of it.
 
     Check the signature with `check_response_signature`.
 
     :param body: the body of the request
-    :raises ConfigError: if the issuer refused the request; its field `reason` is the issuer's code
-    :raises FrameRejected: if the bytes are not an answer from the token's issuer
+    :raises ConfigError: if the issuer rejected the request; its field `reason` is the issuer's code
+    :raises FrameRejected: if the bytes are not a response from the token's issuer
     """
     if not 1 < len(data) <= RESPONSE_BYTES_MAX:
-        raise FrameRejected("short" if len(data) < 2 else "size", f"a join answer of {len(data)} bytes")
+        raise FrameRejected("short" if len(data) < 2 else "size", f"a join response of {len(data)} bytes")
     if data[0] == REFUSED:
         raise _refusal(data, token, body)
     if data == UNKNOWN_TOKEN_RESPONSE:
-        raise FrameRejected("member", "an unauthenticated answer says that this token is unknown")
+        raise FrameRejected("member", "an unauthenticated response says that this token is unknown")
     if data[0] != GRANTED:
-        raise FrameRejected("kind", f"a join answer of the unknown kind {data[0]}")
+        raise FrameRejected("kind", f"a join response of the unknown kind {data[0]}")
     info = RESPONSE_DOMAIN + token.cluster + token.id
-    inner = unwrap(data[1:], keys.wrap_privates[:1], info, "the join answer")
+    inner = unwrap(data[1:], keys.wrap_privates[:1], info, "the join response")
     if len(inner) < 64 + MAC_BYTES:
-        raise FrameRejected("short", "the join answer is too short")
+        raise FrameRejected("short", "the join response is too short")
     document = inner[: -64 - MAC_BYTES]
     signature = inner[-64 - MAC_BYTES : -MAC_BYTES]
     mac = inner[-MAC_BYTES:]
     if not hmac.compare_digest(
         mac, _mac(token.key(b"answer"), _transcript(token, body), document, signature)
     ):
-        raise FrameRejected("tag", "the join answer is not from the token's issuer")
+        raise FrameRejected("tag", "the join response is not from the token's issuer")
     return document, signature
 
 
@@ -281,5 +284,7 @@ def _refusal(data: bytes, token: JoinToken, body: bytes) -> Exception:
     mac = reader.take(MAC_BYTES)
     reader.end()
     if not hmac.compare_digest(mac, _mac(token.key(b"answer"), b"refused", token.id + body, signed_data)):
-        return FrameRejected("tag", "the refusal is not from the token's issuer")
-    return ConfigError(f"the mesh refused to let {token.name} join: {text}", item="token", reason=code)
+        return FrameRejected("tag", "the rejection is not from the token's issuer")
+    return ConfigError(
+        f"the mesh rejected the join request of {token.name}: {text}", item="token", reason=code
+    )

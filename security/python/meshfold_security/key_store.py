@@ -1,11 +1,11 @@
-"""`KeyStore`: the secret keys of a voter.
+"""Storage for the secret keys of a voter.
 
-They are the root keys of the key tree, the members' keys, the keys of shreddable routes, and the enrol keys
-that have followed the first.
+A `KeyStore` holds the root keys of the key tree, the members' keys, the keys of shreddable routes, and all
+enrolment keys after the first.
 
 On disk, each key has its own file with mode 0600. The key of a shreddable route is encrypted with a file key
-in another file. Overwriting the 32 bytes of the file key makes it unreadable. This does not protect against
-earlier copies of the disk (docs/concepts/security.md).
+that is stored in a separate file, so overwriting those 32 bytes makes the route's key unrecoverable.
+Shredding does not reach earlier copies of the disk (docs/concepts/security.md).
 """
 
 from __future__ import annotations
@@ -170,7 +170,7 @@ class KeyStore(ForkGuarded):
     def enrol_keys(self) -> dict[int, bytes]:
         """Return the enrol keys by their ids.
 
-        None is ever erased, because links keep the one with which they were made.
+        They are never erased, because each site link keeps using the key with which it was created.
         """
         self.check_fork()
         return dict(self._enrol)

@@ -1,17 +1,16 @@
-"""`KeyTree`: derives the keys of all routes from a few root keys,
-and sends them to the nodes that have grants.
+"""Hierarchical key derivation and the distribution of keys to nodes.
 
-Each class of keys has a random root key. The key of each further address prefix is derived from the key of
-the prefix above:
+Each class of keys has a random root key. The key of each address prefix is derived from the key of its
+parent:
 
     K(child) = HKDF-SHA256(K(parent), info = "MF1 key" || class || path || epoch of the child)
 
-`path` contains the tokens of the prefix, each with its length.
-`meshfold_security.epochs` describes the epochs.
+`path` contains the tokens of the prefix, each preceded by its length. `meshfold_security.epochs` describes
+the epochs.
 
-A node with a grant for a prefix gets the key of that prefix, and derives the others. So each node needs one
-key packet, however many routes there are. A pattern with `*` gives no key above its last token, only those of
-the routes that the node names.
+A node with a grant for a prefix receives the key of that prefix and derives the keys below it. Each node
+therefore needs only one key packet, however many routes there are. A pattern that contains `*` yields no key
+above its last token, so the node receives only the keys of the routes that it requests by name.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ __all__ = (
 )
 
 PACKET_DOMAIN: Final = b"MF1 keys"
-#: What the count in a packet can say.
+#: The largest value of a packet's count field.
 PACKET_KEYS_MAX: Final = 65_535
 
 _ACTION_CLASSES: Final = {
@@ -78,9 +77,10 @@ def wrap(data: bytes, public: bytes, info: bytes) -> bytes:
 
 
 def unwrap(box: bytes, privates: Iterable[X25519PrivateKey], info: bytes, what: str) -> bytes:
-    """Decrypt what `wrap` made.
+    """Decrypt the output of `wrap` with the first private key that fits.
 
-    Raises FrameRejected (`unwrap`), which names `what`, if none of the keys fits.
+    :param what: the name of the data, for the error message
+    :raises FrameRejected: with reason `unwrap` if none of the keys fits
     """
     for private in privates:
         with contextlib.suppress(InvalidTag, ValueError):
@@ -126,12 +126,10 @@ def key_classes(actions: Action) -> set[str]:
 
 
 def path_of(pattern: str) -> tuple[str, ...]:
-    """Return the lowest node of the tree that has all addresses of a pattern below it.
+    """Return the lowest node of the tree that is above all addresses of a pattern.
 
-    Rotating it replaces their keys.
-
-    If the pattern has a `*`, the key of that node opens more than the pattern.
-    Use `keyed_paths` to give out keys.
+    Rotating this node replaces the keys of those addresses. If the pattern contains `*`, the node's key
+    decrypts more than the pattern matches, so use `keyed_paths` to choose the keys to distribute.
     """
     return tuple(takewhile(lambda token: token not in ("*", ">"), pattern.split(".")))
 
@@ -154,7 +152,7 @@ def keyed_paths(capability: Capability, named: Iterable[str]) -> list[tuple[str,
 
 
 def _fitting(named: Sequence[str]) -> list[str]:
-    """Return the last addresses, as far as three classes of keys for each fit into a packet."""
+    """Return the longest suffix of `named` whose keys, three for each address, fit into a packet."""
     sizes = accumulate(len(CLASSES) * (len(address) + _ENTRY_BYTES) for address in reversed(named))
     count = sum(size_bytes <= NAMED_BYTES_MAX for size_bytes in sizes)
     return list(named[len(named) - count :])
@@ -185,9 +183,7 @@ class KeyTree:
         return derive(self.store.root(key_class, vector[0]), key_class, (), tokens, vector)
 
     def commitments(self, tokens: Sequence[str], vector: Vector) -> tuple[bytes, ...]:
-        """Return the commitments to the keys of a node, one for each class,
-        as a `KeyRotation` contains them.
-        """
+        """Return the commitments to a tree node's keys, one for each class, for a `KeyRotation`."""
         return tuple(
             commitment(key_class, tokens, vector, self.key(key_class, tokens, vector))
             for key_class in CLASSES
@@ -230,10 +226,7 @@ class KeyTree:
         return keys
 
     def _derive_once(self, slot: Slot, derived: dict[Slot, bytes]) -> bytes:
-        """As `key`, with the keys that were `derived` for the same packet.
-
-        Its paths share most of their prefixes.
-        """
+        """Like `key`, but memoized in `derived`, because the paths in a packet share most prefixes."""
         key_class, path, vector = slot
         if not path:
             return self.store.root(key_class, vector[0])
@@ -245,7 +238,7 @@ class KeyTree:
     def route_key(self, key_class: str, tokens: tuple[str, ...], vector: Vector) -> bytes | None:
         """Return the key of one route for any epochs.
 
-        None if it was shredded, or this voter has never had it.
+        Returns None if the key was shredded, or if this voter never had it.
         """
         if vector[0] != OUTSIDE:
             return self.key(key_class, tokens, vector) if self.store.has_root(vector[0]) else None

@@ -1,11 +1,13 @@
 """The keys that a node holds.
 
-A `Keyring` installs the key packets that voters send, and derives the key of a route from them.
-A vector of epochs, one for each level of the key tree, selects the key.
+A `Keyring` installs the key packets that voters send, and derives each route's key from them. A vector of
+epochs, one for each level of the key tree, selects the key.
+
+Invariants:
 
 - A key is installed only from a packet that a voter signed, and only if it matches its commitment.
-- A second, different key for the same node of the tree and the same epochs is refused.
-- There is no trial decryption: the vector in a frame names its key.
+- A second, different key for the same tree node and the same epochs is rejected.
+- There is no trial decryption, because the vector in a frame identifies its key.
 - The cache of derived keys is bounded.
 """
 
@@ -32,8 +34,8 @@ PACKET_BYTES_MAX: Final = 768 * 1024
 CACHE_MAX: Final = 16_384
 #: Keys of the tree that are kept. This is enough for several epochs of everything that a node is granted.
 SLOTS_MAX: Final = 65_536
-#: Keys of earlier epochs that are kept. Beyond that the one that came first is dropped,
-#: and fetched again if it is needed.
+#: Keys of earlier epochs that are kept. When the limit is reached, the oldest is evicted.
+#: It is fetched again on demand.
 PAST_MAX: Final = 8192
 MEMBERS_MAX: Final = 4
 _NAMES: Final = {"m": "metadata", "d": "payload", "x": "debug"}
@@ -58,8 +60,8 @@ class Keyring(ForkGuarded):
         self.suite = 1
         #: rises whenever a key is erased or the epochs change, so that users derive their subkeys again
         self.revision = 0
-        #: is told the class and the route of a key that is missing,
-        #: and returns whether it has the voters asked for it
+        #: called with the class and the route of a missing key.
+        #: Returns whether it requested the key from the voters
         self.on_missing: Callable[[str, Address], bool] = lambda key_class, address: False
 
     @property
@@ -142,9 +144,7 @@ class Keyring(ForkGuarded):
         return len(slots)
 
     def _check(self, slots: dict[Slot, bytes]) -> None:
-        """Refuse keys that differ from an installed key,
-        or from the key that a majority of the voters committed to.
-        """
+        """Reject keys that differ from an installed key or from the voters' commitment."""
         rotation = {(rotation.path, rotation.vector): rotation.kc for rotation in self._epochs.rotations}
         for (key_class, tokens, vector), key in slots.items():
             held = self._slots.get((key_class, tokens, vector))
@@ -158,7 +158,7 @@ class Keyring(ForkGuarded):
             raise FrameRejected("limit", f"more than {SLOTS_MAX} keys")
 
     def key_for(self, key_class: str, address: Address, at_ms: int = 0) -> tuple[bytes, bytes, Vector]:
-        """Return (key, commitment, vector) for sealing at a time.
+        """Return (key, commitment, vector) for encrypting at a given time.
 
         :param key_class: `m` for metadata, `d` for payload, `x` for debug
         :param at_ms: the time, in ms since 1970
@@ -222,8 +222,8 @@ class Keyring(ForkGuarded):
         self.on_missing(key_class, address)
         raise KeyMissing(
             f"this node has no {_NAMES[key_class]} key of {address.short} for epoch {vector}",
-            fix="a node gets the keys since it has had its right; earlier ones need `reads_since`"
-            " in its role",
+            fix="a node gets only the keys used since it was granted access; to read older events,"
+            " add `reads_since` to its role",
             route=address.short,
             key_class=key_class,
             because="grant",
@@ -232,7 +232,7 @@ class Keyring(ForkGuarded):
     def add_past(self, address: Address, vector: Vector, keys: Mapping[str, bytes]) -> None:
         """Keep the keys of a route for an earlier epoch, by class.
 
-        Those of a shredded epoch are not taken.
+        Keys of a shredded epoch are ignored.
         """
         self.check_fork()
         if not self.is_shredded(address, vector):
@@ -281,7 +281,7 @@ class Keyring(ForkGuarded):
     def members_for(self, at_ms: int) -> tuple[int, bytes]:
         """Return (epoch, key) of the members' key at a time.
 
-        It seals heartbeats, credit and acknowledgements.
+        This key encrypts heartbeats, credit and acknowledgements.
 
         :raises KeyMissing: if no key packet has been installed yet
         """

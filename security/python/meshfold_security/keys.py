@@ -1,11 +1,11 @@
-"""The private keys of a node, and strict checks of public keys.
+"""The private keys of a node, and strict validation of public keys.
 
-A node has three keys, each with one use:
+A node has three keys, and each has a single purpose:
 
 - `sign` signs frames and records. It is the identity of the node.
 - `wrap` decrypts what other nodes encrypt for this one.
-- `login` signs the nonce of the NATS server. The server chooses that nonce,
-  so this key must not sign anything else.
+- `login` signs the nonce of the NATS server. The server chooses that nonce, so this must not be the identity
+  key.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _SMALL_ORDER_Y: Final = frozenset(
         ),
     )
 )
-#: u-coordinates of small order on curve25519 (RFC 7748 section 6.1 asks to refuse an all-zero result).
+#: u-coordinates of small order on curve25519 (RFC 7748 section 6.1 says to reject an all-zero result).
 _SMALL_ORDER_U: Final = frozenset(
     (
         0,
@@ -70,16 +70,14 @@ WRAP_COMING: Final = "wrap.key.new"
 
 
 def tag_of(node_pub: bytes) -> bytes:
-    """Return the 8-byte identifier of a node on the wire:
-    the first bytes of SHA-256 of its public signing key.
-    """
+    """Return a node's 8-byte identifier on the wire, a prefix of the SHA-256 of its public signing key."""
     return hashlib.sha256(node_pub).digest()[:8]
 
 
 def check_ed25519_public(raw: bytes) -> None:
     """Check an Ed25519 public key.
 
-    Points of small order are refused, because one signature would be valid for many messages.
+    Points of small order are rejected, because one signature would be valid for many messages.
     So are non-canonical encodings.
 
     :raises FrameRejected: with reason `key`
@@ -94,7 +92,7 @@ def check_ed25519_public(raw: bytes) -> None:
 
 
 def check_x25519_public(raw: bytes) -> None:
-    """Check an X25519 public key. Keys that would lead to a predictable shared secret are refused.
+    """Check an X25519 public key. Keys that would lead to a predictable shared secret are rejected.
 
     :raises FrameRejected: with reason `key`
     """
@@ -189,7 +187,7 @@ def check_random_source() -> None:
 
 
 def _finish_rotation(directory: Path) -> None:
-    """Replace the old wrapping key by a complete new one, if an earlier run ended before it did that."""
+    """Install a completely written new wrapping key. This also finishes an interrupted rotation."""
     path = directory / "wrap.key"
     coming = directory / WRAP_COMING
     if coming.exists() and coming.stat().st_size == SECRET_BYTES:
@@ -262,7 +260,7 @@ class NodeKeys(ForkGuarded):
     def rotate_wrap(self) -> None:
         """Generate a new wrapping key, and overwrite the file of the old one.
 
-        Key packets that were recorded before can then not be opened any more.
+        After that, key packets that an attacker recorded earlier can no longer be decrypted.
         """
         self.check_fork()
         fresh = X25519PrivateKey.generate()
@@ -299,9 +297,9 @@ class NodeKeys(ForkGuarded):
         return self._signer
 
     def own_key(self, purpose: bytes) -> bytes:
-        """Derive a key for what this node encrypts for itself.
+        """Derive a key for data that this node encrypts for itself.
 
-        It is the same as long as the node has its identity.
+        The key is stable for as long as the node keeps its identity key.
 
         :raises KeyMissing: in a forked child
         """

@@ -1,11 +1,10 @@
-"""Proofs of leadership: a voter signs that a node won an election.
+"""Proofs of leadership: a voter's signature that a node won an election.
 
-Nodes check the proof before they accept a fencing token.
+Nodes verify the proof before they accept a fencing token. The proof names the leader, so no other node can
+use it. The layouts, with sizes in bytes:
 
-proof: tag of the voter 8 | signature 64 over "MF1 leader" NUL cluster 16 | tag of the leader 8 | number u64
-| election name
-
-The proof names the leader, so no other node can use it.
+    proof:       tag of the voter 8 | signature 64
+    signed data: "MF1 leader" NUL cluster 16 | tag of the leader 8 | number u64 | election name
 """
 
 from __future__ import annotations

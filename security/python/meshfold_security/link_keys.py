@@ -1,12 +1,13 @@
-"""The keys of a link's ends, and the secrets of its tokens.
+"""Key derivation for site links: the keys of a link's endpoints and the secrets of its tokens.
 
-The voters derive them from an enrol key, which they share. So the control log has no secret, and a standby,
-another voter and a restored backup all come to the same keys. The removal of a voter replaces the enrol key:
-pass the issuer with the right one (`Issuer.with_enrol_key`).
+The voters derive these from an enrolment key that they share. The control log therefore contains no secret,
+and a standby, another voter and a restored backup all derive the same keys. Removing a voter replaces the
+enrolment key, so callers must pass an issuer that has the matching key (`Issuer.with_enrol_key`).
 
-The roots of a mesh are public, so anybody can put them on a card. An endorsement shows that this mesh has
-made it. Layout, in bytes: public enrol key 32 | the certificate of an issuer | its signature of the card
-and that key 64
+The root public keys of a mesh are not secret, so anyone can put them on a `Card`. An endorsement proves that
+the mesh itself created the card. Its layout, with sizes in bytes:
+
+    public enrol key 32 | certificate of an issuer | its signature over the card and that key 64
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ def token_secret(issuer: Issuer, token_id: bytes) -> bytes:
 
 
 def endorse(issuer: Issuer, card: Card) -> bytes:
-    """Return a voter's word that the keys on a card, and the issuer's enrol key, are those of its mesh."""
+    """Sign, as a voter, that the keys on a card and the issuer's enrolment key belong to this mesh."""
     enrol_pub = issuer.enrol_private.public_key().public_bytes_raw()
     return enrol_pub + issuer.sign_with_certificate(CARD_DOMAIN, b"".join(card) + enrol_pub)
 

@@ -1,9 +1,10 @@
-"""Small stored frames are linked: each begins its metadata with a digest of the one before it.
+"""Hash linking of small stored frames, which saves signature verifications during catch-up.
 
-So the signature of the last frame of a run stands for all of them, and a reader that catches up verifies only
-that one. Each frame still has its own signature, for readers that get it alone.
+The metadata of each linked frame starts with a digest of the previous frame. The signature of the last frame
+in a run therefore covers the whole run, and a reader that catches up verifies only that one. Each frame still
+has its own signature for readers that receive it alone.
 
-Invariant: nothing is returned of a frame unless a valid signature of its sender covers its bytes,
+Invariant: no content of a frame is returned unless a valid signature of its sender covers the frame, either
 directly or through the links.
 """
 
@@ -45,10 +46,7 @@ class LinkedFrame(NamedTuple):
 
 
 def link_to(frame: bytes) -> bytes:
-    """Return what the next frame of the route begins its metadata with.
-
-    It is empty if the frame is too large.
-    """
+    """Return the digest that links the next frame to this one, or empty bytes if this one is too large."""
     return hashlib.sha256(frame).digest()[:LINK_BYTES] if len(frame) <= LINKED_BYTES_MAX else b""
 
 
@@ -95,9 +93,9 @@ def follow_links(
 
 
 def inflate(frames: Iterable[LinkedFrame]) -> list[LinkedFrame]:
-    """Return the first frames with their sections decompressed, until they have `INFLATED_BYTES`.
+    """Decompress frames from the start until their total size reaches `INFLATED_BYTES`, and return them.
 
-    Raises as `unpack`.
+    Raises the same errors as `unpack`.
     """
     inflated: list[LinkedFrame] = []
     size_bytes = 0

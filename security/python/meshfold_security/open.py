@@ -1,6 +1,7 @@
-"""Checks and decrypts received frames.
+"""Verification and decryption of received frames.
 
-Cheap checks come first. Replay windows and other state change only after every check has passed.
+Cheap checks run first, so that invalid input costs little. Replay windows and other state change only after
+every check has passed.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from meshfold_security.stored import stored_address
 
 __all__ = ("RESTARTED", "Opened", "OpenedControl", "Opener")
 
-#: The last number an event can have is one below.
+#: The exclusive upper bound of sequence numbers.
 SEQ_MAX: Final = 2**64 - 1
 #: Incarnations whose tallies are kept, so that frames sent before a revocation are still accepted.
 TALLIES_MAX: Final = 16_384
@@ -86,7 +87,7 @@ class OpenedControl:
 class Opener(ForkGuarded):
     """Opens the frames that this node may read.
 
-    An invalid frame raises `FrameRejected` with a reason. The refusal is counted by reason;
+    An invalid frame raises `FrameRejected` with a reason. The rejection is counted by reason;
     no other state changes.
     """
 
@@ -174,11 +175,11 @@ class Opener(ForkGuarded):
         return (header.generation, header.frame_ctr) < floors.get(address.digest, (0, 0))
 
     def counters(self) -> dict[str, int]:
-        """Return the number of refused frames by reason."""
+        """Return the number of rejected frames by reason."""
         return dict(self._rejected)
 
     def fingerprint(self) -> bytes:
-        """Return a digest of all state that an accepted frame changes. Refused frames do not change it."""
+        """Return a digest of all state that an accepted frame changes. Rejected frames do not change it."""
         return self.replay.fingerprint() + self.chunks.fingerprint()
 
     def open_events(
@@ -200,7 +201,7 @@ class Opener(ForkGuarded):
             because this node declares the route with `secrecy="group"`
         :raises FrameRejected: with the reason of the first check that failed
         :raises KeyMissing: if this node has no key for the frame. If `because` is `epoch`, only the key
-            of this epoch is missing: the refusal is not counted, and the same frame can be opened once
+            of this epoch is missing: the rejection is not counted, and the same frame can be opened once
             the key has arrived
         """
         try:
@@ -255,8 +256,10 @@ class Opener(ForkGuarded):
     def open_linked(
         self, address: Address, previous: bytes, frames: Sequence[bytes], sender: Identity
     ) -> list[LinkedFrame]:
-        """Open the stored frames that continue one which `open_stored` has accepted, as far as they are
-        linked and `inflate` goes. Raises as that.
+        """Open the stored frames that follow `previous`, which `open_stored` must have accepted.
+
+        Stops at the first frame that is not linked, or at the size limit of `inflate`. Raises the same errors
+        as `open_stored`.
         """
         header = Header.parse(previous)
         bound = stored_address(address)
@@ -272,7 +275,7 @@ class Opener(ForkGuarded):
     def verify_stored(
         self, address: Address, frame: bytes, sender: Identity, secrecy: str, form: Literal["d", "m"] = "d"
     ) -> tuple[Header, tuple[bytes, bytes]]:
-        """Make the checks of `open_stored` that need no key. Return the header and the sealed sections."""
+        """Run the checks of `open_stored` that need no key. Return the header and the ciphertexts."""
         header = Header.parse(frame)
         bound = stored_address(address)
         if header.kind not in (FrameKind.EVENT, FrameKind.CHUNK):
@@ -417,7 +420,7 @@ class Opener(ForkGuarded):
     def _predict(
         self, address: Address, frame: bytes, opened: Opened, decision: Decision, window: tuple[bytes, ...]
     ) -> None:
-        """Expect more frames like one that was just accepted."""
+        """Cache the keys and header fields of an accepted frame, for the fast path in `_predicted`."""
         header = opened.header
         sender = opened.sender
         ring = self._keyring
@@ -484,7 +487,7 @@ class Opener(ForkGuarded):
             frame uses another cipher suite than the mesh
         """
         if header.suite != self._keyring.suite:
-            raise FrameRejected("suite", f"the mesh seals with suite {self._keyring.suite}")
+            raise FrameRejected("suite", f"the mesh uses cipher suite {self._keyring.suite}")
         vector = unpack_vector(header.key_epochs)
         if not header.flags & Flags.ENC:
             if vector != ZERO:
@@ -502,9 +505,7 @@ class Opener(ForkGuarded):
         return sender
 
     def _stale(self, header: Header, now_ms: int) -> tuple[str, str] | None:
-        """Return the reason and detail of a refusal if the timestamp of a frame is too far from
-        this node's clock.
-        """
+        """Return the reason and detail of a rejection if the frame's timestamp is too far from now."""
         ahead_ms = (header.hlc >> 16) - now_ms
         if ahead_ms > CLOCK_MS_MAX or header.hlc >> 16 == 0:
             return "clock", f"{ahead_ms} ms ahead"
@@ -512,8 +513,7 @@ class Opener(ForkGuarded):
 
     @staticmethod
     def _split(header: Header, form: str, frame: bytes) -> tuple[bytes, bytes, bytes]:
-        """Split a frame into metadata section, payload section or its digest, and signature,
-        which may be empty.
+        """Split a frame into its metadata, its payload or payload digest, and its optional signature.
 
         :raises FrameRejected: if the frame is shorter or longer than its header says
         """
@@ -532,9 +532,7 @@ class Opener(ForkGuarded):
     def _section_key(
         self, key_class: str, address: Address, header: Header, sender: Identity, key_of: _KeyOf
     ) -> tuple[SectionKey, bytes, tuple[object, ...]]:
-        """Return the subkey of a section, its associated data after the header,
-        and its place in the cache.
-        """
+        """Return a section's subkey, its associated data after the header, and its cache key."""
         key, kc = key_of(key_class, address, unpack_vector(header.key_epochs))
         slot = (
             key_class,
@@ -611,7 +609,7 @@ class Opener(ForkGuarded):
     def _notice_clone(self, header: Header, signed_data: bytes, signature: bytes) -> None:
         """Report a frame of an incarnation that has ended.
 
-        If its signature is valid, the node's keys exist twice.
+        A valid signature can mean that a clone is running with the same keys.
         """
         with contextlib.suppress(FrameRejected):
             verify(self._sender(header).node_pub, SIG_DOMAIN, signed_data, signature)
@@ -625,7 +623,7 @@ class Opener(ForkGuarded):
         Returns an empty string if the frame is recent. With `any_time`, returns the reason why it is not.
         """
         if header.suite != self._keyring.suite:
-            raise FrameRejected("suite", f"the mesh seals with suite {self._keyring.suite}")
+            raise FrameRejected("suite", f"the mesh uses cipher suite {self._keyring.suite}")
         if unpack_vector(header.key_epochs)[boxed ^ 1 :] != ZERO[boxed ^ 1 :]:
             raise FrameRejected("epoch", "a control frame names key epochs that it cannot have")
         stale = self._stale(header, self._now_ms()[0])

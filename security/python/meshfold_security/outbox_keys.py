@@ -1,11 +1,13 @@
-"""`OutboxKeys`: the keys of the frames that a producer keeps on its disk,
-so that it can open them without a voter.
+"""The keys of the frames in a producer's outbox.
 
-Invariants
-- It has only keys of one route, with which this node has sealed frames.
-  No other key can be derived from them.
-- They are saved encrypted to the node's wrapping key.
-  Shredding replaces that key, so no earlier copy on the disk can be opened.
+`OutboxKeys` lets a producer decrypt the frames on its own disk while no voter is reachable.
+
+Invariants:
+
+- It holds only those keys of one route with which this node has encrypted frames. No other key can be derived
+  from them.
+- The keys are saved encrypted to the node's wrapping key. Shredding replaces that key, so earlier copies on
+  the disk become unreadable.
 - A key of a shredded epoch is neither used nor saved.
 """
 
@@ -52,7 +54,7 @@ class OutboxKeys(ForkGuarded):
         return self._exported_to != self._keys.wrap_pub
 
     def keep(self, epochs: bytes) -> None:
-        """Keep the keys with which a frame was just sealed. A draft needs none."""
+        """Keep the keys with which a frame was just encrypted. A draft needs none."""
         if epochs not in self._kept and (vector := unpack_vector(epochs)) != DRAFT:
             with contextlib.suppress(KeyMissing):
                 meta, payload = (self._keyring.key_at(kind, self._address, vector)[0] for kind in "md")

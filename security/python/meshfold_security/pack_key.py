@@ -1,4 +1,7 @@
-"""Keys that sign packs. A signature is Ed25519 over "MP1 pack" NUL SHA-256(pack.json)."""
+"""Signing and verification of packs.
+
+A pack's signature is Ed25519 over "MP1 pack", a NUL byte, and the SHA-256 of `pack.json`.
+"""
 
 from __future__ import annotations
 
@@ -58,12 +61,12 @@ def pack_digest(data: bytes) -> str:
 
 
 def is_pack_key(text: str) -> bool:
-    """Whether a text has the form of a public key."""
+    """Whether a string has the form of a public key."""
     return re.fullmatch(PREFIX + "[0-9a-f]{64}", text) is not None
 
 
 def signs_pack(public: str, manifest: bytes, signature: str) -> bool:
-    """Whether `signature` is a valid signature of a `pack.json` by this key. All three may be hostile."""
+    """Whether `signature` is a valid signature of a `pack.json` by this key. All inputs are untrusted."""
     if not is_pack_key(public) or not re.fullmatch("[0-9a-f]{128}", signature):
         return False
     key = bytes.fromhex(public.removeprefix(PREFIX))

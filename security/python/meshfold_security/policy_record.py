@@ -1,17 +1,16 @@
 """The policy record (PR1): revocations, key epochs and decisions about clones.
 
-A majority of the voters signs it.
+A record is valid only if a majority of the voters has signed it. Its layout, with sizes in bytes:
 
-Layout, with sizes in bytes:
+    record: head | body_len 4 | body | n_signatures 1
+            | n x (voter tag 8, signature 64 over "MF1 policy" NUL head)
+    head:   magic 'PR' | version 1 | suite 1 | cluster 16 | voters_hash 32 | log_index 8 | policy_epoch 4
+            | digest 32 (SHA-256 of body)
+    body:   n_revoked 4 | n x 32 | n_rotations 2 | rotations (`KeyRotation`) | n_decided 2
+            | n x (tag 8, incarnation 8) | grace_ms 4 (only if it is not the default)
 
-head: magic 'PR' | version 1 | suite 1 | cluster 16 | voters_hash 32 | log_index 8 | policy_epoch 4 | digest
-32 (SHA-256 of body) body: n_revoked 4 | n x 32 | n_rotations 2 | raises (`KeyRotation`) | n_decided 2 | n x
-(tag 8, incarnation 8)
-      | grace_ms 4 (only if it is not the default)
-record: head | body_len 4 | body | n_signatures 1 | n x (voter tag 8, signature 64 over "MF1 policy" NUL head)
-
-Revocations and decided clones are sorted and unique, so a policy has exactly one encoding.
-`voters_hash` identifies the voters whose majority is needed. A record of a former set of voters is refused.
+Revocations and decided clones are sorted and unique, so a policy has exactly one encoding. `voters_hash`
+identifies the voters whose majority is required, and a record from a former set of voters is rejected.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ class PolicyRecord:
     policy_epoch: int
     revoked: frozenset[bytes] = frozenset()
     epochs: Epochs = field(default_factory=Epochs)
-    #: (node tag, incarnation) of the copies that an operator refused after a clone was found
+    #: (node tag, incarnation) of the copies that an operator rejected after a clone was found
     decided: tuple[tuple[bytes, bytes], ...] = ()
     suite: int = 1
     signatures: tuple[tuple[bytes, bytes], ...] = ()

@@ -1,10 +1,11 @@
-"""`PolicyTracker`: the newest policy that a node has seen, and how fresh it is.
+"""Tracks the newest policy that a node has seen, and when a voter last confirmed it.
 
-The rank of the policy (policy epoch, log index) never goes back, also across restarts, because a record is
-saved before it is applied.
+Invariants:
 
-A jump of more than JUMP_MAX epochs is accepted only in an answer to a fresh nonce. Otherwise a stolen
-signature of a record with a very high epoch could stop the node from accepting valid policies.
+- The rank of the policy (policy epoch, log index) never decreases, even across restarts, because each record
+  is saved before it is applied.
+- A jump of more than JUMP_MAX epochs is accepted only in response to a fresh nonce. Otherwise, a stolen
+  signature on a record with a very high epoch could make the node reject all valid policies.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class PolicyTracker:
     def accept(self, raw: bytes, now_ms: int, *, fresh: bool = False, confirms: bool = True) -> bool:
         """Verify a record and apply it if it is newer. Returns whether it replaced the current one.
 
-        :param fresh: whether the record answers a nonce of this node, so that a jump is allowed
+        :param fresh: whether the record is the response to a nonce of this node, which allows a jump
         :param confirms: whether the record comes from a voter, so that the grace period begins again
         :raises FrameRejected: with reason `policy` if the record is older or jumps too far;
             otherwise as `PolicyRecord.parse` and `PolicyRecord.verify`
@@ -112,8 +113,9 @@ class PolicyTracker:
             self._heard_ms = heard_ms
 
     def in_grace(self, now_ms: int, limit_ms: int | None = None) -> bool:
-        """Return whether a voter confirmed the policy within the grace period,
-        and within `limit_ms` if that is given.
+        """Return whether a voter confirmed the policy within the grace period.
+
+        :param limit_ms: a shorter limit to apply, if any
         """
         grace_ms = self.record.grace_ms if limit_ms is None else min(limit_ms, self.record.grace_ms)
         return self._heard_ms is not None and now_ms - self._heard_ms <= grace_ms

@@ -1,8 +1,8 @@
-"""Header prediction: most event frames differ from the one before only in counters, time and lengths.
+"""Header prediction, the fast path for opening event frames.
 
-So after a frame has passed every check, its keys are kept together with the other fields of its header.
-A frame that repeats these fields needs no lookup of keys or epochs. Its signature and its tags are
-still checked.
+Most event frames differ from their predecessor only in counters, timestamp and lengths. After a frame has
+passed every check, its keys are cached together with the remaining header fields. A later frame with the same
+fields needs no key or epoch lookup. Its signature and authentication tags are still verified.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ __all__ = ("Prediction",)
 FIXED: Final = struct.Struct(">6s2x24s8x8s24x24s")
 #: The fields of `Header` from `n_events` to `schema_id`.
 _FIELDS: Final = struct.Struct(">6xH8s8s8sQIIQQII8s")
-#: Larger frames are not predicted. Their checks cost little for each byte.
+#: Larger frames are not predicted. The lookups are a small part of their cost.
 PREDICTED_BYTES_MAX: Final = 16 * 1024
 
 

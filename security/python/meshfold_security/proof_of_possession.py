@@ -1,13 +1,12 @@
-"""Proof of possession: a node proves that it has the key of the grant that it presents.
+"""Proof of possession: a node proves that it has the private key for the grant that it presents.
 
-The proof is a signature over:
+The proof is a signature over the following fields, with sizes in bytes:
 
-"MG1 pop" NUL cluster 16 | verifier_pub 32 | subject_pub 32 | verb (length byte, UTF-8) | SHA-256 of the
-request | challenge 16
-| incarnation 8
+    "MG1 pop" NUL cluster 16 | verifier_pub 32 | subject_pub 32 | verb (length byte, UTF-8)
+    | SHA-256 of the request | challenge 16 | incarnation 8
 
-A proof is valid for one request to one verifier, and only once:
-the verifier creates the challenge, and accepts it once.
+A proof is valid for one request to one verifier. It cannot be replayed, because the verifier creates the
+challenge and accepts it only once.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ CHALLENGE_BYTES: Final = 16
 #: How many challenges can be open, in total and for one node.
 CHALLENGES_MAX: Final = 4096
 CHALLENGES_EACH_MAX: Final = 8
-#: How long a challenge can be answered.
+#: How long a challenge stays valid.
 LIFE_MS: Final = 30_000
 
 

@@ -1,4 +1,8 @@
-"""`RateLimiter`: limits how much work each other node can cause on this one."""
+"""Per-node rate limiting.
+
+`RateLimiter` bounds the work that each peer can cause on this node, such as signature verifications, so that
+one peer cannot starve the others.
+"""
 
 from __future__ import annotations
 
@@ -9,15 +13,15 @@ from meshfold_core.errors import FrameRejected
 
 __all__ = ("RateLimiter",)
 
-#: How many nodes are remembered. The one that has been inactive longest is dropped first.
+#: The maximum number of tracked nodes. The least recently used one is evicted first.
 NODES_MAX: Final = 16_384
 
 
 class RateLimiter:
     """A token bucket for each node.
 
-    :param most: size of a bucket: how much a node can spend in a burst
-    :param per_s: how much is added to each bucket per second
+    :param burst: the capacity of a bucket, which is the most that a node can spend at once
+    :param per_s: the refill rate of each bucket, in tokens per second
     """
 
     def __init__(self, burst: int, per_s: int) -> None:

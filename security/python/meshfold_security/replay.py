@@ -1,12 +1,12 @@
-"""Replay protection: every frame is accepted at most once, also across restarts.
+"""Replay protection: every frame is accepted at most once, even across restarts.
 
-Each combination of form, route, sender, incarnation and generation has a window of 1,024 frame counters.
-Counters below the window count as seen. The number of windows is limited, per sender and in total. The window
-that was unused longest is dropped first.
+Each combination of form, route, sender, incarnation and generation has a sliding window of 1,024 frame
+counters. Counters below the window count as seen. The number of windows is limited per sender and in total,
+and the least recently used window is evicted first.
 
-Windows are saved at a clean stop only. After an unclean stop, they are lost. A frame is then accepted only if
-its counter is not below the one that its producer reports in a new heartbeat. That heartbeat must contain the
-new incarnation of the reader. So frames that a broker recorded before cannot be replayed.
+Windows are saved only at a clean shutdown. After a crash, the reader accepts a frame only if its counter is
+not below the one that its producer reports in a new heartbeat. That heartbeat must contain the reader's new
+incarnation, so a broker cannot replay frames that it recorded before the crash.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ WINDOW: Final = 1024
 WINDOWS_MAX: Final = 65_536
 WINDOWS_EACH_MAX: Final = 16_384
 #: The largest accepted gap between the sequence numbers of two frames.
-#: No producer publishes so many events in between.
+#: No producer publishes this many events between two frames.
 SEQ_GAP_MAX: Final = 2**32
 PROVEN_MAX: Final = 4096
 _MAGIC: Final = b"RW\x01"
@@ -34,9 +34,7 @@ Key = tuple[bytes, ...]
 
 
 class _Window:
-    """The counters of one key: the highest one, a bit for each of the 1,024 below it,
-    and the last sequence number.
-    """
+    """A sliding window: the highest counter, a bitmap of 1,024 counters, and the last sequence number."""
 
     __slots__ = ("bits", "seq", "top")
 
@@ -57,7 +55,7 @@ class ReplayGuard:
         #: by sender; senders and their windows are in the order of their last use
         self._windows: OrderedDict[bytes, OrderedDict[Key, _Window]] = OrderedDict()
         self._count = 0
-        #: after an unclean stop: refuse producers until a new heartbeat has reported their counters
+        #: after an unclean stop: reject producers until a new heartbeat has reported their counters
         self._guarded = False
         self._proven: OrderedDict[tuple[bytes, bytes], dict[bytes, tuple[int, int]]] = OrderedDict()
 
@@ -95,7 +93,7 @@ class ReplayGuard:
         if counter > window.top:
             return
         if window.top - counter >= WINDOW or window.bits >> (window.top - counter) & 1:
-            raise FrameRejected("replay", "the frame was seen before, or is too old to tell")
+            raise FrameRejected("replay", "the frame is a duplicate, or is older than the replay window")
 
     def _check_proven(self, key: Key, counter: int) -> None:
         _, digest, sender, incarnation, generation = key
@@ -112,7 +110,7 @@ class ReplayGuard:
         """Record the counters that a producer reports in a heartbeat that contains this node's incarnation.
 
         Only the first report of an incarnation counts.
-        Later ones would refuse frames that are still in flight.
+        Later ones would reject frames that are still in flight.
 
         :param floors: (generation, next counter) by route digest
         """

@@ -1,6 +1,6 @@
-"""The proof that the keys of a new replica belong to whoever asks for its admission.
+"""Proof that the keys of a new replica belong to the member that requests its admission.
 
-Otherwise a member could name those of another node.
+Without this proof, a member could register another node's keys as its own replica.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class ReplicaKeys(NamedTuple):
         return cls(keys.node_pub, keys.wrap_pub, keys.login_pub, *signatures)
 
     def verify(self, member_pub: bytes) -> None:
-        """Return if both signatures are for the member with this key.
+        """Check that both signatures were created for the member with this key.
 
         :raises FrameRejected: with reason `sig` or `key` if one is not
         """

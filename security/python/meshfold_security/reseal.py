@@ -1,19 +1,14 @@
-"""Stored frames that are sealed twice, because their producer did not have the right key when it
-recorded them.
+"""Re-encryption of stored frames whose producer lacked the route's current key when it recorded them.
 
-Nouns
-- A **draft** is a stored frame under a key that only its producer has.
-  It needs no grant, no policy and no clock.
-- The **current key** of a route is the one of its present epoch.
+A draft is a stored frame encrypted with a key that only its producer has, so creating one needs no grant,
+policy or clock. A `Sealer` with a `DraftKeyring` creates drafts. Before a frame is sent, `reseal` re-encrypts
+it with the key of the route's current epoch.
 
-Verbs
-- A `Sealer` with a `DraftKeyring` makes drafts.
-- `reseal` replaces the key of a frame of this node by the current one.
+Invariants:
 
-Invariants
-- Resealing changes neither the events nor their ids, nor the time or the size of the frame.
-- It repeats no nonce. The frame may be from an earlier run, whose counters are not known, so it gets a random
-  generation and counter.
+- Re-encryption changes neither the events and their ids, nor the timestamp and size of the frame.
+- It never reuses a nonce. The frame may come from an earlier run whose counters are unknown, so it gets a
+  random generation and counter.
 """
 
 from __future__ import annotations
@@ -40,12 +35,12 @@ __all__ = ("DRAFT", "DraftKeyring", "reseal")
 
 #: The epochs that a draft names. No route can have them.
 DRAFT: Final[Vector] = (OUTSIDE, *ZERO[1:])
-#: Random generations have this bit. A `Sealer` counts its own from 0, and never gets so far.
+#: Random generations have this bit. A `Sealer` counts its own from 0, and never reaches it.
 _RESEALED: Final = 1 << 31
 
 
 class DraftKeyring(Keyring):
-    """Has a key for every route, which is derived from a secret of this node. It is the same in each run."""
+    """Derives a key for every route from this node's own secret. The keys are stable across restarts."""
 
     def __init__(self, keys: NodeKeys, identity: Identity) -> None:
         super().__init__(keys, identity)
@@ -60,7 +55,7 @@ class DraftKeyring(Keyring):
 def reseal(
     frame: bytes, address: Address, keys: NodeKeys, keyring: Keyring, drafts: DraftKeyring, vector: Vector
 ) -> bytes:
-    """Return an encrypted stored frame of this node under the key of other epochs.
+    """Re-encrypt a stored frame of this node with the key for `vector`, and sign it again.
 
     :raises KeyMissing: if this node lacks the key of the frame, or the new one
     :raises FrameRejected: if the frame is damaged

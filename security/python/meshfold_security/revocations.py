@@ -1,7 +1,9 @@
-"""What the voters of one site tell those of another about producers that no longer own their routes.
+"""Revocation lists that the voters of one site send to the voters of another.
 
-A voucher does not expire, so without this a former producer could go on signing frames for the other site.
-Layout, in bytes: statement (MessagePack) | signature 64
+A list names the producers that no longer own their routes. Vouchers do not expire, so without this list a
+former producer could keep signing frames that the other site accepts. The layout, with sizes in bytes:
+
+    statement (MessagePack) | signature 64
 """
 
 from __future__ import annotations
@@ -24,9 +26,10 @@ FORMER_MAX: Final = 1024
 
 
 class FormerProducer(NamedTuple):
-    """Its vouchers for the route are revoked if their key epochs are below these.
+    """A producer that no longer owns a route.
 
-    If it owns the route again, it gets later ones.
+    Its vouchers for the route are revoked if their key epochs are below `key_epochs`. If it owns the route
+    again later, its new vouchers have higher epochs.
     """
 
     route: Annotated[str, msgspec.Meta(max_length=320)]
@@ -41,9 +44,9 @@ class _Statement(msgspec.Struct, array_like=True):
 
 
 class Revocations(NamedTuple):
-    """A checked statement."""
+    """A revocation list whose signatures have been verified."""
 
-    #: of the mesh that signed it
+    #: the fingerprint of the mesh that signed it
     fingerprint: str
     former: list[FormerProducer]
 

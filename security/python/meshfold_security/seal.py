@@ -1,11 +1,13 @@
-"""Encrypts and signs the frames that this process sends.
+"""Encryption and signing of the frames that this process sends.
 
-Only nodes with a grant can decrypt a frame. Everybody who knows the sender's public key can check
-its signature.
+Only nodes with a grant can decrypt a frame. Anyone who knows the sender's public key can verify its
+signature.
 
-- A nonce is never used twice: each section has its own counter, under a subkey of this process's incarnation.
+Invariants:
+
+- A nonce is never reused. Each section has its own counter, under a subkey of this process's incarnation.
 - A section is encrypted once. A retry sends the same bytes again.
-- A forked child cannot encrypt anything.
+- A forked child process cannot encrypt anything.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ SIG_DOMAIN: Final = b"MF1 sig"
 TAG_BYTES: Final = 16
 #: Limits of one generation of subkeys: frames, bytes, and milliseconds by the timestamps of the frames.
 GENERATION_MAX: Final = (2**24, 64 * 2**30, 24 * 3_600_000)
-#: Subkeys are derived at most so many times before those of all routes are erased.
+#: After this many derivations, the cached subkeys of all routes are erased.
 #: The counters of the routes are kept.
 SEATS_MAX: Final = 16_384
 
@@ -193,11 +195,11 @@ class Sealer(ForkGuarded):
         """Encrypt and sign a batch. Metadata and payload are encrypted with different keys.
 
         :param compress: try zstd, for schemas that allow it; the result is used only if it is smaller
-        :param secrecy: the secrecy of the route. `group` omits the signature, so everybody who has the keys
+        :param secrecy: the secrecy of the route. `group` omits the signature, so anyone who has the keys
             can forge frames. `none` omits the encryption
         :param kind: `CHUNK` for a part of a batch that is too large for one frame (see `chunks`)
         :param last: whether a chunk is the last one of its batch
-        :param link: of a stored frame: `link_to` the one before it
+        :param link: for a stored frame, the result of `link_to` for the previous frame
         :raises KeyMissing: if this node does not have a key of the route, or after a fork;
             no counter has been used then
         """
@@ -272,7 +274,7 @@ class Sealer(ForkGuarded):
     def seal_box(
         self, kind: FrameKind, recipient: Identity, body: bytes, *, hlc: int, policy_epoch: int, subject: str
     ) -> bytes:
-        """Encrypt a query or an answer for one recipient (HPKE), sign it, and bind it to `subject`."""
+        """Encrypt a query or a response for one recipient (HPKE), sign it, and bind it to `subject`."""
         self.check_fork()
         header = self._control_header(
             kind, len(body) + 32 + TAG_BYTES, hlc, policy_epoch, recipient.tag
@@ -283,8 +285,9 @@ class Sealer(ForkGuarded):
     def seal_members(
         self, kind: FrameKind, body: bytes, *, hlc: int, policy_epoch: int, subject: str
     ) -> bytes:
-        """Encrypt a heartbeat, credit or acknowledgement with the members' key, sign it,
-        and bind it to `subject`.
+        """Encrypt a heartbeat, credit or acknowledgement with the members' key, and sign it.
+
+        The frame is bound to `subject`.
 
         :raises KeyMissing: if the members' key has not arrived yet, or after a fork
         """

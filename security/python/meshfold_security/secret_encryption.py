@@ -1,13 +1,13 @@
-"""Encrypts secrets for storage, with a passphrase or a key file.
+"""Encryption of stored secrets with a passphrase or a key file.
 
-Layout, with sizes in bytes:
+The layout, with sizes in bytes:
 
-magic 'SK' | version 1 | kind 1 (1 passphrase, 2 key file) | salt 16 | nonce 12 |
-ChaCha20-Poly1305 of the secret
+    magic 'SK' | version 1 | kind 1 (1 passphrase, 2 key file) | salt 16 | nonce 12
+    | ChaCha20-Poly1305 of the secret
 
-The fields before the nonce are associated data. A passphrase is converted to a key with scrypt (RFC 7914)
-with N = 2^17, r = 8 and p = 1, which takes 128 MiB and about a third of a second for each guess. A key file
-contains 32 random bytes, which are converted with HKDF-SHA256.
+The fields before the nonce are associated data. A key is derived from a passphrase with scrypt (RFC 7914; N =
+2^17, r = 8, p = 1), which costs 128 MiB and about a third of a second for each guess. A key file contains 32
+random bytes, from which the key is derived with HKDF-SHA256.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def _lock(passphrase: bytes | None, key: bytes | None) -> tuple[int, bytes]:
         raise ConfigError("give either a passphrase or a key file", item="passphrase")
     if key is not None:
         if len(key) != KEY_FILE_BYTES:
-            raise ConfigError(f"a key file has {KEY_FILE_BYTES} bytes, not {len(key)}", item="key file")
+            raise ConfigError(f"a key file must have {KEY_FILE_BYTES} bytes, not {len(key)}", item="key file")
         return KEY_FILE, key
     assert passphrase is not None
     if len(passphrase) < PASSPHRASE_BYTES_MIN:

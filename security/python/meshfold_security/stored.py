@@ -1,11 +1,11 @@
-"""Stored frames: the address that they are bound to, and the attestations (SC1) that keep them readable.
+"""Stored frames: their address binding, and the attestations (SC1) that keep them readable.
 
-An attestation says: these entries were in the store while this producer owned this route. A voter signs it.
-Layout, in bytes:
+An attestation is a voter's signed statement that certain entries were stored while their producer owned the
+route. It lets readers accept those entries after the producer's grant has ended. The layout, with sizes in
+bytes:
 
-magic 'SC' | version 1 | cluster 16 | route digest 32 | producer_pub 32 | first_seq 8 | last_seq 8 | n 2 |
-n x SHA-256 32
-| voter_pub 32 | signature 64 over "MF1 stored" NUL and everything before it
+    magic 'SC' | version 1 | cluster 16 | route digest 32 | producer_pub 32 | first_seq 8 | last_seq 8
+    | n 2 | n x SHA-256 32 | voter_pub 32 | signature 64 over "MF1 stored" NUL and everything before it
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def chunk_address(address: Address) -> Address:
 
 @lru_cache(ADDRESSES_CACHED, typed=True)
 def stored_address(address: Address) -> Address:
-    """Return the address to seal stored frames for.
+    """Return the address to which stored frames are bound.
 
     It has the same keys and grants as the route, and another digest.
 

@@ -1,15 +1,17 @@
-"""Tunnels: encrypted messages between the two ends of a link, which belong to different meshes.
+"""Encrypted tunnels between the two ends of a site link, which belong to different meshes.
 
-The handshake is `Noise_IK_25519_ChaChaPoly_SHA256`, from the Rust crate `snow`. The end that joined begins
-it. Each end knows the other's key beforehand, and nothing depends on a wall clock. Messages may be lost and
-reordered; each is accepted once. Layouts:
+The handshake is `Noise_IK_25519_ChaChaPoly_SHA256`, implemented by the Rust crate `snow`. The joining end is
+the initiator. Each end knows the other's static key in advance, and nothing depends on a wall clock. Messages
+may be lost or reordered, and each is accepted at most once.
 
-hello:   0x81 | Noise message 1, with the payload: conversation 8 | application
-reply:   0x82 | Noise message 2, with the payload: conversation 8 | why the application is refused
-knock:   0x83, with which the inviting end asks for a hello
-message: length of the counter 1 | counter | Noise transport message, with the counter as its nonce
+Message layouts, with sizes in bytes:
 
-application: node_pub 32 | cluster 16 | identity_root 32 | grant_root 32 | HMAC of the token 32 | introduction
+    hello:       0x81 | Noise message 1, with the payload: conversation 8 | application
+    reply:       0x82 | Noise message 2, with the payload: conversation 8 | reason for a rejection
+    knock:       0x83, with which the inviting end requests a hello
+    message:     length of the counter 1 | counter | Noise transport message, with the counter as its nonce
+    application: node_pub 32 | cluster 16 | identity_root 32 | grant_root 32 | HMAC of the token 32
+                 | introduction
 """
 
 from __future__ import annotations
@@ -57,10 +59,10 @@ STATEMENT_DOMAIN: Final = b"MT1 statement"
 #: The age at which the keys of a session are replaced, and at which they are erased even if that has failed.
 REKEY_MS: Final = 3600 * 1000
 SESSION_MS: Final = 3 * REKEY_MS
-#: A message that so many others have overtaken is refused.
+#: The size of the replay window. A message that is overtaken by this many others is rejected.
 WINDOW: Final = 4096
-#: Hellos whose sessions wait for their first message.
-#: A relay can repeat old hellos, but none of those gets one.
+#: The maximum number of sessions that await their first message.
+#: A relay can replay old hellos, but those sessions never receive a message.
 ANSWERED_MAX: Final = 4
 HELLO_BYTES_MAX: Final = 4096
 REFUSAL_CHARACTERS_MAX: Final = 300
@@ -87,7 +89,7 @@ class Card(NamedTuple):
 
 
 class LinkKey(ForkGuarded):
-    """The two private keys of an end. Whoever has their seed, 32 secret bytes, can be that end."""
+    """The two private keys of an end. Anyone with their 32-byte secret seed can act as that end."""
 
     def __init__(self, seed: bytes) -> None:
         super().__init__()
@@ -142,9 +144,9 @@ def _proof(secret: bytes, card: Card, introduction: bytes) -> bytes:
 
 
 def write_application(secret: bytes, card: Card, introduction: bytes) -> bytes:
-    """Return what shows the inviting end that the end with this card has a token.
+    """Return a join application, which proves to the inviting end that this end has a token.
 
-    It is of no use to any other end.
+    The proof is bound to `card`, so no other end can use it.
 
     :param introduction: what else the inviting end needs to know, at most 2 KiB
     """
@@ -153,7 +155,10 @@ def write_application(secret: bytes, card: Card, introduction: bytes) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class Application:
-    """What an unknown end says in its hello. It has proven the `tunnel_pub` of its card."""
+    """The join application in the hello of an unknown end.
+
+    The handshake has proven that the sender holds the private key for `card.tunnel_pub`.
+    """
 
     card: Card
     introduction: bytes
@@ -165,7 +170,7 @@ class Application:
         return hmac.compare_digest(self._proof, _proof(secret, self.card, self.introduction))
 
     def refuse(self, why: str) -> bytes:
-        """Return the reply that tells the end why it is not admitted. Call it at most once."""
+        """Return the reply that rejects the application with a reason. Call it at most once."""
         text = why[:REFUSAL_CHARACTERS_MAX] or "refused"
         return REPLY + self._handshake.write(_NO_CONVERSATION + text.encode())
 
@@ -211,7 +216,7 @@ class _Session:
             self.top = counter
             self.seen = (self.seen << min(-behind, WINDOW) | 1) & ((1 << WINDOW) - 1)
         elif behind >= WINDOW or self.seen >> behind & 1:
-            raise FrameRejected("replay", "the message was seen before, or is too old to tell")
+            raise FrameRejected("replay", "the message is a duplicate, or is older than the replay window")
         else:
             self.seen |= 1 << behind
 
@@ -219,7 +224,7 @@ class _Session:
 class Tunnel(ForkGuarded):
     """One end of a tunnel between two pinned keys.
 
-    A refused message changes nothing. Times are those of a monotonic clock.
+    A rejected message changes nothing. Times are those of a monotonic clock.
 
     :param joins: whether this end begins the handshakes
     :param application: from `write_application`, for an inviting end that does not know this one yet
@@ -239,10 +244,10 @@ class Tunnel(ForkGuarded):
         self.conversation = _NO_CONVERSATION
         #: why the inviting end does not admit this one; empty if it has not said so
         self.refusal = ""
-        #: the counter of the last message. It goes on from one session to the next
+        #: the counter of the last message. It continues across sessions
         self.sent = 0
         self._current: _Session | None = None
-        #: opens what was on its way when the keys were replaced
+        #: decrypts messages that were in flight during a rekey
         self._previous: _Session | None = None
         #: at the joining end: the hello that waits for its reply
         self._hello: tuple[bytes, NoiseHandshake] | None = None
@@ -258,7 +263,7 @@ class Tunnel(ForkGuarded):
     def rekey_ms(self) -> int | None:
         """When this end has to `call` for new keys; None without a session.
 
-        The inviting end leaves the other one time to do so.
+        The inviting end waits longer, so that the joining end normally rekeys first.
         """
         if self._current is None:
             return None
@@ -276,7 +281,7 @@ class Tunnel(ForkGuarded):
         }
 
     def call(self) -> bytes:
-        """Return the message that leads to a new session. Repeat it until there is one."""
+        """Return the message that starts a handshake. Resend it until a session is established."""
         self.check_fork()
         if not self.joins:
             return KNOCK
@@ -286,9 +291,9 @@ class Tunnel(ForkGuarded):
         return self._hello[0]
 
     def greet(self, message: bytes, now_ms: int) -> bytes | None:
-        """Take a hello and return its reply, or take a reply.
+        """Process a handshake message. Return the reply to a hello, or None for a reply.
 
-        The inviting end uses a session once the other one has.
+        The inviting end starts to use a session only after the joining end has used it.
 
         :raises FrameRejected: with reason `tag` or `key`; `member` for the hello of another key
         """
@@ -329,7 +334,7 @@ class Tunnel(ForkGuarded):
         self._previous = self._current if session.conversation == self.conversation else None
         self._current = session
         self.conversation = session.conversation
-        # The other end may have gone on to a later session of this conversation.
+        # The other end may have switched to a later session of this conversation.
         later = itertools.dropwhile(lambda item: item[1] is not session, self._answered.items())
         self._answered = {
             hello: other

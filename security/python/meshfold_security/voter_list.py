@@ -1,15 +1,15 @@
-"""The voter list (VL1): who the voters of a mesh are, and the certificates of their issuers.
+"""The voter list (VL1): the voters of a mesh and the certificates of their issuers.
 
-The root key signs a list to propose it. It is in force once a majority of the previous voters has signed
-it, too. A list names these voters itself, so a node that missed any number of changes needs only the
-newest list. A list without previous voters needs only the root key: it founds a mesh, or rebuilds one
-that lost its majority.
+The root key signs a list to propose it, and the list takes effect once a majority of the previous voters has
+also signed it. Each list names those previous voters, so a node that has missed any number of changes needs
+only the newest list. A list without previous voters needs only the root's signature. Such a list bootstraps a
+mesh, or rebuilds one that has lost its quorum.
 
-Layout, with sizes in bytes:
+The layout, with sizes in bytes:
 
-head: magic 'VL' | version 1 | cluster 16 | number 8 | issued_ms 8 | n_previous 1 | n x node_pub 32
-      | n_voters 1 | n x (length 2, identity, length 2, certificate)
-record: head | signature of the root 64 | n_signatures 1 | n x (node_pub 32, signature 64)
+    record: head | signature of the root 64 | n_signatures 1 | n x (node_pub 32, signature 64)
+    head:   magic 'VL' | version 1 | cluster 16 | number 8 | issued_ms 8 | n_previous 1 | n x node_pub 32
+            | n_voters 1 | n x (length 2, identity, length 2, certificate)
 
 All signatures are over "VL1 voters" NUL head.
 """

@@ -1,12 +1,13 @@
-"""Vouchers: what a reader in another mesh needs to verify and open the stored frames of one producer,
-route and key epoch.
+"""Vouchers, which let readers in another mesh verify and decrypt stored frames.
 
-A voter signs that the producer owned the route, and encrypts the route's keys for the voters of the
-other mesh. Whoever carries a voucher learns no key. Layout, in bytes: statement (MessagePack) |
-signature 64 | HPKE box 112
+A voucher covers one producer, route and key epoch. A voter signs that the producer owned the route, and
+encrypts the route's keys to the voters of the other mesh, so an intermediary learns no key. The layout, with
+sizes in bytes:
 
-It has the route's keys and not the subkeys, so that the reader computes the commitments.
-Whoever could choose a commitment could make a signed ciphertext open under another key.
+    statement (MessagePack) | signature 64 | HPKE box 112
+
+A voucher carries the route's keys instead of the subkeys, so that the reader computes the commitments itself.
+An attacker who could choose a commitment could get a signed ciphertext decrypted under a different key.
 """
 
 from __future__ import annotations
@@ -53,15 +54,15 @@ def _box(keys: Mapping[str, bytes], voters_pub: bytes, mirror: Address) -> bytes
 class Voucher:
     """A checked voucher. `raw` is the record."""
 
-    #: of the mesh that signed it
+    #: the fingerprint of the mesh that signed it
     fingerprint: str
     address: Address
     producer: Identity
     vector: Vector
-    #: of a `latest` route: the highest fencing token that a writer had shown to the voters
+    #: for a `latest` route, the highest fencing token that a writer had presented to the voters
     token: int | None
     commitments: Mapping[str, bytes]
-    #: of the schema of the frames; empty if the voters had none
+    #: the description of the frames' schema; empty if the voters had none
     description: bytes
     raw: bytes
 
@@ -100,7 +101,7 @@ class Voucher:
     def check(cls, raw: bytes) -> Voucher:
         """Check the signatures of a voucher.
 
-        The caller must compare its `fingerprint`. It does not expire, as frames do not.
+        The caller must compare its `fingerprint`. Like the frames that it covers, a voucher never expires.
 
         :raises FrameRejected: if it is malformed, or no issuer of that mesh signed it
         """
@@ -143,7 +144,7 @@ class Voucher:
     def forward(self, enrol_keys: Iterable[X25519PrivateKey], mirror: Address, voters_pub: bytes) -> bytes:
         """Return the same statement, with the keys encrypted for the voters of a third mesh.
 
-        Raises as `open`.
+        Raises the same errors as `open`.
         """
         return self.raw[:-BOX_BYTES] + _box(self.open(enrol_keys, mirror), voters_pub, mirror)
 

@@ -1,10 +1,10 @@
-"""The record of a new wrapping key (WR1), signed by the identity key of the node.
+"""The record (WR1) with which a node announces a new wrapping key.
 
-Other nodes use the record with the highest counter when they encrypt for the node.
-Layout, with sizes in bytes:
+The node signs the record with its identity key. Other nodes encrypt to the key in the record with the highest
+counter. The layout, with sizes in bytes:
 
-magic 'WR' | version 1 | cluster 16 | node_pub 32 | wrap_pub 32 | counter 4 | signature 64 over "ID1
-wrap" NUL the rest
+    magic 'WR' | version 1 | cluster 16 | node_pub 32 | wrap_pub 32 | counter 4
+    | signature 64 over "ID1 wrap" NUL the rest
 """
 
 from __future__ import annotations
