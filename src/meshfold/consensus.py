@@ -1,8 +1,9 @@
-"""The control log of a mesh, and elections.
+"""The control log of a mesh, leader election and fencing.
 
-The control log is a durable, linearizable key-value log that can be watched. Each voter keeps a `RaftLog`,
-which implements `meshfold.core.ports.ControlLog`. Elections store their leases in the log and give each
-leader a fencing token.
+The control log is a durable, linearizable key-value store that is replicated with Raft and supports watches.
+Each voter runs a `RaftLog`, which implements `meshfold.core.ports.ControlLog`. Elections store their leases
+in the log and give each leader a fencing `Token`, which a `Fence` checks to keep former leaders away from a
+resource.
 """
 
 from meshfold_consensus import Fence, RaftLog, Token, election_address

@@ -1,6 +1,6 @@
-"""The control log of a mesh, and elections.
+"""The Raft control log, leader election and fencing.
 
-The other packages import these names. The public ones are in `meshfold.consensus`.
+This module exports the names that the other Meshfold packages import. The public API is `meshfold.consensus`.
 """
 
 from meshfold_consensus.candidate import Candidate, ElectionClient, Granted, Lease

@@ -1,8 +1,8 @@
-"""`AdaptiveTimeout`: adapts the election timeout to the delays of this machine.
+"""An election timeout that adapts to the delays of this machine.
 
-A leader whose process or disk stalls for a moment has not failed. So each voter measures how late its
-timer fires and how long its disk takes. Its election timeout is a multiple of these delays, within the
-limits of `RaftTiming`.
+A leader whose process or disk stalls briefly has not failed, and replacing it would only cause churn. Each
+voter therefore measures how late its timer fires and how long its disk writes take. Its election timeout is a
+multiple of these delays, within the limits of `RaftTiming`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from meshfold_consensus.timing import RaftTiming
 
 __all__ = ("AdaptiveTimeout",)
 
-#: The election timeout is this many ticks, each with the usual worst delay.
+#: The election timeout is this multiple of one tick plus the typical worst delay.
 TIMEOUT_FACTOR: Final = 4
 #: Delays of the last minute count, except for the two longest ones:
 #: a single stall does not predict the next minute.
@@ -35,7 +35,7 @@ class AdaptiveTimeout:
         self._worst: list[int] = []
 
     def record(self, delay_ns: int, now_ns: int) -> None:
-        """Record how much later than on an idle machine something happened."""
+        """Record a delay, relative to an idle machine."""
         while self._delays and self._delays[0][0] < now_ns - WINDOW_NS:
             self._evict_oldest()
         # Shorter delays fit into the smallest timeout and change nothing.

@@ -1,7 +1,8 @@
-"""`AppliedCommands`: the ids of recently applied commands, so that a retried command is not applied twice.
+"""Deduplication of retried commands.
 
-The number of ids is bounded for each writer. So a writer that sends many commands does not displace the ids
-of others. All voters have the same state, because it depends only on the commands and their order.
+`AppliedCommands` records the ids of recently applied commands, so that a retry is not applied twice. The
+number of ids is bounded for each writer, so a busy writer cannot evict the ids of the others. The state
+depends only on the commands and their order, and is therefore the same on every voter.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class AppliedCommands:
     def index_of(self, command_id: bytes) -> int | None:
         """Return the index at which the command was applied.
 
-        None if it was not applied, or so long ago that it is forgotten.
+        Returns None if the command was not applied, or if its id has been evicted.
         """
         commands = self._writers.get(command_id[:WRITER_BYTES])
         return None if commands is None else commands.get(command_id)

@@ -1,8 +1,8 @@
-"""The candidate's side of an election: campaign until the lease is granted, then renew it until it ends.
+"""The client side of an election: campaigning for a lease and renewing it.
 
-The connection to the voters (`ElectionClient`) and the clock are ports. Requests may be lost, late or
-duplicated. Campaigns are idempotent because each has its own claim, and all other requests because they
-name the token.
+The connection to the voters (`ElectionClient`) and the clock are injected. Requests may be lost, delayed or
+duplicated, so all of them are idempotent: a campaign carries a unique claim, and the other requests carry the
+fencing token.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from meshfold_core.ports.clock import Clock
 
 __all__ = ("Candidate", "ElectionClient", "Granted", "Lease")
 
-#: Wait before the next attempt if no voter answered.
+#: The delay before a retry if no voter responded.
 RETRY_DELAY_S: Final = 0.1
-#: Temporary errors after which a campaign continues: the voters cannot answer at the moment.
+#: Errors which mean that the voters are temporarily unavailable. A campaign retries after them.
 TRANSIENT_ERRORS: Final = (TransportTimeout, TransportClosed, NoQuorum, NotLeader)
 
 
 @dataclass(frozen=True, slots=True)
 class Granted:
-    """The answer to a successful campaign: the token, and the lease times that the voter uses."""
+    """The response to a successful campaign: the token, and the lease times that the voter uses."""
 
     token: Token
     timing: LeaseTiming
@@ -42,14 +42,14 @@ class Granted:
 class ElectionClient(Protocol):
     """Sends the requests of a candidate to the voters.
 
-    Each method sends one request, and raises `TransportTimeout` if no answer arrives.
+    Each method sends one request, and raises `TransportTimeout` if no response arrives.
     """
 
     async def campaign(self, name: str, claim: str, lease_s: float) -> Granted | Busy:
-        """Ask for the lease of the election `name`.
+        """Request the lease of the election `name`.
 
         :param claim: identifies the campaign; a retry with the same claim gets the same token
-        :param lease_s: how long the lease lasts after its last answered keep-alive
+        :param lease_s: how long the lease lasts after its last acknowledged keep-alive, in seconds
         """
         ...
 
@@ -70,9 +70,10 @@ class ElectionClient(Protocol):
 
 
 class Lease:
-    """The right to lead an election, which is renewed in the background until it ends.
+    """A time-limited claim to the leadership of an election.
 
-    `valid` can be read from any thread.
+    The lease is renewed in the background until the leader resigns or loses it. `valid` can be read from any
+    thread.
     """
 
     def __init__(
@@ -93,25 +94,30 @@ class Lease:
 
     @property
     def token(self) -> Token:
-        """The fencing token. Send it with every effect: sinks refuse it once they have seen a higher one."""
+        """The fencing token of this lease.
+
+        Send it with every write to a protected resource. The resource rejects it once it has seen a higher
+        token.
+        """
         return self._token
 
     @property
     def valid(self) -> bool:
-        """Whether this node may still act as leader, as far as it knows.
+        """Whether this node may still act as the leader, according to its own clock.
 
-        Only a fence at the sink is certain (`Fence`).
+        The lease can expire right after this check, so only a `Fence` at the resource guarantees exclusive
+        access.
         """
         return self._deadline.valid(self._clock.now()[1])
 
     @property
     def remaining_s(self) -> float:
-        """Seconds until the lease ends if no further keep-alive is answered; 0 if it has ended."""
+        """Seconds until the lease ends if no further keep-alive is acknowledged; 0 if it has ended."""
         now_ns = self._clock.now()[1]
         return (self._deadline.end_ns - now_ns) / 1e9 if self._deadline.valid(now_ns) else 0.0
 
     def check(self) -> None:
-        """Return normally if the lease is valid.
+        """Check that the lease is still valid.
 
         :raises NotLeader: if the lease has ended
         """
@@ -134,15 +140,13 @@ class Lease:
 
     @property
     def failure(self) -> BaseException | None:
-        """The unexpected error that has ended the renewals, if the lease was lost that way. It was logged."""
+        """The unexpected error that stopped the renewals, or None. The error has already been logged."""
         return self._failure
 
     def on_loss(self, call: Callable[[], None]) -> None:
-        """Run `call` once, in the event loop, when the lease is lost.
+        """Register a callback that runs once, in the event loop, when the lease is lost.
 
-        It runs at once if the lease was lost before.
-
-        It does not run after `resign`.
+        If the lease is already lost, the callback runs immediately. It does not run after `resign`.
         """
         require_plain("a lease", call)
         if self.lost:
@@ -166,7 +170,7 @@ class Lease:
         except Fenced:
             self._lose()
         except MeshfoldError:
-            return  # No answer. The next keep-alive may get one; otherwise the lease expires.
+            return  # No response. The next keep-alive may get one; otherwise the lease expires.
         else:
             self._deadline.answered(sent_ns, self._clock.now()[1])
         finally:
@@ -187,9 +191,10 @@ class Lease:
                 call()
 
     async def resign(self) -> None:
-        """End the lease, so that another node can lead at once.
+        """Release the lease, so that another node can become the leader immediately.
 
-        Idempotent. Raises no error if the voters do not answer.
+        This method is idempotent. If the voters do not respond, it raises no error and the lease expires on
+        its own.
         """
         held = self.valid
         self._lost = self.lost
@@ -215,7 +220,7 @@ class Candidate:
 
         A lease that is granted during the cancellation expires by itself.
 
-        :param lease_s: the duration of this lease, in seconds; None takes that of the candidate
+        :param lease_s: the duration of this lease, in seconds; None uses the candidate's default
         :raises GrantDenied: if this node may not campaign
         :raises QueueFull: if there are too many elections
         """
@@ -234,4 +239,5 @@ class Candidate:
             deadline = LeaseDeadline(sent_ns=sent_ns, held_ns=outcome.timing.held_ns, now_ns=now_ns)
             if deadline.valid(now_ns):
                 return Lease(outcome.token, deadline, outcome.timing, self._client, self._clock)
-            # The answer took longer than the lease. Ask again with the same claim, which gets the same token.
+            # The response took longer than the lease.
+            # Retry with the same claim, which returns the same token.

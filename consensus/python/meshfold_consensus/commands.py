@@ -1,9 +1,11 @@
-"""Commands: changes of the control state, encoded as the data of log entries. Sizes are in bytes.
+"""Commands, the changes to the control state that log entries carry.
+
+The layout of a command, with sizes in bytes:
 
     op 1 (1 put, 2 delete, 3 compare and set) | id length 1 | key length 2 | version 8 | id | key | value
 
-Retries of a command have the same id. A command that was applied before is not applied again,
-and returns its first result.
+All retries of a command have the same id. A command that was already applied is not applied again, and
+returns its original result.
 """
 
 from __future__ import annotations
@@ -55,7 +57,9 @@ class Command:
             key = self.key.encode()
         except UnicodeEncodeError:
             raise WiringError(
-                "the key is not valid Unicode: it contains a lone surrogate", fix="use valid text", item="key"
+                "the key is not valid Unicode: it contains a lone surrogate",
+                fix="use a string that can be encoded as UTF-8",
+                item="key",
             ) from None
         if not key:
             raise WiringError("the key is empty", fix="use a key with at least one character", item="key")

@@ -1,7 +1,7 @@
-"""`Disk`: the interface between the durable log and the file system.
+"""The file system interface of the durable log.
 
-Written data is durable after `sync` of the file. Created and removed files are durable after `sync_folder`.
-Tests replace the disk by one that loses unsynced writes, tears writes, fills up or fails.
+Written data is durable after `sync` on the file. The creation or removal of a file is durable after
+`sync_folder`. Tests substitute a `Disk` that loses unsynced writes, tears writes, fills up or fails.
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ class OsDisk:
         except OSError as error:
             raise ConfigError(
                 f"cannot use the control log in {folder}: {error.strerror}",
-                fix="choose a folder in which you can write",
+                fix="choose a folder that is writable",
                 item=str(folder),
             ) from error
         try:

@@ -1,7 +1,7 @@
-"""The voters' side of elections: grants, renews and frees leases.
+"""The server side of elections: granting, renewing and releasing leases.
 
-All elections share one control log. Grants and resignations are entries of the log, under the keys
-`election/<name>`. Keep-alives stay in memory, so an election that has a leader writes nothing.
+All elections share one control log. Grants and resignations are log entries under the key `election/<name>`.
+Keep-alives stay in memory, so an election with a stable leader writes nothing to the log.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ __all__ = ("PREFIX", "Elections")
 
 PREFIX: Final = "election/"
 #: How many elections can have a leader at the same time, in the whole mesh and for one owner.
-#: Further campaigns are refused until a lease expires.
+#: Further campaigns are rejected until a lease expires.
 ELECTIONS_MAX: Final = 4096
 ELECTIONS_EACH_MAX: Final = 2048
 
@@ -35,11 +35,11 @@ def _read(key: str, value: bytes) -> LeaseHolder:
 
 
 class Elections:
-    """Grants, renews and frees leases. Works only while this node leads the voters.
+    """Grants, renews and releases leases. It serves requests only while this node is the Raft leader.
 
-    :param has_leader_lease: returns whether a majority of the voters has answered so recently that no other
-        voter can have become leader and granted a lease
-    :param owner_of: returns who is charged for the elections of the node with a name
+    :param has_leader_lease: returns whether a majority of the voters has responded so recently that no other
+        voter can have become the Raft leader and granted a lease
+    :param owner_of: maps the name of a node to the owner whose quota its elections count against
     """
 
     def __init__(
@@ -71,8 +71,8 @@ class Elections:
         status = self._log.status()
         if status.leader not in (None, status.node):
             raise NotLeader(
-                f"{status.node} does not lead group {status.group}",
-                fix=f"ask {status.leader}",
+                f"{status.node} is not the leader of group {status.group}",
+                fix=f"send the request to {status.leader}",
                 group=status.group,
                 leader=status.leader,
             )
@@ -88,9 +88,7 @@ class Elections:
         return self._table
 
     async def _known(self, name: str) -> tuple[LeaseTable, int]:
-        """Return the lease table, with the log's entry for `name` loaded,
-        and the version of that entry (0 if none).
-        """
+        """Load the log's entry for `name`, and return the lease table and the entry's version (0 if none)."""
         check_name(name)
         self._lead()
         saved = await self._log.get(PREFIX + name)

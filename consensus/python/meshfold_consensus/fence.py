@@ -1,7 +1,7 @@
-"""`Fence`: protects a sink, such as a file or a device, from former leaders.
+"""Fencing, which protects a resource such as a file or a device from former leaders.
 
-A fence stores the highest token that it has accepted. Lower tokens are refused, also by other processes and
-after a restart. A higher token is on disk before it is accepted.
+A `Fence` stores the highest token that it has accepted and rejects lower ones, across processes and restarts.
+A new highest token is on disk before it is accepted.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ ELECTIONS_MAX: Final = 1024
 
 
 class FencedSink(Protocol):
-    """Receives the effects of a leader and stores the highest token that it has accepted."""
+    """A resource that a leader writes to, and that stores the highest fencing token it has accepted."""
 
     def admit(self, token: Token) -> Awaitable[None] | None:
         """Accept the token. If it is higher than all tokens before it, store it durably first.
@@ -52,21 +52,23 @@ def _crc(highest: dict[str, int]) -> int:
 
 
 class Fence:
-    """Refuses the tokens of former leaders.
+    """Protects a resource by rejecting the fencing tokens of former leaders.
 
-    Several processes of one machine can share a fence through its file.
+    The highest accepted token is stored in a file, so it survives restarts, and several processes on one
+    machine can share the fence.
 
-    Call `admit` with the token before an effect. Or run the effect inside `hold`:
-    no other leader can act until the block ends.
+    Call `admit` with your token before you write to the resource. To also keep a newer leader from writing at
+    the same time, perform the write inside `hold`.
     """
 
     def __init__(self, path: Path, *, election: str | None = None) -> None:
-        """Create a fence that stores its tokens in `path`.
+        """Create a fence that stores its tokens in the file `path`.
 
-        The file, and a lock file beside it, are created at the first token.
+        The file and a lock file next to it are created on first use.
 
-        :param election: the name of the election whose leaders may act. With None, the first accepted token
-            decides it, until the file is deleted. Set it if other nodes may lead elections of their own
+        :param election: the name of the election whose leaders may write. With None, the first accepted token
+            determines the election until the file is deleted. Set it if other nodes may lead elections of
+            their own
         """
         self._path = path
         self._election = election
@@ -80,7 +82,7 @@ class Fence:
             except OSError as error:
                 raise ConfigError(
                     f"cannot use the fence {self._path}: {error.strerror}",
-                    fix="choose a folder in which you can write",
+                    fix="choose a folder that is writable",
                     item=str(self._path),
                 ) from error
             with lock:
@@ -103,7 +105,7 @@ class Fence:
             content = None
         if content is None or content.crc != _crc(content.highest):
             raise StoreDamaged(
-                f"the fence {self._path} is damaged, so it cannot tell which tokens are too old",
+                f"the fence {self._path} is damaged, so stale tokens cannot be detected",
                 fix="make sure that no former leader is still running, then delete the file",
                 path=str(self._path),
                 offset=0,
@@ -123,14 +125,16 @@ class Fence:
 
     @contextlib.contextmanager
     def hold(self, token: Token) -> Generator[None]:
-        """Accept the token, and keep all other users of this fence waiting until the block ends.
+        """Accept the token, and lock out all other users of this fence until the `with` block ends.
 
-        :raises Fenced: if a higher token of this election was accepted before,
-            or the fence is for another election
+        The token is on disk before the block starts.
+
+        :raises Fenced: if a higher token of this election was already accepted, or the fence protects another
+            election
         :raises QueueFull: if the file already contains the maximum number of elections
         :raises StoreDamaged: if the file is damaged
-        :raises NewerFormat: if a newer version has written it
-        :raises ConfigError: if the file cannot be read or written; the token was not accepted then
+        :raises NewerFormat: if a newer version of Meshfold wrote the file
+        :raises ConfigError: if the file cannot be read or written. The token is not accepted in that case
         """
         with self._locked() as highest:
             # The file keeps the order in which elections were first accepted.

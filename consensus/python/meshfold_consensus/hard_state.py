@@ -1,11 +1,12 @@
-"""The hard state of a voter: what must be durable besides the log entries. It is stored in two slots.
+"""The Raft hard state: what a voter must persist besides its log entries.
 
-Layout of a slot, with sizes in bytes:
+The state is written to two slots in turn. The layout of a slot, with sizes in bytes:
 
-version 8 | term 8 | vote 8 | generation 8 | acked bytes 8 | acked index 8 | node 8 | founders 8 | crc32c 4
+    version 8 | term 8 | vote 8 | generation 8 | acked bytes 8 | acked index 8 | node 8 | founders 8
+    | crc32c 4
 
-A power failure damages at most one slot. Promises to other voters (term and vote), and the number of the
-current files, are in both slots before `write` returns. So a single damaged slot never loses a vote.
+A power failure damages at most one slot. The term, the vote and the generation of the current files are in
+both slots before `write` returns, so a single damaged slot never loses a vote.
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ class HardStateFile:
     def write(self, **changes: int) -> None:
         """Write the next version with these changes. It is durable on return.
 
-        The new version is written to both slots if it contains a new promise.
+        The new version is written to both slots if it changes any of the `promised` fields.
 
         :raises OSError: if writing fails; it is unknown then which version is on disk
         """

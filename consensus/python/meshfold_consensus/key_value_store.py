@@ -1,9 +1,8 @@
-"""`KeyValueStore`: the control state that results from the committed commands.
+"""The replicated state machine of the control log: a versioned key-value store.
 
-It is deterministic, and the same at every voter.
-
-Commands are applied in log order. Readers in the same event loop can watch the changes.
-The data of applications (`StorageQuota`), the recent changes and the ids of applied commands are bounded.
+Committed commands are applied in log order, so the state is deterministic and identical on every voter.
+Readers in the same event loop can watch for changes. Application data (`StorageQuota`), the change history
+and the ids of applied commands are all bounded.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from meshfold_core.ports.control_log import Change, Versioned
 __all__ = ("KeyValueStore",)
 
 #: How many changes, and how many bytes of them, are kept for watches.
-#: A watch that is further behind gets current values first.
+#: A watch that lags further receives the current values first.
 HISTORY_MAX: Final = 8192
 HISTORY_BYTES_MAX: Final = 8 * 1024 * 1024
 
@@ -75,8 +74,7 @@ class KeyValueStore:
         return command.op != Op.COMPARE_AND_SET or version == command.version
 
     def apply(self, index: int, command: Command | None) -> int | None:
-        """Apply the entry with this index, and return the index of its command,
-        or None if the comparison failed.
+        """Apply an entry. Return the index of its command, or None if its comparison failed.
 
         :param command: the command of the entry; None for an entry that changes nothing
         """
@@ -124,10 +122,10 @@ class KeyValueStore:
                 count(key, value, times)
 
     def observe(self, prefix: str, count: Callable[[str, bytes, int], None]) -> None:
-        """Call `count(key, value, 1)` for each present and future value below a prefix, and with -1 when it
-        is replaced or deleted.
+        """Call `count` for every current and future value under a prefix.
 
-        It is called while a command is applied, so it must not raise.
+        The call is `count(key, value, 1)` when a value is added, and `count(key, value, -1)` when it is
+        replaced or deleted. It runs while a command is being applied, so it must not raise.
         """
         self._observers.append((prefix, count))
         for key, known in self.snapshot(prefix).items():
@@ -138,9 +136,7 @@ class KeyValueStore:
         return {key: self.values[key] for key in sorted(key for key in self.values if key.startswith(prefix))}
 
     def changes(self, prefix: str, after: int, limit: int) -> tuple[list[Change], int]:
-        """Return up to `limit` changes with an index above `after`,
-        and the index up to which they are complete.
-        """
+        """Return up to `limit` changes after the index `after`, and the last index that they cover."""
         if after < self._forgotten:
             known = sorted((value.version, key, value.value) for key, value in self.values.items())
             changes = [

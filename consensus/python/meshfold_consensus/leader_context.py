@@ -1,9 +1,8 @@
-"""`LeaderContext`: run a block of code as the leader of an election.
+"""A context manager that runs a block of code as the leader of an election.
 
-With `async with`, the block is cancelled as soon as the lease ends, and `NotLeader` is raised.
-
-With `with`, the block cannot be cancelled. It should check `lease.valid` before each effect.
-If the lease has ended by the end of the block, `NotLeader` is raised there.
+With `async with`, the block is cancelled as soon as the lease is lost, and `NotLeader` is raised. A plain
+`with` block cannot be cancelled, so it should check `lease.valid` before each side effect. If the lease was
+lost while the block ran, `NotLeader` is raised when the block ends.
 """
 
 from __future__ import annotations
@@ -35,9 +34,10 @@ class Pending(Protocol):
 
 
 class LeaderContext:
-    """A context manager that campaigns on entry and resigns on exit.
+    """A context manager that campaigns for leadership on entry and resigns on exit.
 
-    `Election.lead` creates it; enter it only once.
+    `Election.lead` returns it. Entering it waits until this node is the leader and returns the `Lease`. It
+    can be entered only once.
     """
 
     def __init__(
@@ -57,7 +57,9 @@ class LeaderContext:
     async def _begin(self, on_loss: Callable[[], None] | None) -> Lease:
         if self._lease is not None:
             raise WiringError(
-                "this context manager was entered before", fix="call lead() again for each block", item="lead"
+                "this context manager was already entered",
+                fix="call lead() again for each block",
+                item="lead",
             )
         lease = self._lease = await self._candidate().campaign()
         try:
@@ -85,7 +87,7 @@ class LeaderContext:
         token = self._lease.token
         return NotLeader(
             f"the lease {token} ended while the block was running",
-            fix="call lead() again; fences have refused what the block did with an outdated token",
+            fix="call lead() again; fences reject any write that the block attempted with an outdated token",
             group=token.election,
             leader=None,
         )

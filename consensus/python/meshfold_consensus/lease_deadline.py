@@ -1,9 +1,8 @@
-"""The state machine of a lease on the holder's side.
+"""The holder's view of a lease: whether it may still act as the leader.
 
-It decides whether the holder may still act. Time is an input.
-
-The period of a lease begins when the holder *sends* a keep-alive, not when the answer arrives.
-An answer that arrives after the lease has ended does not renew it.
+This is a pure state machine that takes the time as an input. A lease period starts when the holder sends a
+keep-alive, not when the response arrives, so the holder always stops before the voters release the lease. A
+response that arrives after the lease has expired does not renew it.
 """
 
 from __future__ import annotations
@@ -20,10 +19,10 @@ class LeaseDeadline:
         All times are those of the holder's monotonic clock.
 
         :param sent_ns: when the campaign was sent
-        :param held_ns: how long the lease lasts after each request that was answered
+        :param held_ns: how long the lease lasts after each acknowledged request
         """
         self._held_ns = held_ns
-        #: When the lease ends if no further keep-alive is answered, on the holder's monotonic clock.
+        #: When the lease ends if no further keep-alive is acknowledged, on the holder's monotonic clock.
         self.end_ns = sent_ns + held_ns
         self._over = now_ns >= self.end_ns
 
@@ -33,13 +32,13 @@ class LeaseDeadline:
         return not self._over
 
     def answered(self, sent_ns: int, now_ns: int) -> None:
-        """Process the answer to the keep-alive sent at `sent_ns`.
+        """Process the response to the keep-alive sent at `sent_ns`.
 
-        Answers may be late, duplicated or out of order.
+        Responses may be late, duplicated or out of order.
         """
         if self.valid(now_ns):
             self.end_ns = max(self.end_ns, sent_ns + self._held_ns)
 
     def invalidate(self) -> None:
-        """End the lease now, because a keep-alive was refused or the holder resigns."""
+        """End the lease now, because a keep-alive was rejected or the holder resigns."""
         self._over = True

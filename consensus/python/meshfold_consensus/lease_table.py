@@ -1,11 +1,13 @@
-"""The state machine of leases on the voters' side: which node leads each election, and until when.
+"""The voters' view of leases: which node leads each election, and until when.
 
-Time is an input.
+This is a pure state machine that takes the time as an input.
 
-- A lease is granted by a log entry. The index of the entry is the number of the fencing token.
-- A retried campaign with the claim that holds the lease gets the same token,
-  because the first answer may have been lost.
-- After a step-down, the former leader cannot campaign for a while, so that another node can win.
+Invariants:
+
+- A lease is granted by a log entry, and the index of that entry is the number of the fencing token.
+- A retried campaign with the claim that holds the lease gets the same token, because the first response may
+  have been lost.
+- After a step-down, the former leader cannot campaign for a short time, so that another node can win.
 """
 
 from __future__ import annotations
@@ -29,10 +31,9 @@ RETRY_MS_MAX: Final = 250
 
 
 class LeaseHolder(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A candidate or leader: id and name of the node, the claim of its campaign,
-    and the duration of its lease.
+    """A candidate or leader: the node's id and name, its claim, and the duration of its lease.
 
-    Each campaign has a new claim.
+    The claim is a random string that identifies one campaign.
     """
 
     id: str
@@ -54,7 +55,7 @@ class Leadership:
 
 @dataclass(frozen=True, slots=True)
 class Busy:
-    """The answer to a campaign that cannot win now. Ask again after `retry_ms`."""
+    """The response to a campaign that cannot win now. Retry after `retry_ms`."""
 
     leader: str
     retry_ms: int
@@ -112,7 +113,7 @@ class LeaseTable:
         self._pending.pop(name, None)
 
     def campaign(self, name: str, candidate: LeaseHolder, now_ns: int) -> Vacant | Busy | Token:
-        """Ask for the lease.
+        """Request the lease.
 
         Returns its token if this claim already holds it, `Vacant` if it is free, and `Busy` otherwise.
         """
@@ -145,7 +146,7 @@ class LeaseTable:
         """Renew the lease.
 
         :raises Fenced: if another node holds the lease or is about to get it,
-            or if the holder was told to step down
+            or if the holder was ordered to step down
         """
         lease = self._leases.get(name)
         highest = lease.number if lease is not None else 0

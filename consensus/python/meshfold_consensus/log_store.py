@@ -1,18 +1,21 @@
-"""`LogStore`: the entries, hard state and snapshot of one voter, on disk.
+"""The durable storage of one voter: log entries, hard state and snapshot.
 
-All calls block; use it from one thread at a time.
+All calls block, and only one thread at a time may use a `LogStore`.
 
 The files are `state` (the hard state), `log.<generation>` (the entries after the snapshot) and
-`snapshot.<generation>`. An empty file `shared` marks the log of one of several voters. Generation 0 has no
-snapshot. A compaction writes the files of the next generation, and then its number into the hard state. That
-one write replaces both files. After a crash, either the old or the new pair is valid.
+`snapshot.<generation>`. Generation 0 has no snapshot. An empty file named `shared` marks a log that belongs
+to a group of several voters. A compaction writes the files of the next generation and then stores its number
+in the hard state. That single write switches both files, so either the old or the new pair is valid after a
+crash.
+
+Invariants:
 
 - Nothing is acknowledged before it is synced.
-- After a failed sync, the content of the disk is unknown.
-  The store then accepts no writes until it is opened again (`poisoned`).
-- If the disk is full before anything was synced, the store stays as it was.
-- An acknowledged index is never used again, because indexes are fencing tokens.
-  This also holds after a recovery that discards entries.
+- After a failed sync, the content of the disk is unknown, so the store is `poisoned` and accepts no writes
+  until it is reopened.
+- If the disk is full before anything was synced, the store is unchanged.
+- An acknowledged index is never reused, even after a recovery that discards entries, because indexes are
+  fencing tokens.
 """
 
 from __future__ import annotations
@@ -41,8 +44,8 @@ log = get_logger("meshfold.consensus")
 #: so that no recovery may discard its entries or its vote.
 SHARED: Final = "shared"
 _EXCLUDE_VOTER: Final = (
-    "restore the file, or leave this voter out: the others have all entries,"
-    " and continue as long as they are a majority"
+    "restore the file, or leave this voter out: the other voters have all entries and keep running as long"
+    " as they form a majority"
 )
 #: How many indexes a recovery skips if it is unknown which ones were acknowledged.
 UNKNOWN_INDEXES: Final = 1 << 20
@@ -81,7 +84,7 @@ class LogStore:
     def __init__(
         self, folder: Path, disk: Disk, *, owner: Owner | None = None, recover_to: int | None = None
     ) -> None:
-        """Open the log on `disk`, and cut off an incomplete record at its end.
+        """Open the log on `disk`, and truncate an incomplete record at its end.
 
         :param folder: the folder of the log, for messages
         :param owner: the expected owner, which is stored in a new log; None accepts the log of any voter
@@ -238,7 +241,7 @@ class LogStore:
         if end < hard.acked:
             raise self._damaged_below(f"log.{generation}", end, hard.acked)
         unknown = hard.version == 0 and (data or generation > 0 or self._hard.slot_lost)
-        # The damaged slot may have acknowledged entries that would be cut off at the end of the log.
+        # The damaged slot may have acknowledged entries that would be truncated at the end of the log.
         if unknown or (self._hard.slot_lost and not clean):
             raise self._damaged(
                 "state",

@@ -1,7 +1,8 @@
-"""Connects the Raft state machine to a `LogStore`.
+"""Persistence for the Raft state machine, on top of a `LogStore`.
 
-The snapshots of a Raft voter also contain the members of the group:
-length of the members 4 | members | control state
+A voter's snapshot contains the group's members as well as the control state. Its layout, with sizes in bytes:
+
+    length of the members 4 | members | control state
 """
 
 from __future__ import annotations

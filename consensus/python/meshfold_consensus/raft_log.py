@@ -1,15 +1,16 @@
-"""`RaftLog`: the control log of a group of voters. An entry is committed once a majority has it on disk.
+"""The control log, replicated across the voters with Raft.
 
-This module drives the Raft state machine, which is written in Rust. One task writes to disk what the state
-machine asks for; then it sends messages and applies committed entries. Messages that promise nothing new,
-such as heartbeats, are sent at once and never wait for the disk.
+An entry is committed once a majority of the voters has it on disk. This module drives the Raft state machine,
+which is written in Rust. A single task persists the state machine's changes, then sends its messages and
+applies the committed entries. Messages that do not depend on new durable state, such as heartbeats, are sent
+immediately and never wait for the disk.
 
-If the disk of a voter is full, the voter stops sending, retries, and takes part again once it can write. If
-the disk fails in a way that leaves its content unknown, the voter stops for good: `ended` raises, and the
-voter has to be restarted.
+If a voter's disk is full, the voter stops sending, retries the write, and rejoins the group once it succeeds.
+If the disk fails in a way that leaves its content unknown, the voter stops permanently: `ended` raises the
+error, and the voter must be restarted.
 
-A single voter is a group of one. It is its own majority, so it needs no ticks, waits for its disk as long as
-that takes, and can still read while the disk is full.
+A single voter is a group of one and forms its own majority. It needs no ticks, waits for its disk without a
+timeout, and can still serve reads while the disk is full.
 """
 
 from __future__ import annotations
@@ -52,13 +53,13 @@ WAITING_MAX: Final = 1024
 WAIT_S: Final = 5.0
 COMPACT_BYTES: Final = 4 * 1024 * 1024
 RETRY_S: Final = 0.02
-#: When the leader is gone, the first voter asks for votes after this time, in which the others notice it,
-#: too. Each further one waits `TURN_S` longer, so that they do not split the vote.
+#: When the leader is gone, the first voter waits this long before it requests votes, so that the others can
+#: detect the failure too. Each further voter waits `TURN_S` longer, which avoids a split vote.
 NOTICE_S: Final = 0.015
 TURN_S: Final = 0.08
 #: Time between two attempts to write to a full disk.
 DISK_RETRY_S: Final = 1.0
-#: How long a voter may know no leader before it reports trouble. An election or two take less time.
+#: How long a voter may know no leader before it reports a problem. An election or two take less time.
 LEADERLESS_NS: Final = 5_000_000_000
 
 logger = get_logger("meshfold.consensus")
@@ -73,10 +74,10 @@ class RaftTransport(Protocol):
 
 
 class _NullTransport:
-    """The wire of a voter that stays alone."""
+    """The transport of a single voter, which has no peers."""
 
     def send(self, to: int, data: bytes) -> None:
-        """Lose the message."""
+        """Drop the message."""
 
 
 class _Round(NamedTuple):
@@ -90,10 +91,11 @@ class _Round(NamedTuple):
 
 
 class RaftLog:
-    """The control log, as one of its voters keeps it. Implements `meshfold.core.ports.ControlLog`.
+    """One voter's replica of the control log, a linearizable key-value store replicated with Raft.
 
-    Only the leader can read and write. The other voters raise `NotLeader`,
-    which names the leader if it is known.
+    A write returns once a majority of the voters has it on disk. Only the leader serves reads and writes. The
+    other voters raise `NotLeader`, which names the leader if it is known. This class implements
+    `meshfold.core.ports.ControlLog`.
     """
 
     def __init__(
@@ -121,7 +123,7 @@ class RaftLog:
         self.state = KeyValueStore()
         #: the term of the last entry that was applied
         self._applied_term = 0
-        #: number of refused messages by reason
+        #: number of rejected messages by reason
         self.rejected: dict[str, int] = {}
         #: waiting callers by the index of their entry; all entries are of one term
         self._commands: dict[int, asyncio.Future[int | None]] = {}
@@ -158,17 +160,22 @@ class RaftLog:
         timing: RaftTiming | None = None,
         disk: Disk | None = None,
     ) -> RaftLog:
-        """Open the log of this voter. Call `start` to take part in the group.
+        """Open this voter's log. Call `start` afterwards to join the group.
 
+        :param directory: the folder of the log, which is created if it does not exist
+        :param group: the name of the Raft group, as shown in errors and in `status`
         :param node: the id of this voter, a positive 64-bit integer
-        :param names: returns the name of a voter for its id
-        :param founders: the ids of the first voters, if this node is one of them;
-            None if it joins an existing group
-        :param seed: seed of the random election timeouts; give each voter its own
-        :raises ConfigError: if the folder cannot be used, belongs to another voter or group,
-            or is open in another process
-        :raises StoreDamaged: if entries that this voter acknowledged are damaged;
-            the error says what can be done
+        :param names: maps the id of a voter to its name
+        :param founders: the ids of the initial voters if this node is one of them, or None if it joins an
+            existing group
+        :param wire: the transport that sends messages to the other voters
+        :param seed: the seed of the randomized election timeouts. Give each voter a different one
+        :param timing: the heartbeat interval and the election timeouts. None uses the defaults
+        :param disk: the disk to use. None uses the file system
+        :raises ConfigError: if the folder cannot be used, belongs to another voter or group, or is open in
+            another process
+        :raises StoreDamaged: if entries that this voter acknowledged are damaged. The error explains how to
+            recover
         """
         times = timing or RaftTiming()
         owner = Owner(node, founders, names)
@@ -190,9 +197,10 @@ class RaftLog:
 
     @classmethod
     def alone(cls, directory: Path, *, disk: Disk | None = None) -> RaftLog:
-        """Open and start a log whose only voter is this process, for example in a test. Raises as `open`.
+        """Open and start a log whose only voter is this process, for example in a test.
 
-        Call it in a running event loop, and `close` the log when you are done.
+        Call this in a running event loop, and `close` the log when you are done. Raises the same errors as
+        `open`.
 
         :param directory: the folder of the log; it is created if it does not exist
         :param disk: the disk to use; None uses the file system
@@ -211,7 +219,7 @@ class RaftLog:
         return log
 
     def start(self) -> None:
-        """Take part in the group, in the running event loop."""
+        """Start participating in the group. This must be called in a running event loop."""
         self._last_tick_ns = self._clock.now()[1]
         self._scope = Scope(f"log {self._group}", on_failure=self._on_failure)
         self._scope.spawn("ticking", self._tick())
@@ -229,10 +237,10 @@ class RaftLog:
         self._raft.allow(nodes)
 
     async def replace_leader(self) -> None:
-        """Hold an election without waiting for the timeout, because the leader is known to be gone.
+        """Start an election without waiting for the timeout, because the leader is known to be down.
 
-        A false report is safe. Voters that hear the leader ignore the pre-vote, and a new leader waits for
-        the leases of the old one in any case (`LeaseTiming.inherited_ns`).
+        A false report is safe. Voters that still hear from the leader ignore the pre-vote, and a new leader
+        always waits for the old leader's leases to expire.
         """
         raft = self._raft
         gone = self.leader
@@ -247,13 +255,13 @@ class RaftLog:
             self._react()
 
     def has_members(self, voters: Sequence[int], learners: Sequence[int] = ()) -> bool:
-        """Return whether the newest entry about members names exactly these, with no change in progress."""
+        """Return whether the latest configuration has exactly these members and no change is in progress."""
         return self._raft.members == (sorted(voters), [], sorted(learners))
 
     def receive(self, data: bytes, sender: int) -> str | None:
         """Process a message from an authenticated sender.
 
-        Returns None, or the reason if the message was refused. Refused messages are counted in `rejected`.
+        Returns None, or the reason if the message was rejected. Rejected messages are counted in `rejected`.
         """
         if not self._is_participating:
             return None
@@ -280,12 +288,12 @@ class RaftLog:
         return None if self._is_alone else WAIT_S
 
     async def wait_for_peers(self) -> None:
-        """Return when the group has other members than this voter. Until then nobody has to be watched."""
+        """Wait until the group has members other than this voter."""
         while self._is_alone:
             await self._changed.wait()
 
     def _react(self) -> None:
-        """Do what needs no disk, at once after each input."""
+        """Handle the effects of an input that do not have to wait for the disk."""
         raft = self._raft
         leads = raft.role == "leader"
         self._record_round(leads)
@@ -298,9 +306,10 @@ class RaftLog:
         self._input.set()
 
     def _detect_stall(self) -> None:
-        """Check whether this process stood still for longer than an election timeout.
+        """Check whether this process was suspended for longer than an election timeout.
 
-        Another voter may be leader then, so this one must find out before it answers anything.
+        If so, another voter may have become the leader, and this one must find out before it serves any
+        request.
         """
         now_ns = self._clock.now()[1]
         late_ns = now_ns - self._last_tick_ns - self._timing.tick_ns
@@ -344,7 +353,7 @@ class RaftLog:
                 StoreUnavailable(
                     f"the control log in {self._directory} cannot be written: {error.strerror or error}",
                     fix="restart this voter when its disk works again;"
-                    " a majority of others continues without it",
+                    " the group continues without it while the other voters form a majority",
                     path=str(self._directory),
                     because="unsure",
                 )
@@ -372,7 +381,7 @@ class RaftLog:
             now_ns = self._clock.now()[1]
             self._timeout.record(now_ns - began_ns, now_ns)
             if self._disk_error is not None:
-                logger.warning("%s can be written again; this voter takes part again", self._directory)
+                logger.warning("%s can be written again; this voter rejoins the group", self._directory)
                 self._disk_error = None
                 self._raft.stalled()
             return
@@ -381,7 +390,7 @@ class RaftLog:
         """Stop leading and voting until the disk can be written again. Its content is intact."""
         if self._disk_error is None:
             logger.warning(
-                "%s cannot be written: %s; this voter does not take part until a retry succeeds",
+                "%s cannot be written: %s; this voter is suspended until a retry succeeds",
                 self._directory,
                 why,
             )
@@ -391,7 +400,7 @@ class RaftLog:
             self._fail_waiters(self._reads, why)
 
     def _advance(self, ready: RaftReady) -> None:
-        """Send messages, apply entries and answer callers, now that the changes are durable."""
+        """Send messages, apply entries and complete waiting calls, now that the changes are durable."""
         for to, data in ready.messages:
             self._wire.send(to, data)
         if ready.snapshot is not None:
@@ -461,7 +470,7 @@ class RaftLog:
         waiting.clear()
 
     def _end(self, error: MeshfoldError | None) -> None:
-        """Stop taking part, because the log is closed or because of an error that needs a restart."""
+        """Stop participating, because the log is closed or because of an error that needs a restart."""
         self._failure = self._failure or error
         self._fail_waiters(self._commands, error.what if error else "closed")
         self._fail_waiters(self._reads, error.what if error else "closed")
@@ -469,9 +478,10 @@ class RaftLog:
         self._ended.set()
 
     async def ended(self) -> None:
-        """Return when the log is closed.
+        """Wait until the log is closed or has failed.
 
-        :raises StoreUnavailable: if its disk failed and this voter has to be restarted
+        :raises StoreUnavailable: if the disk failed and this voter must be restarted
+        :raises NoQuorum: if this voter stopped because of an unexpected error
         """
         await self._ended.wait()
         if self._failure is not None:
@@ -505,8 +515,8 @@ class RaftLog:
         leader = self._raft.leader
         name = self._names(leader) if leader is not None and leader != self._raft.id else None
         return NotLeader(
-            f"{self._names(self._raft.id)} does not lead group {self._group}",
-            fix=f"ask {name}" if name else "no leader is known: try again shortly",
+            f"{self._names(self._raft.id)} is not the leader of group {self._group}",
+            fix=f"send the request to {name}" if name else "no leader is known: try again shortly",
             group=self._group,
             leader=name,
         )
@@ -524,7 +534,7 @@ class RaftLog:
         command is not applied again; the index of the first one is returned.
 
         :raises NotLeader: if another voter leads; the command was not applied
-        :raises NoQuorum: if a majority did not answer in time, or this voter is no longer the leader.
+        :raises NoQuorum: if a majority did not respond in time, or this voter is no longer the leader.
             The command may still be applied
         :raises TooLarge: if the command exceeds the limits of an entry or of the state; nothing was written
         :raises WiringError: if the key is not valid
@@ -552,7 +562,7 @@ class RaftLog:
                 return await waiting
         except TimeoutError:
             raise self._no_quorum(
-                "no majority answered in time; the entry may or may not be applied later"
+                "no majority responded in time; the entry may or may not be applied later"
             ) from None
         finally:
             if index is not None and self._commands.get(index) is waiting:
@@ -562,10 +572,10 @@ class RaftLog:
         """Wait until every entry is applied that was committed before this call.
 
         :raises NotLeader: if another voter leads
-        :raises NoQuorum: if a majority did not answer in time
+        :raises NoQuorum: if a majority did not respond in time
         """
         if self._is_alone and self._applied_term == self._raft.term:
-            # Nobody else can have committed anything,
+            # No other voter can have committed anything,
             # and this voter applies each entry before it acknowledges it.
             return
         async with self._concurrency:
@@ -585,7 +595,7 @@ class RaftLog:
                         await self.state.grown(self.state.applied)
                         self._check()
             except TimeoutError:
-                raise self._no_quorum("no majority answered in time") from None
+                raise self._no_quorum("no majority responded in time") from None
             finally:
                 self._reads.pop(context, None)
 
@@ -609,11 +619,10 @@ class RaftLog:
         return await self.submit(Command(Op.COMPARE_AND_SET, key, value, version))
 
     def watch(self, prefix: str, *, after: int = 0) -> AsyncIterator[Change]:
-        """Yield the committed changes of keys that begin with `prefix`, in order and without gaps,
-        until the log is closed.
+        """Yield the committed changes of the keys that start with `prefix`, in log order and without gaps.
 
-        Changes arrive when this voter learns of them.
-        If `after` is older than the changes that are kept, current values are yielded first in their place.
+        Changes arrive as this voter learns of them, and the iterator ends when the log is closed. If `after`
+        is older than the retained history, the current values are yielded in place of the missing changes.
 
         :param after: yield only changes with a higher log index
         """
@@ -628,7 +637,7 @@ class RaftLog:
         """Return all keys that begin with `prefix`, with their values at one log index.
 
         :raises NotLeader: if another voter leads
-        :raises NoQuorum: if a majority did not answer in time
+        :raises NoQuorum: if a majority did not respond in time
         """
         await self._read()
         return self.state.snapshot(prefix)
@@ -647,9 +656,9 @@ class RaftLog:
         return self._raft.leader if self._is_participating or self._is_alone else None
 
     def has_leader_lease(self) -> bool:
-        """Return whether this voter is certain to be the only leader.
+        """Return whether this voter is guaranteed to be the only leader.
 
-        That is so if a majority answered a heartbeat that was sent less than the duration of a lease ago.
+        This is true if a majority acknowledged a heartbeat that was sent less than one lease duration ago.
         """
         if self._is_alone:
             return True
@@ -673,7 +682,7 @@ class RaftLog:
         if not self._raft.transfer(to):
             raise ConfigError(
                 f"{self._names(to)} is not another voter of group {self._group}",
-                fix="name a voter that does not lead",
+                fix="name a voter other than the current leader",
                 item="transfer",
             )
         self._react()
@@ -686,13 +695,13 @@ class RaftLog:
         raise self._no_quorum(f"{self._names(to)} did not take over in time")
 
     async def change_members(self, voters: Sequence[int], learners: Sequence[int] = ()) -> None:
-        """Change the voters and learners by joint consensus. Returns when only the new voters decide.
+        """Change the voters and learners by joint consensus. Returns when the new configuration is committed.
 
         :param voters: the ids of the new voters
         :param learners: the ids of members that receive all entries but do not vote
         :raises NotLeader: if this voter does not lead
         :raises ConfigError: if another change is in progress, or the new members are not valid
-        :raises NoQuorum: if a majority of the old or the new voters did not answer in time
+        :raises NoQuorum: if a majority of the old or the new voters did not respond in time
         """
         self._check()
         index = self._raft.change_members(list(voters), list(learners))
@@ -710,11 +719,11 @@ class RaftLog:
                     await changed.wait()
         except TimeoutError:
             raise self._no_quorum(
-                "no majority answered in time; the change of members is not finished"
+                "no majority responded in time; the change of members is not finished"
             ) from None
 
     async def close(self) -> None:
-        """Stop taking part and close the files. Waiting callers get `NoQuorum`. Idempotent."""
+        """Stop participating and close the files. Waiting callers get `NoQuorum`. Idempotent."""
         if self._closed:
             return
         self._closed = True

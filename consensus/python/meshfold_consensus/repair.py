@@ -1,5 +1,7 @@
-"""Repairs the log of a stopped voter: when its end is damaged,
-or a majority of the voters is lost for good.
+"""Offline repair of a stopped voter's log.
+
+These functions handle two disasters: a log whose tail is damaged, and the permanent loss of a majority of the
+voters.
 """
 
 from __future__ import annotations

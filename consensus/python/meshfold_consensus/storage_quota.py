@@ -1,10 +1,8 @@
-"""`StorageQuota`: limits how much of the control state each owner can use.
+"""Per-owner storage quotas for the control state.
 
-Keys of applications are named `app/OWNER/...`. All other keys are records of the mesh itself:
-members, grants, policy and leases.
-
-Applications cannot use the space of the mesh's records. The limit of an owner shrinks as all owners together
-store more. So there is always some space left for the next owner.
+Application keys have the form `app/OWNER/...`. All other keys are the mesh's own records (members, grants,
+policy and leases), and applications cannot use up their space. An owner's quota shrinks as the total usage of
+all owners grows, so some space is always left for the next owner.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The times of leases and of the voters' group.
+"""Timing parameters of leases and of the Raft group.
 
-A voter frees a lease only after its holder has stopped acting as leader. The holder counts from sending a
-keep-alive, and the voter from receiving it; the voter also waits longer, to allow for clocks that run at
-different rates.
+Invariant: a voter releases a lease only after its holder has stopped acting as the leader. The holder
+measures the lease from sending a keep-alive, while the voter measures it from receiving that keep-alive and
+adds a margin for clock drift.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ __all__ = ("LAN", "LEASE_S", "LEASE_S_MAX", "LeaseTiming", "RaftTiming", "check_
 _MS: Final = 1_000_000
 #: The largest relative difference between the rates of two clocks.
 DRIFT: Final = 0.01
-#: How long a lease lasts by default after its last answered keep-alive.
+#: How long a lease lasts by default after its last acknowledged keep-alive.
 #: On a busy machine, a process may stall for a second.
 LEASE_S: Final = 2.0
 LEASE_S_MIN: Final = 0.2
@@ -50,7 +50,7 @@ class LeaseTiming:
     lease_ms: int = 300
     keep_alive_ms: int = 50
     #: the smallest election timeout of the voters;
-    #: an earlier leader may have renewed leases for so long without the new leader knowing
+    #: an earlier leader may have renewed leases for this long without the new leader knowing
     election_ms: int = 300
 
     def __post_init__(self) -> None:
@@ -67,17 +67,17 @@ class LeaseTiming:
 
     @property
     def held_ns(self) -> int:
-        """How long the leader may act after sending a keep-alive that was answered."""
+        """How long the leader may act after sending a keep-alive that was acknowledged."""
         return self.lease_ms * _MS
 
     @property
     def kept_ns(self) -> int:
-        """How long the voter refuses other candidates after receiving a keep-alive."""
+        """How long the voter rejects other candidates after receiving a keep-alive."""
         return int(self.lease_ms * _MS * (1 + DRIFT))
 
     @property
     def inherited_ns(self) -> int:
-        """How long a new leader of the voters refuses other candidates if it finds the lease in the log."""
+        """How long a new leader of the voters rejects other candidates if it finds the lease in the log."""
         return int((self.lease_ms + self.election_ms) * _MS * (1 + DRIFT))
 
 

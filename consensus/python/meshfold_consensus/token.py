@@ -1,9 +1,8 @@
-"""Fencing tokens. A leader sends its token with each effect, so that the sink can refuse former leaders.
+"""Fencing tokens, which let a resource reject the writes of former leaders.
 
-The number of a token is the log index of the grant. So numbers rise, also across restarts, and no number is
-used twice. Tokens are comparable only within one election.
-
-A lease alone does not authorise an effect, because it can end while the effect is on its way.
+A lease alone cannot authorize a write, because it can expire while the write is in flight. The leader
+therefore sends its token with each write. The number of a token is the log index of the lease grant, so
+numbers increase across restarts and are never reused. Tokens are comparable only within one election.
 """
 
 from __future__ import annotations
@@ -41,8 +40,10 @@ def check_name(name: str) -> str:
 
 
 def election_address(name: str) -> Address:
-    """Return the address that a grant must cover to allow its holder to lead the election `name`.
+    """Return the address that a node's grant must cover for the node to lead the election `name`.
 
+    :param name: the name of the election: up to 128 characters from `a-z`, `0-9`, `.`, `_`, `/` and `-`,
+        starting with a letter or a digit
     :raises WiringError: if the name is not valid
     """
     check_name(name)
@@ -57,7 +58,16 @@ def election_address(name: str) -> Address:
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A fencing token: proves the leadership of an election until a higher token is granted."""
+    """A fencing token, which identifies one period of leadership in an election.
+
+    Each new leader gets a higher `number`, also after a restart of the voters. Send the token with every
+    write, so that a `Fence` can reject the writes of former leaders. `str(token)` is `election:number`.
+
+    :param election: the name of the election
+    :param number: the index of the control log entry that granted the lease
+    :param proof: a voter's signature, which other nodes verify before they accept the token. It is ignored in
+        comparisons
+    """
 
     election: str
     #: log index of the grant
@@ -70,9 +80,9 @@ class Token:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Parse the text `election:number`, which `str` returns.
+        """Parse a string of the form `election:number`, as returned by `str(token)`.
 
-        :raises WiringError: if the text is not a token
+        :raises WiringError: if the string is not a token
         """
         name, _, number = text.rpartition(":")
         if not (number.isascii() and number.isdigit() and len(number) <= 20) or int(number) == 0:

@@ -1,13 +1,15 @@
-"""The file format of the durable log. Sizes are in bytes.
+"""The file formats of the write-ahead log and its snapshots.
+
+The layouts, with sizes in bytes:
 
     record:   length 4 | crc32c 4 (of what follows) | index 8 | term 8 | kind 1 | data
     snapshot: magic 4 "MCS1" | crc32c 4 (of what follows) | index 8 | term 8 | state
 
-Each index is one higher than the one before. Only a `SKIP` entry may jump forward.
-The indexes that it skips, and its own, are never used for anything else.
+Indexes are consecutive, except that a `SKIP` entry may jump forward. Neither the skipped indexes nor the
+index of the `SKIP` entry is ever used for anything else.
 
-An incomplete record after the last acknowledged entry is a torn write and can be cut off.
-An invalid record before it is damage: cutting there would lose an acknowledged entry.
+An incomplete record after the last acknowledged entry is a torn write and can be truncated. An invalid record
+before that point is corruption, because truncating there would lose an acknowledged entry.
 """
 
 from __future__ import annotations
@@ -55,8 +57,8 @@ class Entry:
 class Scan:
     """The result of reading a log file.
 
-    `entries` are the valid entries, and `ends` the offset behind each of them.
-    `end` is the offset behind the last one. `clean` is true if the file ends there.
+    `entries` are the valid entries, and `ends` the end offset of each of them.
+    `end` is the end offset of the last one. `clean` is true if the file ends there.
     """
 
     entries: tuple[Entry, ...]
