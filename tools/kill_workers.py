@@ -55,7 +55,7 @@ def add_up(graph: Graph) -> None:
 
 
 def by_article(graph: Graph) -> None:
-    """The partitioned work."""
+    """The partitioned pipeline."""
     counts = graph.pipe(ORDERS).map(field("count"))
     counts.window(width="333ns", aggregate=mean(), watermark=CLOCK).into(MEANS)
     graph.pipe(ORDERS).lookup_join(PRICES, value[0]["count"] * value[1]["price"], partition_by=True).into(

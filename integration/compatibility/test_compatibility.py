@@ -61,7 +61,7 @@ def test_the_plant_continues_where_it_has_crashed(release: Path) -> None:
 
 @each_release
 def test_the_nodes_refill_a_broker_that_has_lost_its_stream(release: Path) -> None:
-    """The events come from the outboxes, and the state of the work from the worker's copy of
+    """The events come from the outboxes, and the state of the pipeline from the worker's copy of
     its changelog.
     """
 

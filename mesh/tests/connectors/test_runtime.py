@@ -316,7 +316,7 @@ async def test_a_command_sends_a_setpoint_to_the_address_of_its_binding(
 @pytest.mark.parametrize(
     ("order", "rows"), [("seek table --to now", [1, 3]), ("seek table --to first", [1, 1, 2, 3])]
 )
-async def test_an_order_holds_if_a_sink_restarts_before_its_next_write(
+async def test_a_command_holds_if_a_sink_restarts_before_its_next_write(
     simulated_mesh: SimulatedMesh, order: str, rows: list[float]
 ) -> None:
     class Failing(Table):

@@ -267,7 +267,7 @@ async def test_an_input_that_keeps_only_its_latest_values_is_refused(mesh: Local
 
 
 @pytest.mark.parametrize("queued", [False, True])
-async def test_a_trace_continues_through_work(
+async def test_a_trace_continues_through_a_pipeline(
     mesh: LocalMesh, monkeypatch: pytest.MonkeyPatch, queued: bool
 ) -> None:
     monkeypatch.setattr(TelemetrySettings, "from_environ", lambda environ: TelemetrySettings(on=True))

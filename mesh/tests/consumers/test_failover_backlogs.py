@@ -1,4 +1,4 @@
-"""No backlog and no single event stops work for good."""
+"""No backlog and no single event stops a consumer for good."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The state machines of work and queues, without a network: a takeover is a new task from the saved state."""
+"""The state machines of pipelines and queues, without a network:
+a takeover is a new task from the saved state.
+"""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ COUNT = 600
         pytest.param("queue", marks=pytest.mark.soak),
     ],
 )
-async def test_a_full_store_stops_the_work_until_its_dead_letters_are_redriven(
+async def test_a_full_store_stops_the_consumer_until_its_dead_letters_are_redriven(
     simulated_mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     reasons = ["a bug" * 200]

@@ -1,4 +1,4 @@
-"""The cost of work with a large state follows what changes, and its standby is ready for a takeover."""
+"""The cost of a pipeline with a large state follows what changes, and its standby is ready for a takeover."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def test_commits_and_a_takeover_move_only_the_keys_that_have_changed(
     plant.mesh.kill("w1")
     await add_one_at_a_time(plant, 2)
     assert len(read_bytes) >= 20 and max(read_bytes) < 2000
-    # The new term writes a snapshot of its own, from which a node without any memory continues.
+    # The new run writes a snapshot of its own, from which a node without any memory continues.
     await plant.mesh.advance(10)
     await add_one_at_a_time(plant, 2)
     plant.mesh.kill("w2")

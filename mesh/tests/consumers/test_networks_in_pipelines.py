@@ -34,7 +34,7 @@ def build(graph: Graph) -> None:
     graph.connect(net.route("total.out"), RESULTS)
 
 
-def test_the_ports_are_neither_inputs_nor_outputs_of_the_work() -> None:
+def test_the_ports_are_neither_inputs_nor_outputs_of_the_pipeline() -> None:
     wiring = OperatorWiring.of("totals", build, None)
     assert (wiring.inputs, wiring.outputs) == ((NUMBERS,), (RESULTS,))
 

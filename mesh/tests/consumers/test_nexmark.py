@@ -1,4 +1,6 @@
-"""The Nexmark queries give the rows that DuckDB gives: in one graph, and as work whose nodes are killed."""
+"""The Nexmark queries give the rows that DuckDB gives:
+in one graph, and as pipelines whose nodes are killed.
+"""
 
 from __future__ import annotations
 
@@ -87,7 +89,7 @@ def declare_all(partitions: int, node: Node) -> None:
         *(pytest.param(partitions, 5000, 4, 3, marks=pytest.mark.soak) for partitions in (0, 4)),
     ],
 )
-async def test_as_work_under_kills(
+async def test_as_a_failover_pipeline_under_kills(
     simulated_mesh: SimulatedMesh, partitions: int, size: int, kills: int, seed: int
 ) -> None:
     mesh = simulated_mesh

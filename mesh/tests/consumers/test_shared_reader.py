@@ -24,7 +24,7 @@ def test_a_batch_of_a_forgotten_run_of_its_producer_is_not_repeated() -> None:
         seen = offset.touch(batch.source)
         seen.add(1, 1)
         seen.first_hlc = seen.last_hlc = run
-        offset.forget_earlier_runs(batch.source)
+        offset.compact_earlier_runs(batch.source)
         reader._recent.add(SplitBatch(batch, StreamOffset(), DecodedBatch([]), {}), now=0)
 
     assert reader._recent.batches[0].batch.source not in offset.sources

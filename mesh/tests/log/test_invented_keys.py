@@ -40,7 +40,7 @@ async def forger(edge: Node, stop: asyncio.Event) -> None:
         for seq in range(1, 21)
     ]
     forged = [with_epoch(edge, frame, 100 + number) for number, frame in enumerate(sealed)]
-    await log.store_patiently(COUNTS, forged, declared)
+    await log.store_with_retries(COUNTS, forged, declared)
 
 
 async def test_events_under_invented_keys_become_dead_letters(simulated_mesh: SimulatedMesh) -> None:

@@ -268,7 +268,7 @@ async def test_a_queue_that_stores_its_inputs_again_gets_through_a_backlog(
 
 
 async def small_events(office: Office, events: int, kind: str) -> set[int]:
-    """Store a backlog, and return the values that work has got of it.
+    """Store a backlog, and return the values that a consumer has got of it.
 
     An output is ten times as large as its input.
     """
@@ -322,7 +322,7 @@ async def test_work_keeps_its_lease_while_it_catches_up_with_small_events(
 async def test_work_that_has_lost_its_lease_does_not_commit_events_singly(office: Office) -> None:
     got = await small_events(office, 1000, "failover")
     with office.connection(KBIT_256):
-        # The term is still in its first trials.
+        # The run is still in its first probes.
         await office.mesh.until(lambda: len(got) > 20, 30)
         with office.mesh.delay("office", 3):
             await office.mesh.until(lambda: lost_leases(office.mesh))

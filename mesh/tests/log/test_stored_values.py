@@ -1,4 +1,6 @@
-"""What readers and commands show of routes that are stored without snapshots, such as the outputs of work."""
+"""What readers and commands show of routes that are stored without snapshots,
+such as the outputs of pipelines.
+"""
 
 from __future__ import annotations
 

@@ -28,9 +28,9 @@ def test_a_reserved_name_is_no_voter_and_owns_nothing(name: str) -> None:
 
 
 @pytest.mark.mesh(rules='[roles.all]\nleads = ["*"]\n[nodes]\nall = ["*"]')
-async def test_only_a_rule_that_says_so_gives_all_work(simulated_mesh: SimulatedMesh) -> None:
+async def test_only_a_rule_that_says_so_gives_all_consumers(simulated_mesh: SimulatedMesh) -> None:
     mesh = simulated_mesh
-    refused = await mesh.command("invite work", check=False)
+    refused = await mesh.command("invite consumers", check=False)
     assert "cannot be named" in refused.err
     assert "belongs to the mesh" in (await mesh.command("invite operator", check=False)).err
     plain = await mesh.start("plain")

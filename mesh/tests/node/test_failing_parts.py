@@ -26,7 +26,8 @@ from meshfold_mesh.protocol.report import REPORT, ReportQuery
 
 #: The name of the node in whose context a task was started.
 OWNER = ContextVar("OWNER", default="")
-#: A failure ends the other tasks of its bridge or work. With several of each, the node is started less often.
+#: A failure ends the other tasks of its bridge or consumer.
+#: With several of each, the node is started less often.
 COPIES = 4
 MIB = 2**20
 #: The caller gets the errors of the first two. nats-py logs that of its reading task,

@@ -390,7 +390,7 @@ def test_two_nodes_that_wait_for_each_other_do_not_stall(nodes: Nodes) -> None:
 
 
 @pytest.mark.covers("R15")
-def test_a_sender_does_not_wait_for_a_position_that_cannot_come(
+def test_a_sender_does_not_wait_for_an_offset_that_cannot_come(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def nothing_to_read(*_: object) -> dict[str, Any]:

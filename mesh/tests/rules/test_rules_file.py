@@ -70,7 +70,7 @@ def test_a_node_has_the_rights_of_its_roles(node: str, action: Action, route: st
     assert allows(parse_rules(PLANT), node, action, route) == allowed
 
 
-def test_all_routes_are_not_the_state_of_work_and_all_nodes_are_not_the_ends_of_links() -> None:
+def test_all_routes_are_not_the_state_of_consumers_and_all_nodes_are_not_the_ends_of_links() -> None:
     rules = one_role('reads = [">"]', 'publishes = ["*/*/*"]')
     assert allows(rules, "any", Action.PAYLOAD_OPEN, "a/b/c")
     assert not allows(rules, "any", Action.PAYLOAD_OPEN | Action.OWN, CHANGELOG)

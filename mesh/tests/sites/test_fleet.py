@@ -111,7 +111,7 @@ def test_an_invalid_link_is_refused_with_its_line(line: str, complaint: str) -> 
         parse_rules(f"[links.ships]\n{line}")
 
 
-async def test_handlers_pipelines_work_history_and_commands_read_one_site_or_all(
+async def test_handlers_pipelines_failover_history_and_commands_read_one_site_or_all(
     simulated_mesh: SimulatedMesh,
 ) -> None:
     centre = simulated_mesh

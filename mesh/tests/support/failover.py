@@ -1,4 +1,4 @@
-"""Helpers for tests of work that fails over."""
+"""Helpers for tests of consumers that fail over."""
 
 from __future__ import annotations
 
@@ -19,9 +19,13 @@ LEASE_S = 30.0
 
 
 def worker(mesh: LocalMesh, name: str) -> Node:
-    """A node that may run any work, and publish the routes of `line`."""
+    """A node that may run any consumer, and publish the routes of `line`."""
     mesh.grant(
-        name, *(Capability(Action.OWN, one) for one in ("state.internal.consumers.>", "read.logical.line.>"))
+        name,
+        *(
+            Capability(Action.OWN, pattern)
+            for pattern in ("state.internal.consumers.>", "read.logical.line.>")
+        ),
     )
     return mesh.node(name)
 

@@ -193,7 +193,7 @@ def _last_leaders(events: Sequence[Event[Any]]) -> Iterable[Row]:
 
 @dataclass(frozen=True)
 class Query:
-    """A pipeline, the type of its results, the key of each input in partitioned work,
+    """A pipeline, the type of its results, the key of each input in a partitioned pipeline,
     and its results as rows.
     """
 

@@ -1,4 +1,4 @@
-"""A source, a reader and some workers in the simulation, for the tests of the work `sums`."""
+"""A source, a reader and some workers in the simulation, for the tests of the pipeline `sums`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from meshfold_mesh.node.apps.runner import App
 NUMBERS = route("plant", "line", "numbers", schema=Schema.int(), retention="7d")
 RESULTS = route("plant", "line", "results", schema=Schema.int(), retention="7d")
 
-#: Declares work on a node.
+#: Declares a consumer on a node.
 Declare = Callable[[Node], object]
 
 

@@ -105,7 +105,7 @@ def test_one_voter_of_three_cannot_renew_itself() -> None:
     assert not papers.accepts("c")
     papers.confirm(papers.keys["a"], 90)
     assert papers.accepts("c")
-    assert papers.known.term_ends_ms == papers.now_ms + 90 * DAY_MS
+    assert papers.known.issuers_expire_ms == papers.now_ms + 90 * DAY_MS
     # An older confirmation that is sent again does not shorten the term.
     papers.confirm(papers.keys["a"], -1)
     assert papers.accepts("a")

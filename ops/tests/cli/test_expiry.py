@@ -52,7 +52,7 @@ async def test_what_nobody_renews_is_listed_last_and_causes_a_warning_before_it_
 
     overdue = msgspec.structs.replace(report, expires_ms={"issuer": report.now_ms + 44 * DAY_MS})
     (problem,) = findings({"hub": overdue})
-    assert problem.text == "hub: the term of the issuers ends in less than 45 days"
+    assert problem.text == "hub: the validity of the issuers ends in less than 45 days"
 
 
 def test_a_tls_certificate_causes_a_warning_in_the_last_sixth_of_its_time(tmp_path: Path) -> None:

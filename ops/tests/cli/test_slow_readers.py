@@ -143,10 +143,10 @@ async def test_late_events_that_a_task_drops_are_shown_as_lost_in_that_task(mesh
     sums = route("line", "out", "sums", schema=Schema.float(), retention="7d")
     async with mesh.node("hub"), mesh.node("edge") as edge, worker(mesh, "a") as a:
         edge.share(level)
-        work = a.pipeline("sums", failover=True)(
+        pipeline = a.pipeline("sums", failover=True)(
             lambda graph: graph.pipe(level).window(width="10ns", aggregate=sum_()).into(sums)
         )
-        await work.ready(WAIT_S)
+        await pipeline.ready(WAIT_S)
         results = collect(edge, sums)
         for time in (1, 25, 2, 45):
             edge.graph.publish(LEVEL, 1, time=time)

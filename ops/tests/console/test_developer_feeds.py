@@ -181,12 +181,13 @@ async def test_dead_letters_of_a_queue_and_of_a_failover_pipeline_are_listed_and
             await (await anext(jobs)).nack(retryable=False, reason="no paper")
             async with feed(client, "mesh"), feed(client, "letters") as letters:
                 await client.get("api/feeds/watch?of=health")
-                queue, work = (await letters(lambda found: len(found["holders"]) == 2))["holders"]
+                queue, pipeline = (await letters(lambda found: len(found["holders"]) == 2))["holders"]
             assert (
-                "no paper" in queue["letters"][0]["reason"] and "ZeroDivision" in work["letters"][0]["reason"]
+                "no paper" in queue["letters"][0]["reason"]
+                and "ZeroDivision" in pipeline["letters"][0]["reason"]
             )
             divisors[0] = 4
-            for held in (queue, work):
+            for held in (queue, pipeline):
                 async with feed(
                     client, "letter", redrive(held, held["letters"][0]["event"])["params"]["of"]
                 ) as letter:

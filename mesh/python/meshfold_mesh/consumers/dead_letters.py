@@ -134,7 +134,7 @@ class DeadLetters:
             changes = msgspec.msgpack.decode(frame, type=_Changes)
             descriptions |= changes.schemas
             for letter in changes.added:
-                self._keep(letter, descriptions.get(letter.schema, b""))
+                self._retain(letter, descriptions.get(letter.schema, b""))
             self._redriven |= dict.fromkeys(changes.redriven)
             for number in changes.removed:
                 self.remove([self._letters[number]])
@@ -213,7 +213,7 @@ class DeadLetters:
         letter = self._new_letter(event.id, group, event.route.address, 1, attempts, reason)
         packed = pack_events([event if fits else redact(event)])
         schema = hashlib.sha256(description).digest()[:8]
-        self._keep(
+        self._retain(
             msgspec.structs.replace(letter, packed=packed, schema=schema, is_shared=is_shared), description
         )
 
@@ -221,7 +221,7 @@ class DeadLetters:
         self, letter_id: str, route: Route[Any], reason: str, *, events: int = 1, attempts: int = 0
     ) -> None:
         """Keep a letter that cannot be redriven. `letter_id` has at most 64 characters."""
-        self._keep(self._new_letter(letter_id, "", route.address, events, attempts, reason), b"")
+        self._retain(self._new_letter(letter_id, "", route.address, events, attempts, reason), b"")
 
     def add_undecodable(self, batch: Batch, reason: str, *, is_shared: bool = False) -> None:
         """Keep one letter for the new events of a batch that cannot be decoded."""
@@ -229,12 +229,14 @@ class DeadLetters:
             batch.producer, batch.incarnation, batch.route.addr.tag, batch.first_seq + batch.seen
         )
         letter = self._new_letter(first, "", batch.route.address, batch.count - batch.seen, 0, reason)
-        self._keep(msgspec.structs.replace(letter, is_shared=is_shared), b"")
+        self._retain(msgspec.structs.replace(letter, is_shared=is_shared), b"")
 
     def copy(self, other: DeadLetters, letter: DeadLetterRecord) -> None:
         """Keep a letter of another store, unless this one has one for its event."""
         if letter.id not in self._by_id:
-            self._keep(msgspec.structs.replace(letter, number=self._number + 1), other.description_of(letter))
+            self._retain(
+                msgspec.structs.replace(letter, number=self._number + 1), other.description_of(letter)
+            )
             if letter.number in other._redriven:
                 self.redrive([self._letters[self._number]])
 
@@ -249,7 +251,7 @@ class DeadLetters:
             self._number + 1, letter_id, group, address, events, self._now_ms(), attempts, printable
         )
 
-    def _keep(self, letter: DeadLetterRecord, description: bytes) -> None:
+    def _retain(self, letter: DeadLetterRecord, description: bytes) -> None:
         self._number = letter.number
         self._letters[letter.number] = letter
         self._by_id.setdefault(letter.id, {})[letter.group] = letter
@@ -325,7 +327,7 @@ class DeadLetters:
         """Remove letters, unless they are gone."""
         for letter in letters:
             if self._letters.pop(letter.number, None) is not None:
-                self._forget(letter)
+                self._discard(letter)
 
     def remove_those_of(self, events: Sequence[Event[Any]]) -> None:
         """Remove the letters of events that are read again after a backward seek.
@@ -335,7 +337,7 @@ class DeadLetters:
         if events and events[0].seq <= self._highest.get((events[0].producer, events[0].incarnation), -1):
             self.remove(self.find([event.id for event in events]))
 
-    def _forget(self, letter: DeadLetterRecord) -> None:
+    def _discard(self, letter: DeadLetterRecord) -> None:
         self._unsaved.removed.append(letter.number)
         self._redriven.pop(letter.number, None)
         # While the store is loaded, its replacement may be there already, or be gone again.

@@ -69,7 +69,7 @@ class TaskClient:
             async with asyncio.timeout(timeout_s):
                 while True:
                     try:
-                        return await self._ask_once(call, request)
+                        return await self._request_once(call, request)
                     except MeshfoldError as error:
                         # A host that has restarted does not know the query until it declares its consumer.
                         if not (error.retryable or isinstance(error, ConfigError)):
@@ -93,7 +93,7 @@ class TaskClient:
         request = ChangeDeadLetters(*self._name, secrets.token_hex(8), action, ids)
         return await self.ask(CONSUMER_LETTERS, request, timeout_s)
 
-    async def _ask_once(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
+    async def _request_once(self, call: Call[RequestT, AnswerT], request: RequestT) -> AnswerT:
         host = self._host = self._host or await self._electorate.current(self._election)
         if host is None:
             raise self._no_host()

@@ -47,7 +47,7 @@ class GraphEvents:
     def handled(self, events: Sequence[WaitingEvent[int]]) -> None:
         """Do nothing, because there is no offset to save."""
 
-    def given_up(self, waiting: WaitingEvent[int], reason: str) -> None:
+    def on_dead_letter(self, waiting: WaitingEvent[int], reason: str) -> None:
         """Count an event."""
         self.given_up_events += 1
 

@@ -1,7 +1,7 @@
 """`HandlerCalls`: calls a handler with the events in its lanes, and tries again after an error.
 
 Invariants
-- Each event that is added ends once: it is `handled` when a call with it has returned, or `given_up`.
+- Each event that is added ends once: it is `handled` when a call with it has returned, or `on_dead_letter`.
   Only a close leaves it unfinished.
 - An event is given up only after a call with it alone has failed.
 """
@@ -53,7 +53,7 @@ class EventSource(Protocol[T]):
         """Record that the handler has returned for these events."""
         ...
 
-    def given_up(self, waiting: WaitingEvent[T], reason: str) -> None:
+    def on_dead_letter(self, waiting: WaitingEvent[T], reason: str) -> None:
         """Record that an event is not tried again."""
         ...
 
@@ -240,7 +240,7 @@ class HandlerCalls(Generic[T]):
             self._repeat(taken)
         else:
             self._end(taken)
-            self._source.given_up(first, reason)
+            self._source.on_dead_letter(first, reason)
 
     def _repeat(self, taken: list[WaitingEvent[T]]) -> None:
         for waiting in taken:

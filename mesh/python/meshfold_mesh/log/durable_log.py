@@ -349,7 +349,7 @@ class DurableLog:
             quota_tracker.end(size_bytes, seq)
         return seq, digest
 
-    async def store_patiently(
+    async def store_with_retries(
         self, route: Route[Any], frames: Sequence[bytes], declared: DeclareResponse, subject: str = ""
     ) -> tuple[int, bytes]:
         """Try until the broker takes frames as one entry, or refuses them. Returns and raises as `store`."""
@@ -389,7 +389,7 @@ class DurableLog:
         numbers: list[int] = []
         try:
             for frames in entries:
-                seq, digest = await self.store_patiently(route, frames, declared)
+                seq, digest = await self.store_with_retries(route, frames, declared)
                 self.last_entries.add(route, seq, digest)
                 numbers.append(seq)
         except StoreDamaged:

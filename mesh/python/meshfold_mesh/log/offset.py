@@ -188,7 +188,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         """
         return source not in self.sources and self.has(source[:8] + EARLIER_RUNS + source[8:16], hlc, hlc)
 
-    def forget_earlier_runs(self, source: bytes) -> None:
+    def compact_earlier_runs(self, source: bytes) -> None:
         """Keep the numbers of the newest runs of a source's producer,
         and of the others only the time that they cover.
         """
@@ -248,7 +248,7 @@ class ReaderOffset(msgspec.Struct, array_like=True):
         ahead = sum(self.ahead.get(address.text, 0) for address in addresses)
         return passed and msgspec.structs.replace(passed, events=max(0, passed.events + ahead - again))
 
-    def behind(self, route: Route[Any], state: RouteState) -> int | None:
+    def lag(self, route: Route[Any], state: RouteState) -> int | None:
         """Return how many events of a route were stored behind this offset, also expired ones.
 
         None if that is not known.

@@ -113,7 +113,7 @@ class StoredPayloads:
                 stamp = await log.wait_for_stamp(route)
                 frames = log.seal(route, batch, stamp, EntryHeader(), address=chunk_address(route.addr))
                 why = "the broker does not answer"
-                await log.store_patiently(route, frames, declared, subject)
+                await log.store_with_retries(route, frames, declared, subject)
         except TimeoutError:
             raise TransportTimeout(
                 f"no chunk of a payload of {route.text} was stored for {timeout_s} s: {why}",

@@ -49,8 +49,8 @@ class KnownVoters:
         #: the newest confirmation of each voter, by its public key
         self._confirmations: dict[bytes, Confirmation] = {}
         #: when the term of the voters' issuers ends, in ms since 1970
-        self.term_ends_ms = 0
-        self._set_terms()
+        self.issuers_expire_ms = 0
+        self._set_validity()
 
     @property
     def number(self) -> int:
@@ -158,12 +158,12 @@ class KnownVoters:
 
     def in_term(self, now_ms: int) -> bool:
         """Whether the voters' issuers may sign at a time."""
-        return now_ms <= self.term_ends_ms + SKEW_MS
+        return now_ms <= self.issuers_expire_ms + SKEW_MS
 
     def owes_confirmation(self, node_pub: bytes, now_ms: int) -> bool:
         """Whether the node with this key is a voter, and should confirm the list again."""
         last = self._confirmations.get(node_pub)
-        until_ms = max(self._first_term_ends_ms(), 0 if last is None else last.until_ms)
+        until_ms = max(self._first_expiry_ms(), 0 if last is None else last.until_ms)
         return until_ms - now_ms < RENEW_BEFORE_MS and any(
             voter.node_pub == node_pub for voter in self.voters
         )
@@ -175,20 +175,20 @@ class KnownVoters:
         )
         self.take(VoterState(confirmations=(confirmation.raw,)))
 
-    def _first_term_ends_ms(self) -> int:
+    def _first_expiry_ms(self) -> int:
         """When the term ends that the root key has given to the voters."""
         if self.current is not None:
             return self.current.issued_ms + ISSUER_VALIDITY_MS
         certificates = map(IssuerCertificate.parse, self._directory.trust.certificates)
         return min((certificate.not_after_ms for certificate in certificates), default=0)
 
-    def _set_terms(self) -> None:
+    def _set_validity(self) -> None:
         confirmed_ms = majority_until_ms(self._confirmations.values(), len(self.voters))
-        self.term_ends_ms = max(self._first_term_ends_ms(), confirmed_ms)
+        self.issuers_expire_ms = max(self._first_expiry_ms(), confirmed_ms)
         former_ms = 0 if self.current is None else self.current.issued_ms + FORMER_MS
         terms: dict[bytes, int] = {}
         for certificate in map(IssuerCertificate.parse, self._directory.trust.certificates):
-            extended_ms = self.term_ends_ms if self.has_issuer(certificate.identity_pub) else former_ms
+            extended_ms = self.issuers_expire_ms if self.has_issuer(certificate.identity_pub) else former_ms
             for key in (certificate.identity_pub, certificate.grant_pub):
                 terms[key] = max(certificate.not_after_ms, extended_ms)
         self._directory.terms = terms
@@ -200,6 +200,6 @@ class KnownVoters:
         self.by_tag = {voter.tag: voter for voter in self.voters}
         proposed = {voter.tag: voter for proposal in self.proposals for voter in proposal.identities}
         self.replicas = self.by_tag | {tag: pin(voter.raw) for tag, voter in proposed.items()}
-        self._set_terms()
+        self._set_validity()
         for listener in self._listeners:
             listener()

@@ -86,10 +86,10 @@ class Call(Generic[RequestT, AnswerT]):
     is_frequent: bool = False
 
     def __post_init__(self) -> None:
-        if _refuses_unknown_fields(self.request) != self.changes_mesh:
+        if _rejects_unknown_fields(self.request) != self.changes_mesh:
             base = "ChangeRequest" if self.changes_mesh else "Record"
             raise TypeError(f"the request of `{self.name}` must be a {base}")
-        if _refuses_unknown_fields(self.answer):
+        if _rejects_unknown_fields(self.answer):
             raise TypeError(f"the answer of `{self.name}` must be a Record")
 
     def decode_request(self, data: bytes | msgspec.Raw) -> RequestT:
@@ -126,6 +126,6 @@ class Responses(Generic[AnswerT]):
     silent: tuple[str, ...] = ()
 
 
-def _refuses_unknown_fields(kind: type) -> bool:
+def _rejects_unknown_fields(kind: type) -> bool:
     struct: type = get_origin(kind) or kind
     return issubclass(struct, msgspec.Struct) and struct.__struct_config__.forbid_unknown_fields

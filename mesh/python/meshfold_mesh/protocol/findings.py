@@ -12,7 +12,7 @@ from meshfold_mesh.base.durations import duration_text
 from meshfold_mesh.protocol.consumers import task_label
 from meshfold_mesh.protocol.field_types import TEXT_CHARS_MAX
 from meshfold_mesh.protocol.flow_totals import backlogs_of, lag_text, reader_of
-from meshfold_mesh.protocol.leaders import answering_voters, control_of, groups_of
+from meshfold_mesh.protocol.leaders import control_of, groups_of, responding_voters
 from meshfold_mesh.protocol.link_report import LinkSummary
 from meshfold_mesh.protocol.problem import Problem, ProblemKind
 from meshfold_mesh.protocol.report import Report, SavedTask
@@ -38,7 +38,7 @@ DAY_MS: Final = 86_400_000
 #: For each kind in `Report.expires_ms`: its name, so many days before its end it should have been renewed,
 #: and what to do then.
 _OVERDUE: Final = {
-    "issuer": ("the term of the issuers", 45, "start the voters that are away, and check their clocks"),
+    "issuer": ("the validity of the issuers", 45, "start the voters that are away, and check their clocks"),
     "identity": ("its identity", 45, "check that it reaches a voter"),
     "join_token": ("the last token of a fleet", 7, "if more nodes are to join, run `meshfold invite` again"),
 }
@@ -263,7 +263,7 @@ def _some(names: list[str]) -> str:
 
 
 def _of_voters(reports: Mapping[str, Report], voters: Collection[str]) -> Iterator[Problem]:
-    answering = answering_voters(reports, voters)
+    answering = responding_voters(reports, voters)
     if not answering:
         yield Problem(ProblemKind.VOTERS, "", GROUP, "no voter of the control log answers")
         return
@@ -295,7 +295,7 @@ def _of_elections(
                     "check that the voters run and are not overloaded",
                 )
     taken = {group.group for group in groups}
-    for voter in answering_voters(reports, voters).values():
+    for voter in responding_voters(reports, voters).values():
         for saved in voter.saved_tasks:
             if voter.has_elections and saved.election not in taken:
                 yield _idle_task(saved, reports, all_answered=all_answered)

@@ -15,7 +15,7 @@ from meshfold_mesh.protocol.elections import GroupRow
 from meshfold_mesh.protocol.report import Report, VoterReport
 from meshfold_mesh.protocol.subjects import GROUP
 
-__all__ = ("GroupState", "answering_voters", "control_of", "groups_of")
+__all__ = ("GroupState", "control_of", "groups_of", "responding_voters")
 
 
 class GroupState(Record, frozen=True, omit_defaults=True):
@@ -31,7 +31,7 @@ class GroupState(Record, frozen=True, omit_defaults=True):
     candidates: tuple[str, ...] = ()
 
 
-def answering_voters(reports: Mapping[str, Report], voters: Collection[str]) -> dict[str, VoterReport]:
+def responding_voters(reports: Mapping[str, Report], voters: Collection[str]) -> dict[str, VoterReport]:
     """Return what the voters that keep the control log have reported, by name.
 
     :param voters: their names, from their signed identities
@@ -46,7 +46,7 @@ def answering_voters(reports: Mapping[str, Report], voters: Collection[str]) -> 
 
 def groups_of(reports: Mapping[str, Report], voters: Collection[str]) -> list[GroupState]:
     """Return the state of the control log, and then of each election."""
-    answering = answering_voters(reports, voters)
+    answering = responding_voters(reports, voters)
     rows: dict[str, list[GroupRow]] = {}
     for voter in answering.values():
         for row in voter.groups:

@@ -1,7 +1,6 @@
 """The state of one end of a link between sites. docs/operate/sites.md explains the fields.
 
-`LinkSummary`: one link in the report of the node that runs it.
-
+`LinkSummary` is the short form, for the report of the node that runs the link.
 Its size does not depend on the number of routes.
 """
 

@@ -34,7 +34,7 @@ Page = Annotated[list[T], msgspec.Meta(max_length=PAGE_ROUTES_MAX)]
 
 
 def pages(entries: list[T]) -> Iterator[list[T]]:
-    """Cut a list into pages. An empty list has none."""
+    """Split a list into pages. An empty list has none."""
     for start in range(0, len(entries), PAGE_ROUTES_MAX):
         yield entries[start : start + PAGE_ROUTES_MAX]
 

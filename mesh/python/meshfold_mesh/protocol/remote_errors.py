@@ -1,7 +1,7 @@
 """How an error travels from the node that raised it to the node that asked:
 with its code, its fields and its fix.
 
-The sender may lie, so what arrives is cut to size,
+The sender may lie, so what arrives is truncated,
 and no field can take the place of an attribute of the error.
 """
 
@@ -80,7 +80,7 @@ def _rejection(fields: dict[str, object]) -> FrameRejected:
 
 
 def bounded_fields(fields: Mapping[str, object]) -> dict[str, object]:
-    """Return those fields that an error may have, cut to size."""
+    """Return those fields that an error may have, truncated."""
     names = (name for name in fields if name.isidentifier() and len(name) <= NAME_CHARS_MAX)
     allowed = (name for name in names if not name.startswith("_") and name not in _RESERVED)
     return {name: _value(fields[name]) for name in islice(allowed, ITEMS_MAX)}
@@ -104,5 +104,5 @@ def _scalar(value: object) -> object:
 
 
 def bounded_text(text: str, chars_max: int) -> str:
-    """Cut a text, and replace what UTF-8 cannot encode, as in the name of a file."""
+    """Truncate a string, and replace what UTF-8 cannot encode, as in the name of a file."""
     return text[:chars_max].encode(errors="replace").decode()

@@ -64,7 +64,7 @@ class VoterListing(Record, frozen=True):
     leader: str | None
     #: None if this node has no policy
     grace_s: float | None
-    #: when the term of their issuers ends, unless a majority of them renews it
+    #: when the validity of their issuers ends, unless a majority of them renews it
     issuers_until_ms: int
     voters: list[VoterRow]
 

@@ -117,7 +117,7 @@ class Collector:
     async def unread(self) -> int:
         """Return how many events are stored behind the collected ones. Raises as `VoterClient.ask`."""
         state = await self._log.state(self._route)
-        return 0 if state is None else self._place.store.behind(self._route, state) or 0
+        return 0 if state is None else self._place.store.lag(self._route, state) or 0
 
     @property
     def caught_up(self) -> bool:

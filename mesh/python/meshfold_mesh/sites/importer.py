@@ -89,7 +89,7 @@ class LaneImporter:
         self._declare_again()
 
     async def run(self, working: Callable[[], None]) -> None:
-        """Store until cancelled. Raises as `DurableLog.declare` and `DurableLog.store_patiently`.
+        """Store until cancelled. Raises as `DurableLog.declare` and `DurableLog.store_with_retries`.
 
         :param working: is called after each step
         """
@@ -165,7 +165,7 @@ class LaneImporter:
         log = self._log
         stamp = await log.wait_for_stamp(self.mirror)
         for frames in fill_entries(log.seal(self.mirror, batch, stamp, EntryHeader(0, origin))):
-            seq, digest = await log.store_patiently(self.mirror, frames, declared)
+            seq, digest = await log.store_with_retries(self.mirror, frames, declared)
             self._space.stored(sum(map(len, frames)))
             self._track(seq, digest)
 

@@ -39,9 +39,9 @@ class EarlierKeyHandlers:
         self._audit = audit
         self._control = control
         handlers.serve(EARLIER_KEY, self.earlier_key)
-        scope.every("forgetting ended rights", FORGET_S, self._forget_ended, at_once=False, quiet=TRANSIENT)
+        scope.every("forgetting ended rights", FORGET_S, self._delete_ended, at_once=False, quiet=TRANSIENT)
 
-    async def _forget_ended(self) -> None:
+    async def _delete_ended(self) -> None:
         if self._control.leads:
             await self._control.policy_store.lead()
             await self._control.held_permissions.forget_ended()
@@ -63,13 +63,13 @@ class EarlierKeyHandlers:
         # grant has had.
         if request.epochs >= store.record.epochs.vector(address.tokens, self._me.clock.now_ms()):
             return EarlierKey("not_ended")
-        term = key_period_of(store.history, address, request.epochs)
+        period = key_period_of(store.history, address, request.epochs)
         keys = {
             key_class: key
             for key_class in wanted
             if (key := store.tree.route_key(key_class, address.tokens, request.epochs)) is not None
         }
-        if term is None or len(keys) < len(wanted):
+        if period is None or len(keys) < len(wanted):
             return EarlierKey("gone")
         capabilities = [
             capability for grant in store.grants_with_keys(sender.tag) for capability in grant.capabilities
@@ -79,7 +79,7 @@ class EarlierKeyHandlers:
         holders = dict.fromkeys((sender.node_pub, member.node_pub))
         held = [permission for holder in holders for permission in self._control.held_permissions.of(holder)]
         allowed = self._has_present_values(address) or all(
-            may_have(key_class, address, term, capabilities, held) for key_class in wanted
+            may_have(key_class, address, period, capabilities, held) for key_class in wanted
         )
         self._audit.record(
             sender.name, "earlier key", address.short, allowed, "" if allowed else "before its right"

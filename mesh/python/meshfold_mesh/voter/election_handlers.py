@@ -55,7 +55,7 @@ class ElectionHandlers:
         self._book = trust.book
         self._elections = elections
         responder.serve(ELECTION_CAMPAIGN, self.campaign)
-        responder.serve(ELECTION_KEEP, self.keep)
+        responder.serve(ELECTION_KEEP, self.keep_alive)
         responder.serve(ELECTION_RESIGN, self.resign)
         responder.serve(ELECTION_CURRENT, self.current)
 
@@ -91,7 +91,7 @@ class ElectionHandlers:
             WonLease(outcome.number, proof, timing.lease_ms, timing.keep_alive_ms, timing.election_ms)
         )
 
-    async def keep(self, sender: Identity, request: HeldLease) -> Empty:
+    async def keep_alive(self, sender: Identity, request: HeldLease) -> Empty:
         """Answer `election_keep`: extend a lease.
 
         The grant is checked again, because it may have been revoked.

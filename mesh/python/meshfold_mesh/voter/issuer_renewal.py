@@ -17,7 +17,7 @@ __all__ = ("IssuerRenewal",)
 
 
 class IssuerRenewal:
-    """Extends the term of the issuers at one voter."""
+    """Extends the validity of the issuers at one voter."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class IssuerRenewal:
         if self._owes_confirmation():
             self._known.confirm(self._me.keys, self._now_ms())
             await self._voter_list.publish()
-        if self._known.term_ends_ms - self._now_ms() < RENEW_BEFORE_MS:
+        if self._known.issuers_expire_ms - self._now_ms() < RENEW_BEFORE_MS:
             # The confirmation of another voter may have been lost.
             self._voter_list.ask()
 
@@ -58,7 +58,7 @@ class IssuerRenewal:
     def _now_ms(self) -> int:
         """The time, by the clocks of the other voters if ours is ahead.
 
-        Members are not asked, because they could end the term.
+        Members are not asked, because they could end the validity.
         """
         ahead_ms = (self._clock_check.offset_ms or 0) if len(self._known.voters) > 1 else 0
         return self._me.clock.now_ms() - max(0, ahead_ms)

@@ -207,9 +207,9 @@ class LogHandlers:
                 break
             page.append(LogItem(key, saved.version, saved.value))
             del rest[0]
-        return SnapshotPage(index, page, self._keep(sender, index, rest) if rest else "")
+        return SnapshotPage(index, page, self._retain(sender, index, rest) if rest else "")
 
-    def _keep(self, sender: Identity, index: int, rest: list[tuple[str, Versioned]]) -> str:
+    def _retain(self, sender: Identity, index: int, rest: list[tuple[str, Versioned]]) -> str:
         own = [cursor for cursor, known in self._snapshots.items() if known.reader == sender.tag]
         if len(own) >= SNAPSHOTS_EACH_MAX:
             del self._snapshots[own[0]]

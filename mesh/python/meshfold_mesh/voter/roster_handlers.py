@@ -44,9 +44,9 @@ class RosterHandlers:
         self._book = book
         self._elections = elections
         self._rosters: dict[str, dict[str, _Entry]] = {}
-        responder.serve(CONSUMER_ROSTER, self._answer)
+        responder.serve(CONSUMER_ROSTER, self._handle)
 
-    async def _answer(self, sender: Identity, request: CandidateReport) -> CandidateReports:
+    async def _handle(self, sender: Identity, request: CandidateReport) -> CandidateReports:
         require_consumer_grant(self._book, sender, request.consumer, Action.OWN)
         # This raises on a voter that does not lead, so all candidates end up at the same one.
         await self._elections.current(TaskName(request.consumer, "main").election)

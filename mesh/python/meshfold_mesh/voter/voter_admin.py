@@ -84,7 +84,7 @@ async def list_voters(known_voters: KnownVoters, policy: PolicyTracker, requeste
     leader = next((row.name for row in rows if row.role == "leader"), None)
     record = policy.record
     grace_s = record.grace_ms / 1000 if record.signatures else None
-    return VoterListing(known.number, leader, grace_s, known.term_ends_ms, rows)
+    return VoterListing(known.number, leader, grace_s, known.issuers_expire_ms, rows)
 
 
 async def recorded_member(directory: Directory, voter_client: VoterClient, name: str) -> Identity | None:
@@ -157,7 +157,7 @@ class VoterAdmin:
     async def _retire(self, name: str) -> None:
         await self._voter_client.ask(MEMBER_RETIRE, MemberSelector(name))
 
-    async def _ask(self, request: ChangeVoters) -> str:
+    async def _query(self, request: ChangeVoters) -> str:
         progress = await self._voter_client.ask(VOTER_CHANGE, request)
         self._known.take(VoterState.decode(progress.voter_state))
         return progress.waiting
@@ -173,10 +173,10 @@ class VoterAdmin:
         deadline = loop.time() + self._wait_s
         while True:
             try:
-                await self._ask(ChangeVoters())
+                await self._query(ChangeVoters())
                 if (proposal := await propose()) is None:
                     return
-                waiting = await self._ask(ChangeVoters(proposal.encode()))
+                waiting = await self._query(ChangeVoters(proposal.encode()))
                 if self._known.number >= proposal.number:
                     continue
             except TRANSIENT as error:

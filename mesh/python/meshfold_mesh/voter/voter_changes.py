@@ -131,7 +131,7 @@ class VoterChanges:
         await self._voter_list.publish()
         added = [voter for voter in proposal.identities if voter.tag not in known.by_tag]
         await self._set_members(log, known.voters, added)
-        ready = [voter for voter, _ in await self._ask_each(proposal.identities, VOTER_READY)]
+        ready = [voter for voter, _ in await self._query_each(proposal.identities, VOTER_READY)]
         if any(voter not in ready for voter in added):
             return f"{added[0].name} does not have the log and the keys yet"
         if 2 * len(ready) <= len(proposal.voters):
@@ -192,14 +192,14 @@ class VoterChanges:
             raise _not_yet("Raft is still changing its members") from None
 
     async def _collect(self, decided: VoterList) -> VoterList:
-        for voter, answer in await self._ask_each(self._known.voters, VOTER_SIGN):
+        for voter, answer in await self._query_each(self._known.voters, VOTER_SIGN):
             with contextlib.suppress(FrameRejected):
                 decided = decided.with_signature(voter.node_pub, answer.signature)
         if not decided.has_majority:
             raise _not_yet("no majority of the voters signed the new voter list")
         return decided
 
-    async def _ask_each(
+    async def _query_each(
         self, voters: Iterable[Identity], call: Call[LeaderIndex, AnswerT]
     ) -> list[tuple[Identity, AnswerT]]:
         """Ask voters at once. Return those that answered, with their answers."""

@@ -121,7 +121,7 @@ class VoterRole:
                 responder=parts.responder,
                 policy_sync=parts.policy_sync,
             )
-            log_scope.defer(self._forget_services)
+            log_scope.defer(self._detach_services)
             self.services = VoterServices(parts, scope, control)
             parts.trust.directory.recorded = control.members
             await self.services.listen()
@@ -138,7 +138,7 @@ class VoterRole:
         finally:
             await log_scope.close()
 
-    def _forget_services(self) -> None:
+    def _detach_services(self) -> None:
         self.services = None
         self._trust.directory.recorded = None
 

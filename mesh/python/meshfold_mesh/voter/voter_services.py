@@ -100,7 +100,8 @@ class VoterServices:
         #: for the services that need keys
         self._keyed_scope = scope.child("with keys")
         self._runs_tasks = False
-        #: when the term of the issuers ends, and when the first fleet is left without a token; ms since 1970
+        #: when the validity of the issuers ends, and when the first fleet is left without a
+        #: token; ms since 1970
         self.expires_ms: dict[str, int] = {}
         self.store = StoreHandlers(
             me=me,
@@ -281,7 +282,7 @@ class VoterServices:
         """Tell the mesh of the tokens that commands have made or withdrawn in the authority's folder."""
         control = self.control
         admissions = self.admissions
-        self.expires_ms = {"issuer": self._parts.trust.known_voters.term_ends_ms}
+        self.expires_ms = {"issuer": self._parts.trust.known_voters.issuers_expire_ms}
         await control.fetch_enrol_key()
         if (until_ms := admissions.invites.fleets_until_ms(self._parts.me.clock.now_ms())) is not None:
             self.expires_ms["join_token"] = until_ms

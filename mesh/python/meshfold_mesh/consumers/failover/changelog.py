@@ -1,14 +1,10 @@
-"""The changelog of a task in one run: claim it, then commit.
+"""The changelog of a task: the durable route that holds its checkpoints when it has failover.
 
-The order of the stored records decides who is fenced.
-
-`ChangelogReader`: reads the changelog of a task.
-
-A standby keeps one open, so that it has a large state before it needs it.
-
-`ChangelogTrimmer`: removes from the changelog of a task what no successor needs.
-
-Invariant: it removes only what a commit has replaced.
+- `TaskChangelog` claims it for one run, and then commits to it. The order of the stored records decides
+  which run is fenced.
+- `ChangelogReader` restores the state from it. A standby keeps a reader open, so that it already has a
+  large state when it takes over.
+- `ChangelogTrimmer` removes the records that no successor needs, and only those that a commit has replaced.
 """
 
 from __future__ import annotations
@@ -182,7 +178,7 @@ class TaskChangelog:
                 self._whole_bytes = self.state.sizes(self.state.parts)[0]
                 self._needs_snapshot = self.state.size_bytes <= LARGE_STATE_BYTES
                 return
-        raise self._not_kept()
+        raise self._not_stored()
 
     def request_snapshot(self) -> None:
         """Make the next commit a snapshot."""
@@ -221,7 +217,7 @@ class TaskChangelog:
                 record = self.state.snapshot(
                     token, first, self.state.joined() if has_counted else parts, outputs
                 )
-        raise self._not_kept()
+        raise self._not_stored()
 
     def _record_commit(self, kind: str, seq: int) -> None:
         self._unmarked += 1
@@ -245,7 +241,7 @@ class TaskChangelog:
                 because="state" if was_large and state_bytes >= limit * STATE_PART else "step",
             )
 
-    def _not_kept(self) -> StoreDamaged:
+    def _not_stored(self) -> StoreDamaged:
         path = self._route.text
         return StoreDamaged(f"the broker does not return what it stored of {path}", path=path, offset=0)
 

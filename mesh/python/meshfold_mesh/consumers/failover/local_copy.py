@@ -123,9 +123,9 @@ class LocalCopy:
             write = partial(self._write, *self._waiting.popleft())
             if await self._scope.attempt(self._key, write, problem=problem):
                 self._retry_at = self._scope.loop.time() + RETRY_S
-                self._forget()
+                self._discard()
 
-    def _forget(self) -> None:
+    def _discard(self) -> None:
         """The next commit is written as a snapshot."""
         self._waiting.clear()
         self._last = 0
@@ -148,5 +148,5 @@ class LocalCopy:
     async def stop(self) -> None:
         """Stop writing, at the end of a run."""
         await end_jobs([self._writing] if self._writing else [])
-        self._forget()
+        self._discard()
         self._scope.clear(self._key)

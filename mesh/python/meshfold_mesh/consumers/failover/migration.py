@@ -110,7 +110,7 @@ class _Migration(ABC):
     async def _attempt(self) -> bool:
         """Return whether the consumer may run."""
 
-    async def _repeat(self, waiting_for: str) -> None:
+    async def _retry(self, waiting_for: str) -> None:
         try:
             while True:
                 try:
@@ -168,7 +168,7 @@ class _Migration(ABC):
 
         return await first_of(move, watch())
 
-    async def _tell_voters(
+    async def _notify_voters(
         self, to: Literal["broker", "disk", "nowhere"], parts: Mapping[str, bytes], token: int
     ) -> None:
         offset = (self._main.offset(parts) if parts else None) or ReaderOffset()
@@ -193,7 +193,7 @@ class MigrationToBroker(_Migration):
             It stays valid for the earlier version
         :raises TooLarge: if that exceeds `state_bytes`
         """
-        await self._repeat("to learn where its checkpoint is")
+        await self._retry("to learn where its checkpoint is")
         self.is_needed = False
         self._has_seen_fence = False
 
@@ -287,7 +287,7 @@ class MigrationToBroker(_Migration):
                 # The node that has fenced it was forgotten, or has not finished.
                 await main.checkpoints.replace(_content(main.checkpoints))
             if _has_content(main.saved):
-                await self._tell_voters("broker", _content(main.checkpoints), main.checkpoints.token)
+                await self._notify_voters("broker", _content(main.checkpoints), main.checkpoints.token)
             await self._discard()
             return True
 
@@ -297,12 +297,12 @@ class MigrationToBroker(_Migration):
         partitions = [task for name, task in tasks.items() if name != "main" and task.saved]
         await all_of(task.checkpoints.replace({}) for task in partitions)
         await main.replace(parts)
-        await self._tell_voters("broker", parts, main.token)
+        await self._notify_voters("broker", parts, main.token)
         await self._disk.replace({}, self._disk.marker)
         _log.info("the checkpoint of %s has moved from this node's disk to the broker", self._name)
 
     async def _discard(self) -> None:
-        await self._tell_voters("nowhere", {}, 0)
+        await self._notify_voters("nowhere", {}, 0)
         if self._disk.state.parts:
             _log.warning(
                 "%s continues from its checkpoint at the broker; the one on this node's disk is removed,"
@@ -342,7 +342,7 @@ class MigrationToDisk(_Migration):
         if not (disk.marker.has_failover or disk.state.number) and await self._runs_with_failover():
             await disk.set_marker(FailoverMarker(True)).wait()
         if disk.marker.has_failover:
-            await self._repeat("for its checkpoint, which is at the broker because it has had failover")
+            await self._retry("for its checkpoint, which is at the broker because it has had failover")
 
     @property
     def _may_run(self) -> bool:
@@ -398,7 +398,7 @@ class MigrationToDisk(_Migration):
             has_content = _has_content(main.saved)
             head = await self._main.hand_over(self._context, main.checkpoints) if has_content else {}
             parts = _content(main.checkpoints) | head if self._is_changelog_newer(tasks) else _content(disk)
-            await self._tell_voters("disk", parts, token)
+            await self._notify_voters("disk", parts, token)
             if (fence := _Fence.of(main.saved)) is None:
                 fence = _Fence(token)
                 await main.write(head | fence.parts, keeps_rest=True)

@@ -1,6 +1,6 @@
 """What the candidates of a consumer know about each other. They exchange their reports through the voters.
 
-Which candidate should run which task: rendezvous hashing with bounded loads.
+`place` decides which candidate should run which task, by rendezvous hashing with bounded loads.
 """
 
 from __future__ import annotations

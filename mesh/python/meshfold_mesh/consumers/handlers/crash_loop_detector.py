@@ -49,7 +49,7 @@ class CrashLoopDetector:
         self._crashes = crashes
         self._commit = commit
         self._now = asyncio.get_running_loop().time
-        self._alone = asyncio.Lock()
+        self._isolation = asyncio.Lock()
         self._isolate_until: float | None = None
         self._finished = 0
         if crashes.running and not has_survived:
@@ -67,16 +67,16 @@ class CrashLoopDetector:
 
     @property
     def is_isolating(self) -> bool:
-        """Whether each event has to be handled `alone`."""
+        """Whether each event has to be handled `isolated`."""
         if self._crashes.in_a_row < ISOLATE_AFTER:
             return False
         until = self._isolate_until
         return bool(self._crashes.strikes) or until is None or self._now() < until
 
     @contextlib.asynccontextmanager
-    async def alone(self, event: str) -> AsyncGenerator[None, None]:
+    async def isolated(self, event: str) -> AsyncGenerator[None, None]:
         """Handle an event in this block. The blocks of other events wait."""
-        async with self._alone:
+        async with self._isolation:
             self._crashes.handling = event
             try:
                 await self._commit()

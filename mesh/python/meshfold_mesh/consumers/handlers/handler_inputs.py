@@ -273,7 +273,9 @@ class HandlerInputs:
         if not pending:
             self.progress.remove(opened)
 
-    def give_up(self, ticket: StoredTicket, seq: int, reason: str, attempts: int, is_shared: bool) -> None:
+    def add_dead_letter(
+        self, ticket: StoredTicket, seq: int, reason: str, attempts: int, is_shared: bool
+    ) -> None:
         """Make a dead letter of an open event, as it was stored."""
         batch = ticket.opened.batch
         is_own_schema = batch.schema_id == self._route.schema.id

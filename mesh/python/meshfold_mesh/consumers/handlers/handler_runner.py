@@ -299,7 +299,7 @@ class HandlerRunner(TaskRunner):
         is_converted = ticket.opened.batch.schema_id != self.definition.route.schema.id
         for event in read.events:
             if event.seq in read.shared:
-                self._give_up(_FailedEvent(ticket, event.seq, read.shared[event.seq], 0, is_shared=True))
+                self._dead_letter(_FailedEvent(ticket, event.seq, read.shared[event.seq], 0, is_shared=True))
                 continue
             reason = (
                 read.unusable
@@ -307,7 +307,7 @@ class HandlerRunner(TaskRunner):
                 or self._why_unusable(event, is_converted)
             )
             if reason:
-                self._give_up(_FailedEvent(ticket, event.seq, reason, 0))
+                self._dead_letter(_FailedEvent(ticket, event.seq, reason, 0))
             else:
                 self._calls.add(event, ticket, read.keys.get(event.seq))
                 self._newest = event
@@ -367,7 +367,7 @@ class HandlerRunner(TaskRunner):
                 self._inputs.finish(ticket, waiting.event.seq)
         self._finished(len(events))
 
-    def given_up(self, waiting: WaitingEvent[Ticket], reason: str) -> None:
+    def on_dead_letter(self, waiting: WaitingEvent[Ticket], reason: str) -> None:
         """Make a dead letter of an event."""
         ticket = waiting.ticket
         attempts = waiting.attempts + (waiting.attempts <= (self.definition.options.retry or FOR_EVER).times)
@@ -375,14 +375,14 @@ class HandlerRunner(TaskRunner):
             self._redriving.discard(ticket.number)
             self._renew_letter(ticket, reason, attempts)
         else:
-            self._give_up(_FailedEvent(ticket, waiting.event.seq, reason, attempts))
+            self._dead_letter(_FailedEvent(ticket, waiting.event.seq, reason, attempts))
 
     def guard(self, event: Event[Any]) -> AbstractAsyncContextManager[None] | None:
-        """See `CrashLoopDetector.alone`."""
+        """See `CrashLoopDetector.isolated`."""
         if self.definition.kind == "handler":
             # A sink writes only to its peer.
             self._outputs.begin_call()
-        return self._guard.alone(event.id) if self._guard.is_isolating else None
+        return self._guard.isolated(event.id) if self._guard.is_isolating else None
 
     def _finished(self, events: int) -> None:
         self._guard.finished(events)
@@ -397,17 +397,17 @@ class HandlerRunner(TaskRunner):
         """See `TaskRunner.dead`."""
         return self._state.dead
 
-    def _give_up(self, event: _FailedEvent | None = None) -> None:
+    def _dead_letter(self, event: _FailedEvent | None = None) -> None:
         """Make dead letters of an event and of those that have waited, as far as the store has room."""
         if event is not None:
             self._given_up.append(event)
         while self._given_up and self.dead.has_reserve:
-            self._inputs.give_up(*self._given_up.popleft())
+            self._inputs.add_dead_letter(*self._given_up.popleft())
             self._finished(1)
 
     def _remove_letters(self, letters: Sequence[DeadLetterRecord]) -> None:
         self.dead.remove(letters)
-        self._give_up()
+        self._dead_letter()
         self._has_room.set()
 
     def _renew_letter(
@@ -518,7 +518,7 @@ class HandlerRunner(TaskRunner):
             self._inputs.move_to(target, exact=command.action != "seek_backward")
             self._state.head.skipped = []
             if self._state.partition is not None and not command.is_forward:
-                self._state.partition.forget_earlier()
+                self._state.partition.discard_earlier_assignments()
         if command.action == "reset":
             self.dead.remove(self.dead.find())
             del self._state.counters["recovered"]

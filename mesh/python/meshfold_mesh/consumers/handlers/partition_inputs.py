@@ -97,9 +97,11 @@ class HandlerPartitionInputs(HandlerInputs):
         events = self._intake.events(share.batch, [Taint.DELIVERY_DUPLICATED])
         return [events[seq - events[0].seq] for seq in numbers]
 
-    def give_up(self, ticket: StoredTicket, seq: int, reason: str, attempts: int, is_shared: bool) -> None:
-        """See `HandlerInputs.give_up`."""
-        super().give_up(ticket, seq, reason, attempts, is_shared)
+    def add_dead_letter(
+        self, ticket: StoredTicket, seq: int, reason: str, attempts: int, is_shared: bool
+    ) -> None:
+        """See `HandlerInputs.add_dead_letter`."""
+        super().add_dead_letter(ticket, seq, reason, attempts, is_shared)
         if is_shared and not self._totals.is_first:
             self._dropped["dead_letter"] += ticket.account.drop("dead_letter", -1)
 

@@ -115,10 +115,10 @@ class LocalPartitions:
     async def acknowledge(self) -> None:
         """Talk to the producers until cancelled."""
         await first_of(
-            self._ask_producers(), *(acknowledger.run() for acknowledger in (*self._saved, *self._unsaved))
+            self._query_producers(), *(acknowledger.run() for acknowledger in (*self._saved, *self._unsaved))
         )
 
-    async def _ask_producers(self) -> None:
+    async def _query_producers(self) -> None:
         while True:
             await self._has_read.wait()
             await asyncio.sleep(ASK_S)

@@ -354,7 +354,7 @@ class PartitionReader:
         self._assignment.earlier = [older for older in earlier if not older.is_passed(offset)]
         self._group.saved(self.number, offset)
 
-    def forget_earlier(self) -> None:
+    def discard_earlier_assignments(self) -> None:
         """Learn that a command has moved its offset back, so that it gets all events from there on."""
         self._assignment.earlier = []
 

@@ -71,10 +71,10 @@ class CheckpointPace:
     async def run(self) -> None:
         """Talk to the producers until cancelled."""
         await first_of(
-            self._ask_producers(), *(acknowledger.run() for acknowledger in (*self._saved, *self._unsaved))
+            self._query_producers(), *(acknowledger.run() for acknowledger in (*self._saved, *self._unsaved))
         )
 
-    async def _ask_producers(self) -> None:
+    async def _query_producers(self) -> None:
         while True:
             await self._is_postponed.wait()
             await asyncio.sleep(QUIET_S_MIN)

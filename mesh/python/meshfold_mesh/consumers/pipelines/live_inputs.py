@@ -20,7 +20,7 @@ from meshfold_core.graph import Graph
 from meshfold_core.kernel.stream import EventStream
 from meshfold_core.model.event import Event
 from meshfold_core.model.route import Route
-from meshfold_mesh.consumers.pipelines.read_time import is_read_time, tell_read_time
+from meshfold_mesh.consumers.pipelines.read_time import is_read_time, publish_read_time
 from meshfold_mesh.consumers.runner import RunContext
 from meshfold_mesh.consumers.work_item import WorkItem
 
@@ -79,7 +79,7 @@ class LiveInputs:
             scope.spawn("reading a live input", self._collect(stream))
         if read_times := [route for route in routes if is_read_time(route)]:
             scope.spawn(
-                "telling the read time", tell_read_time(partial(self._tell, read_times), read_until_s)
+                "telling the read time", publish_read_time(partial(self._notify, read_times), read_until_s)
             )
         for route in routes:
             if route.latest:
@@ -109,7 +109,7 @@ class LiveInputs:
                 return
             self._add(WorkItem([event]))
 
-    def _tell(self, routes: list[Route[int]], read_ns: int) -> None:
+    def _notify(self, routes: list[Route[int]], read_ns: int) -> None:
         def publish() -> None:
             self._read_ns = None
             for route in routes:

@@ -103,7 +103,7 @@ class OperatorWiring:
             set_hooks(graph, hooks := ConsumerHooks(DEFAULT_RETRY))
             with graph.part("pipeline") as part:
                 build(graph)
-            _refuse_queues(name, graph, hooks)
+            _reject_queues(name, graph, hooks)
             actors = TaskActors(graph, hooks, {})
             remote = tuple(dict.fromkeys(hooks.remote_ports))
             debug = {r for r in known_routes(graph) if r.addr.plane == "debug"}
@@ -175,7 +175,7 @@ def _check_placeholders(name: str, inputs: Sequence[Route[Any]], outputs: Sequen
             )
 
 
-def _refuse_queues(name: str, graph: Graph, hooks: ConsumerHooks) -> None:
+def _reject_queues(name: str, graph: Graph, hooks: ConsumerHooks) -> None:
     queued = {row.edge for row in graph.flow.credit()} - hooks.stream_queues
     for edge in graph.flow.edges():
         # The reports of a network wait in a stream that no result depends on.

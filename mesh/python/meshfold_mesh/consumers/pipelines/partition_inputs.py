@@ -68,9 +68,9 @@ class PartitionInputs(TaskInputs):
         if not self._partition.has_times:
             return None
         times, self._timed_batches = self._partition.times()
-        return WorkItem([], action=partial(self._tell, times), needs_checkpoint=False)
+        return WorkItem([], action=partial(self._notify, times), needs_checkpoint=False)
 
-    def _tell(self, times: list[ProducerTime]) -> None:
+    def _notify(self, times: list[ProducerTime]) -> None:
         for time in times:
             tell_progress(self._graph.graph, *time)
 
@@ -109,4 +109,4 @@ class PartitionInputs(TaskInputs):
 
     def moved_back(self) -> None:
         """See `TaskInputs.moved_back`."""
-        self._partition.forget_earlier()
+        self._partition.discard_earlier_assignments()

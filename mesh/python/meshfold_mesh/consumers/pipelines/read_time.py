@@ -17,7 +17,7 @@ from meshfold_core.model.clocks import SystemClock
 from meshfold_core.model.route import Route, route
 from meshfold_core.schema import Schema
 
-__all__ = ("is_read_time", "read_time_route", "tell_read_time")
+__all__ = ("is_read_time", "publish_read_time", "read_time_route")
 
 #: Seconds between two updates.
 UPDATE_S: Final = 0.25
@@ -41,7 +41,7 @@ def is_read_time(given: Route[Any]) -> bool:
     return (given.addr.layer, given.addr.owner, given.addr.family) == ("internal", _OWNER, _FAMILY)
 
 
-async def tell_read_time(tell: Callable[[int], object], read_until_s: Callable[[], float | None]) -> None:
+async def publish_read_time(tell: Callable[[int], object], read_until_s: Callable[[], float | None]) -> None:
     """Call a function with the read time, in ns since 1970, until cancelled.
 
     :param read_until_s: returns it by the clock of the event loop, or None until the reader has caught up

@@ -98,7 +98,7 @@ class ReaderWindow:
             pause_s = min(2 * pause_s, CHECK_S)
             is_urgent = 2 * self._tap.pending >= self._capacity and asked - moved < QUIET_S
             if is_urgent or now() - asked >= QUIET_S:
-                seq = await self._ask(is_reading, probe=now() - moved >= PROBE_S)
+                seq = await self._query_offset(is_reading, probe=now() - moved >= PROBE_S)
                 asked = now()
                 if seq > self._taken:
                     async with between_steps:
@@ -107,7 +107,7 @@ class ReaderWindow:
                     moved = asked
                     pause_s = BUSY_S
 
-    async def _ask(self, is_reading: Callable[[], bool], *, probe: bool) -> int:
+    async def _query_offset(self, is_reading: Callable[[], bool], *, probe: bool) -> int:
         """Return the last event that no longer needs credit."""
         answer = await self._context.ask_reader(self._reader, self._query)
         problem = f"window of {self._route.text} for {self._reader}"

@@ -66,7 +66,7 @@ class SavedOperators:
             if part.startswith(_OPERATOR):
                 name = part.removeprefix(_OPERATOR)
                 if not self._restore(name, data) and name in earlier and name not in self._empty:
-                    self._keep(name, data, earlier[name], new)
+                    self._retain(name, data, earlier[name], new)
         self._program = msgspec.msgpack.encode(self._known)
 
     def _restore(self, name: str, data: bytes) -> bool:
@@ -75,13 +75,13 @@ class SavedOperators:
             return self._changes.restore(name, data)
         except (WiringError, SchemaMismatch, DecodeError) as error:
             if name not in self._empty:
-                self._drop_or_refuse(name, error.what, error)
+                self._drop_or_reject(name, error.what, error)
             return True
 
-    def _keep(self, name: str, data: bytes, known: _Known, new: Mapping[tuple[str, str], str]) -> None:
+    def _retain(self, name: str, data: bytes, known: _Known, new: Mapping[tuple[str, str], str]) -> None:
         now_ns = wall_ns(self._graph)
         if not known.absent_ns and known.ends in new:
-            self._drop_or_refuse(
+            self._drop_or_reject(
                 name, f'the operator "{name}" has a saved state, and is now "{new[known.ends]}"'
             )
         elif now_ns - (known.absent_ns or now_ns) < KEPT_NS:
@@ -92,7 +92,7 @@ class SavedOperators:
             self._known[name] = _Known(known.ends, known.absent_ns or now_ns)
             self._absent[_OPERATOR + name] = data
 
-    def _drop_or_refuse(self, name: str, why: str, cause: Exception | None = None) -> None:
+    def _drop_or_reject(self, name: str, why: str, cause: Exception | None = None) -> None:
         consumer = self._graph.name
         if self._reset_state:
             _log.warning("%s resets the state of %s: %s", consumer, name, why)

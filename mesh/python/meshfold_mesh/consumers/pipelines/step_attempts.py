@@ -34,7 +34,7 @@ __all__ = ("DEFAULT_RETRY", "RESULT_PREFIX", "StepAttempts", "StepKind")
 DEFAULT_RETRY: Final = Retry(3)
 #: The results of one step that get a dead letter each. Further ones share a letter.
 RESULT_LETTERS_MAX: Final = 100
-#: Characters of an error in the letter of a result, so that its advice is not cut off.
+#: Characters of an error in the letter of a result, so that its advice is not truncated.
 _ERROR_CHARS_MAX: Final = 400
 #: The id of the letter of a skipped result begins with this.
 RESULT_PREFIX: Final = "result-"

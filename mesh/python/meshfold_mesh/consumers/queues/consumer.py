@@ -160,7 +160,7 @@ class QueueConsumer(Generic[T]):
         while True:
             leased = await self._host.ask(QUEUE_LEASE, self._lease_query())
             with self._changed:
-                self._leases.give_back_overdue()
+                self._leases.release_overdue()
                 self._leases.update(leased)
             self._notify()
             if mismatch := self._leases.mismatch:

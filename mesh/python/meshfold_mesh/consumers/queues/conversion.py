@@ -10,10 +10,10 @@ from meshfold_core.model.route import Route
 from meshfold_mesh.protocol.queues import JOB_BYTES_MAX
 from meshfold_native import with_payload
 
-__all__ = ("converted", "obstacle")
+__all__ = ("conversion_error", "converted")
 
 
-def obstacle(description: bytes, route: Route[Any]) -> str:
+def conversion_error(description: bytes, route: Route[Any]) -> str:
     """Say why a route cannot take the values of a schema. Empty if it can."""
     try:
         route.schema.converter(description)

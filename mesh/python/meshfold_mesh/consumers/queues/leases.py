@@ -2,7 +2,7 @@
 
 A job *waits* until `take` hands it to the user's code. From then on it is *running*. Each query tells the
 host all tickets of both kinds, so the host sends exactly the jobs that are missing here, and answers which
-leases it has ended. The host never ends the lease of a consumer that it hears. So `give_back_overdue` returns
+leases it has ended. The host never ends the lease of a consumer that it hears. So `release_overdue` returns
 the jobs on which nobody works.
 """
 
@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar
 from meshfold_core.durations import to_seconds
 from meshfold_core.errors import DecodeError
 from meshfold_core.schema import Schema
-from meshfold_mesh.consumers.queues.conversion import converted, obstacle
+from meshfold_mesh.consumers.queues.conversion import conversion_error, converted
 from meshfold_mesh.consumers.queues.job import Job, Lease
 from meshfold_mesh.consumers.queues.settings import QueueSettings
 from meshfold_mesh.consumers.queues.settlements import Settlement, Settlements
@@ -106,7 +106,7 @@ class Leases(Generic[T]):
             self._waiting = deque(waiting for waiting in self._waiting if not waiting.lease.lost)
         self.incarnation = leased.incarnation
         route = self._settings.jobs
-        unreadable = obstacle(leased.schema, route) if leased.schema else ""
+        unreadable = conversion_error(leased.schema, route) if leased.schema else ""
         if leased.schema and not unreadable:
             self.expected_id = Schema.from_description(leased.schema).id
             self._expected_description = leased.schema
@@ -143,7 +143,7 @@ class Leases(Generic[T]):
             lease.lost = True
         return None
 
-    def give_back_overdue(self) -> None:
+    def release_overdue(self) -> None:
         """Return the waiting jobs if none was taken for a whole lease,
         and those that were dropped or have run too long.
         """

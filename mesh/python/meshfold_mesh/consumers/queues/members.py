@@ -20,7 +20,7 @@ __all__ = ("QueueMembers",)
 
 #: A consumer that has not asked for so long has left, and its jobs are delivered again.
 SILENT_NS: Final = int(SILENT_S * 1e9)
-#: A host whose commit takes longer is itself cut off, and cannot tell who is silent.
+#: A host whose commit takes longer is itself disconnected, and cannot tell who is silent.
 STALLED_NS: Final = 500_000_000
 _PART: Final = "started"
 

@@ -15,7 +15,7 @@ from meshfold_mesh.consumers.dead_letters import DeadLetterRecord
 from meshfold_mesh.consumers.pipelines.task import Clearing, Task, TaskContext, TaskSpec
 from meshfold_mesh.consumers.queues.answers import ResponseCache
 from meshfold_mesh.consumers.queues.cancellations import Cancellations
-from meshfold_mesh.consumers.queues.conversion import converted, obstacle
+from meshfold_mesh.consumers.queues.conversion import conversion_error, converted
 from meshfold_mesh.consumers.queues.members import QueueMembers
 from meshfold_mesh.consumers.queues.settings import DELAYED_MAX, QueueSettings
 from meshfold_mesh.member.consumer_names import TaskName
@@ -142,7 +142,7 @@ class QueueTask(Task):
         """
         route = self.settings.jobs
         table = self._table
-        if (table.depth or self._entering) and (why := obstacle(description, route)):
+        if (table.depth or self._entering) and (why := conversion_error(description, route)):
             raise SchemaMismatch(
                 f"{self.settings.name} holds jobs of another schema: {why}",
                 fix="accept that schema with `accepts`, or let the version that wrote them finish"
@@ -316,7 +316,7 @@ class QueueTask(Task):
         schema = self.settings.jobs.schema
         results = self.settings.results
         other_schema = b"" if query.reads == schema.id else schema.description
-        mismatch = obstacle(query.results, results) if query.results and results is not None else ""
+        mismatch = conversion_error(query.results, results) if query.results and results is not None else ""
         if other_schema or mismatch:
             while new:
                 ticket = new.pop()[0]
@@ -364,7 +364,7 @@ class QueueTask(Task):
             if outcome.how == "dead_letter":
                 self._rejected[job.id, query.group] = attempt
             if outcome.how != "ack":
-                self._give_back(outcome, now)
+                self._release(outcome, now)
                 continue
             if not self._acknowledge(outcome, attempt, job, query, results):
                 answer.refused.append(ticket)
@@ -390,7 +390,7 @@ class QueueTask(Task):
         self._table.ack(outcome.ticket)
         return True
 
-    def _give_back(self, outcome: Outcome, now: int) -> None:
+    def _release(self, outcome: Outcome, now: int) -> None:
         reason = outcome.reason or "given back"
         delay_ns = round((outcome.delay_s or 0) * 1e9)
         if outcome.how == "release":

@@ -27,7 +27,7 @@ from meshfold_mesh.protocol.queues import (
 
 __all__ = ("Settlement", "Settlements", "reject_in_loop")
 
-_Answer = concurrent.futures.Future[SettleResponse]
+_ApiResponse = concurrent.futures.Future[SettleResponse]
 
 
 def reject_in_loop(loop: asyncio.AbstractEventLoop, instead: str) -> None:
@@ -52,7 +52,7 @@ class Settlement:
     __slots__ = ("_answer", "_event", "_loop", "_ticket")
 
     def __init__(
-        self, answer: _Answer, ticket: int, event: Event[Any], loop: asyncio.AbstractEventLoop
+        self, answer: _ApiResponse, ticket: int, event: Event[Any], loop: asyncio.AbstractEventLoop
     ) -> None:
         self._answer = answer
         self._ticket = ticket
@@ -62,7 +62,7 @@ class Settlement:
     @classmethod
     def too_late(cls, ticket: int, event: Event[Any], loop: asyncio.AbstractEventLoop) -> Settlement:
         """Return the settlement of a lease that is known to have ended."""
-        answer = _Answer()
+        answer = _ApiResponse()
         answer.set_result(SettleResponse([ticket]))
         return cls(answer, ticket, event, loop)
 
@@ -121,7 +121,7 @@ class Settlement:
 class _Batch:
     incarnation: bytes
     outcomes: list[Outcome] = field(default_factory=list[Outcome])
-    answer: _Answer = field(default_factory=_Answer)
+    answer: _ApiResponse = field(default_factory=_ApiResponse)
     size: int = 0
     open: bool = True
     returns_jobs: bool = False

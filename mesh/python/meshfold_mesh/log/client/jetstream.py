@@ -50,7 +50,7 @@ RUN_MAX: Final = 2**64 - 1
 T = TypeVar("T")
 
 
-class _Refusal(msgspec.Struct):
+class _ApiError(msgspec.Struct):
     err_code: int | None = None
     description: str = ""
 
@@ -58,7 +58,7 @@ class _Refusal(msgspec.Struct):
 class _Outcome(msgspec.Struct):
     """What every answer has in common."""
 
-    error: _Refusal | None = None
+    error: _ApiError | None = None
 
 
 class _Acknowledgement(msgspec.Struct):
@@ -128,9 +128,9 @@ class JetStream:
             self.reconnected_at = None
             self.outages += 1
             for reply in self._waiting:
-                self._answer(reply, None)
+                self._on_response(reply, None)
 
-    def _answer(self, reply: str, message: Message | None) -> None:
+    def _on_response(self, reply: str, message: Message | None) -> None:
         waiting = self._waiting.get(reply)
         if waiting is not None and not waiting.done():
             waiting.set_result(message)
@@ -139,7 +139,7 @@ class JetStream:
         async with self._subscribing:
             if not self._subscribed:
                 await self._connection.transport.subscribe(
-                    f"{self._inbox}.*", lambda message: self._answer(message.subject, message)
+                    f"{self._inbox}.*", lambda message: self._on_response(message.subject, message)
                 )
                 self._subscribed = True
 
@@ -197,7 +197,7 @@ class JetStream:
             end = loop.time() + timeout_s
             try:
                 await send(reply)
-                expire = partial(self._answer, reply, None)
+                expire = partial(self._on_response, reply, None)
                 timer = PatientTimer(transport, timeout_s, expire) if patient else loop.call_at(end, expire)
                 try:
                     message = await answer

@@ -32,7 +32,7 @@ from meshfold_security import Grant, GrantStore, Identity
 from meshfold_security.incarnations import IncarnationRegistry
 from meshfold_security.stored import Attestation
 
-__all__ = ("Proofs", "attested_by", "learn_writer")
+__all__ = ("Proofs", "attested_by", "record_writer")
 
 #: Seconds between two queries for an attestation that is not there yet.
 PENDING_S: Final = 0.25
@@ -40,7 +40,7 @@ WRITERS_MAX: Final = 4096
 ATTESTATIONS_MAX: Final = 256
 
 
-def learn_writer(clock: HybridClock, directory: Directory, book: GrantStore, writer: Writer) -> Identity:
+def record_writer(clock: HybridClock, directory: Directory, book: GrantStore, writer: Writer) -> Identity:
     """Add the grants of a writer that the voters have recorded, and return its identity,
     which may have expired.
     """
@@ -79,7 +79,7 @@ class Proofs:
 
     def learn(self, writer: Writer) -> None:
         """Remember a writer that a voter named."""
-        identity = learn_writer(self._clock, self._directory, self._book, writer)
+        identity = record_writer(self._clock, self._directory, self._book, writer)
         self._writers[identity.tag] = identity
         if len(self._writers) > WRITERS_MAX:
             self._writers.popitem(last=False)

@@ -34,7 +34,7 @@ class QuotaTracker:
 
     def __init__(self, node: str, ask: Callable[[str], Awaitable[Quota]]) -> None:
         self._node = node
-        self._ask = ask
+        self._query = ask
         # A node that restarts while the voters are away stores this much without them.
         self._quota = Quota("", 0, 0, CREDIT_BYTES, CREDIT_BYTES)
         #: number and size of the entries that the broker has acknowledged
@@ -71,14 +71,14 @@ class QuotaTracker:
             async with self._asking:
                 pause_s = BEHIND_S if self._fits(size_bytes) else FULL_S
                 if not self._allows(size_bytes) and now() - self._asked_at >= pause_s:
-                    self.learn(await self._ask(address))
+                    self.learn(await self._query(address))
                     self._asked_at = now()
                 while self._fits(size_bytes) and not self._allows(size_bytes):
                     if now() >= end:
                         what = "the voters are behind with counting stored events"
                         raise StoreUnavailable(what, path="jetstream", because="unsure")
                     await asyncio.sleep(BEHIND_S)
-                    self.learn(await self._ask(address))
+                    self.learn(await self._query(address))
                 if not self._fits(size_bytes):
                     raise self._at_quota(size_bytes)
 

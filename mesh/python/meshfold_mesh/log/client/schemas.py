@@ -42,14 +42,14 @@ class SchemaCache:
         if (accepted := route.schema.upcasters.get(schema_id)) is not None:
             return accepted.schema.description
         key = route.address, schema_id
-        description = self._known.get(key) or await self._ask(SchemaQuery(*key))
+        description = self._known.get(key) or await self._query(SchemaQuery(*key))
         if description:
             self._known[key] = description
             if len(self._known) > DESCRIPTIONS_MAX:
                 del self._known[next(iter(self._known))]
         return description
 
-    async def _ask(self, query: SchemaQuery) -> bytes:
+    async def _query(self, query: SchemaQuery) -> bytes:
         while True:
             try:
                 return (await self._voters.ask(DURABLE_SCHEMA, query)).description

@@ -52,7 +52,7 @@ class Vouchers:
         :raises GrantDenied: if this node may not carry the route to that site
         :raises WiringError: if the route is shreddable
         """
-        return (await self._ask(SITE_VOUCH, query)).voucher
+        return (await self._query(SITE_VOUCH, query)).voucher
 
     async def open(self, query: OpenVoucher, stored_ns: int) -> dict[str, bytes]:
         """Return the keys of a voucher by class, for an entry that was stored at a time.
@@ -64,13 +64,13 @@ class Vouchers:
             with contextlib.suppress(*TRANSIENT, FrameRejected):
                 self._answers[query] = await self._voters.ask_once(SITE_OPEN, query, AGAIN_S)
             self._asked_ns[query] = max(stored_ns, time.time_ns())
-        answer = await self._ask(SITE_OPEN, query)
+        answer = await self._query(SITE_OPEN, query)
         self._asked_ns.setdefault(query, max(stored_ns, time.time_ns()))
         if answer.revoked_ns is not None and stored_ns > answer.revoked_ns:
             raise FrameRejected("revoked", "the other site had revoked the producer")
         return answer.keys
 
-    async def _ask(self, call: Call[Q, T], query: Q) -> T:
+    async def _query(self, call: Call[Q, T], query: Q) -> T:
         answer: T | None = self._answers.pop(query, None)
         while answer is None:
             try:

@@ -180,7 +180,7 @@ class LocalRows:
         """Return the description of a schema of the rows, or nothing."""
         return self._metadata.descriptions.get(schema_id, b"")
 
-    async def tidy(self, *, is_owner: bool) -> None:
+    async def clean_up(self, *, is_owner: bool) -> None:
         """Erase the keys and descriptions that no row needs,
         and all keys if this node no longer owns the route.
         """

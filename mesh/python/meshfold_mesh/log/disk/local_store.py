@@ -86,42 +86,42 @@ class LocalStore:
         self._late_values: dict[str, bytes] = {}
         self._late_since = 0.0
 
-    def _call(self, work: Callable[[sqlite3.Connection], T] | None) -> asyncio.Future[T]:
+    def _call(self, operation: Callable[[sqlite3.Connection], T] | None) -> asyncio.Future[T]:
         if self._closed:
             raise StoreUnavailable(f"{self._path} is closed", path=str(self._path), because="closed")
         if self._thread is None:
             self._thread = threading.Thread(target=self._serve, name="meshfold-outbox", daemon=True)
             self._thread.start()
         done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        self._calls.put((done, work))
+        self._calls.put((done, operation))
         return done
 
     def _serve(self) -> None:
         """Run the calls up to the one that closes the file."""
         while True:
-            done, work = self._calls.get()
+            done, operation = self._calls.get()
             result = None
             failure = None
             try:
-                if work is None:
+                if operation is None:
                     self._finish()
                 else:
-                    result = self._run(work)
+                    result = self._run(operation)
             except Exception as error:  # noqa: BLE001 - the caller raises it
                 failure = error
             with contextlib.suppress(RuntimeError):  # The loop is closed.
                 done.get_loop().call_soon_threadsafe(settle, done, result, failure)
-            if work is None:
+            if operation is None:
                 return
 
-    def _run(self, work: Callable[[sqlite3.Connection], T]) -> T:
+    def _run(self, operation: Callable[[sqlite3.Connection], T]) -> T:
         with typed_errors(self._path, if_damaged=_IF_DAMAGED):
             try:
                 if self._db is None:
                     self._db = connect(self._path, Format.LOCAL_STORE, first=_SETTINGS, autocommit=True)
                     self._db.executescript(_TABLES)
                     self._log.recover(_get(self._db, _SALT))
-                return work(self._db)
+                return operation(self._db)
             except Exception as error:
                 # Opening it again reads what is really on the disk.
                 self._disconnect()
@@ -168,13 +168,13 @@ class LocalStore:
         values = {**self._late_values, **values}
         self._late_values = {}
 
-        def work(db: sqlite3.Connection) -> None:
+        def operation(db: sqlite3.Connection) -> None:
             if not self._log.append(rows, values):
                 with self._transaction(db):
                     db.executemany(_INSERT, rows)
                     _write_values(db, values)
 
-        return self._call(work)
+        return self._call(operation)
 
     def put_lazily(self, key: str, value: bytes) -> None:
         """Have the next write take a value along. It is lost if that fails, or if the process ends before."""
@@ -190,14 +190,14 @@ class LocalStore:
     async def replace(self, rows: Sequence[Row]) -> None:
         """Give rows that were written other frames. Those that were deleted meanwhile stay deleted."""
 
-        def work(db: sqlite3.Connection) -> None:
+        def operation(db: sqlite3.Connection) -> None:
             with self._transaction(db):
                 db.executemany(
                     "UPDATE outbox SET frames = ? WHERE route = ? AND number = ?",
                     ((row.frames, row.route, row.number) for row in rows),
                 )
 
-        await self._call(work)
+        await self._call(operation)
 
     async def get(self, key: str) -> bytes | None:
         """Return a value, or None."""
@@ -209,7 +209,7 @@ class LocalStore:
         """Return the values whose keys begin with a text, in the order in which they were written."""
         query = "SELECT key, value FROM key_values WHERE key >= ? AND key < ? ORDER BY rowid"
 
-        def work(db: sqlite3.Connection) -> list[bytes]:
+        def operation(db: sqlite3.Connection) -> list[bytes]:
             logged = self._log.values
             stored = db.execute(query, (prefix, prefix + chr(sys.maxunicode))).fetchall()
             older = [bytes(value) for key, value in stored if key not in logged]
@@ -217,7 +217,7 @@ class LocalStore:
                 value for key, value in logged.items() if key.startswith(prefix) and value != REMOVED
             ]
 
-        return await self._call(work)
+        return await self._call(operation)
 
     async def totals(self, route: str, after: int = 0) -> OutboxTotals:
         """Sum up the rows of a route after a number."""
@@ -225,7 +225,7 @@ class LocalStore:
             "SELECT max(number), sum(events), sum(length(frames)) FROM outbox WHERE route = ? AND number > ?"
         )
 
-        def work(db: sqlite3.Connection) -> OutboxTotals:
+        def operation(db: sqlite3.Connection) -> OutboxTotals:
             (sums,) = db.execute(query, (route, after)).fetchall()
             last, events, size = (value or 0 for value in sums)
             for row in self._logged(route, max(after, last)):
@@ -234,21 +234,21 @@ class LocalStore:
                 size = size + len(row.frames)
             return OutboxTotals(last, events, size)
 
-        return await self._call(work)
+        return await self._call(operation)
 
     async def last_number(self, route: str) -> int:
         """Return the number of the newest row of a route; 0 if there is none."""
 
-        def work(db: sqlite3.Connection) -> int:
+        def operation(db: sqlite3.Connection) -> int:
             ((last,),) = db.execute("SELECT max(number) FROM outbox WHERE route = ?", (route,)).fetchall()
             return max([last or 0, *(row.number for row in self._logged(route, 0))])
 
-        return await self._call(work)
+        return await self._call(operation)
 
     async def rows(self, route: str, after: int, size_bytes: int) -> list[Row]:
         """Return the rows after a number, in order, until they have this size."""
 
-        def work(db: sqlite3.Connection) -> list[Row]:
+        def operation(db: sqlite3.Connection) -> list[Row]:
             rows = list[Row]()
             left = size_bytes
             cursor = db.execute(
@@ -261,7 +261,7 @@ class LocalStore:
             cursor.close()
             return rows
 
-        return await self._call(work)
+        return await self._call(operation)
 
     async def evict(
         self, route: str, excess: OutboxTotals, before_ms: int, *, may_wait: bool = False
@@ -274,7 +274,7 @@ class LocalStore:
             A transaction writes about 100 kB
         """
 
-        def work(db: sqlite3.Connection) -> OutboxTotals:
+        def operation(db: sqlite3.Connection) -> OutboxTotals:
             gone = OutboxTotals()
             is_overdue = False
             cursor = db.execute(
@@ -307,7 +307,7 @@ class LocalStore:
                     db.execute("DELETE FROM outbox WHERE route = ? AND number <= ?", (route, gone.last))
             return gone
 
-        return await self._call(work)
+        return await self._call(operation)
 
     async def close(self) -> None:
         """Close the file after the calls that wait. Idempotent."""

@@ -187,7 +187,7 @@ class BrokerBatches:
         """Count what has expired behind the last entry, while the reader was slow."""
         if self.deduplicator.entry_seq != self._asked_seq and self._now() - self._asked_at >= CAUGHT_UP_S:
             for route in self._singles:
-                await self._ask(route, CAUGHT_UP_ASK_S)
+                await self._query(route, CAUGHT_UP_ASK_S)
                 if self.entries.is_idle:
                     self.missing.reach(route)
 
@@ -203,7 +203,7 @@ class BrokerBatches:
             for route in self.missing.routes_in(following) if self.caught_up else ():
                 self.missing.reach(route)
 
-    async def _ask(self, route: Route[Any], timeout_s: float, gap_after: int | None = None) -> None:
+    async def _query(self, route: Route[Any], timeout_s: float, gap_after: int | None = None) -> None:
         state = await self._proofs.state(route.address, timeout_s, gap_after)
         self._asked_at = self._now()
         self._asked_seq = self.deduplicator.entry_seq
@@ -243,7 +243,7 @@ class BrokerBatches:
             if (whole := self.deduplicator.whole(route, opened)) is not None:
                 self._frames.insert(self._sites.inside(frame, whole))
             return None
-        await self._ask_if_missing(route, opened)
+        await self._query_if_missing(route, opened)
         description = await self._opener.schemas.describe(route, opened.header.schema_id)
         whole = self.deduplicator.whole(route, opened)
         if whole is None:
@@ -265,7 +265,7 @@ class BrokerBatches:
             opened = await self._sites.open(frame, crossing)
             if opened is None:
                 return None
-            await self._ask_if_missing(route, opened)
+            await self._query_if_missing(route, opened)
             whole = self.deduplicator.whole(route, opened)
             if whole is None:
                 return None
@@ -282,13 +282,13 @@ class BrokerBatches:
         self.missing.reach(batch.route, batch.seq)
         return self.missing.explain(batch)
 
-    async def _ask_if_missing(self, route: Route[Any], opened: Opened) -> None:
+    async def _query_if_missing(self, route: Route[Any], opened: Opened) -> None:
         """Ask the voters if events may be missing before a frame. At a gap they also check the route."""
         if opened.header.schema_id == SNAPSHOT_SCHEMA:
             return
         seen = self.deduplicator.previous(route, opened)
         if seen is not None and seen.last:
             if opened.header.first_seq > seen.last + 1:
-                await self._ask(route, ASK_S, seen.entry_seq)
+                await self._query(route, ASK_S, seen.entry_seq)
         elif self._lasting and self._now() - self._asked_at >= NEW_RUN_S:
-            await self._ask(route, ASK_S)
+            await self._query(route, ASK_S)

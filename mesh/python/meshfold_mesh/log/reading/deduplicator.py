@@ -191,5 +191,5 @@ class Deduplicator:
         seen.first_hlc = min(seen.first_hlc or hlc, hlc)
         seen.last_hlc = max(seen.last_hlc, hlc)
         if is_new and self._lasting:
-            self.offset.forget_earlier_runs(source)
+            self.offset.compact_earlier_runs(source)
         return seen

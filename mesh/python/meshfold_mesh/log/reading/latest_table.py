@@ -4,7 +4,7 @@ The later entry wins. Once an entry has a fencing token, later entries with a lo
 snapshot has the offset up to which it was made, so it never replaces a value that it did not know of,
 whenever it arrives.
 
-`TaskTokens`: what the fencing tokens on the outputs of consumers mean for the latest values.
+`TaskTokens` decides what the fencing tokens on the outputs of consumers mean for the latest values.
 
 Each task has an election of its own, and its changelog has fenced its outputs already. So their tokens
 exclude no writer of the route. They only order the outputs of one task, which its former nodes may store
@@ -35,8 +35,8 @@ class TaskTokens:
     def __init__(self) -> None:
         self._highest: dict[bytes, int] = {}
 
-    def order(self, batch: Batch) -> Batch:
-        """Return the output of a task without its token, and `late` if a later term came first.
+    def fence(self, batch: Batch) -> Batch:
+        """Return the output of a task without its token, and `late` if a later run came first.
 
         Other batches stay as they are.
         """

@@ -79,7 +79,7 @@ class MergedBatches:
         return self._own.has_outboxes and not self._own.is_idle
 
     @property
-    def _is_cut_off(self) -> bool:
+    def _is_disconnected(self) -> bool:
         entries = self._broker.entries
         return self._now() - entries.heard_at > UNHEARD_S or not (entries.is_open or self._hears_voters())
 
@@ -89,13 +89,15 @@ class MergedBatches:
         own = self._own
         if self._broker.caught_up:
             return own.is_idle
-        return self._is_cut_off and own.is_done and own.is_only_writer(or_may_be=not self._hears_voters())
+        return (
+            self._is_disconnected and own.is_done and own.is_only_writer(or_may_be=not self._hears_voters())
+        )
 
     @property
     def read_until_s(self) -> float | None:
         """See `LogReader.read_until_s`."""
         own = self._own
-        if self._is_cut_off and own.is_done and own.is_only_writer():
+        if self._is_disconnected and own.is_done and own.is_only_writer():
             self._read_until_s = self._now()
         elif own.is_idle and (until_s := self._broker.read_until_s) is not None:
             self._read_until_s = max(until_s, self._read_until_s or until_s)
@@ -133,7 +135,7 @@ class MergedBatches:
         was_caught_up = self.caught_up
         for may_wait in (True, False):
             self._woken.clear()
-            reader = await self._own.next_reader(is_cut_off=self._is_cut_off)
+            reader = await self._own.next_reader(is_cut_off=self._is_disconnected)
             pause_s = HEARTBEAT_S
             if reader is not None and (pause_s := self._backlog_s(reader.queue[0].at_ms)) > 0:
                 reader = None
@@ -149,7 +151,7 @@ class MergedBatches:
     def _backlog_s(self, written_ms: int) -> float:
         """Return how long a row still waits for older events of other nodes."""
         until_s, backlog_ms = self._backlog
-        if written_ms <= backlog_ms or self._broker.caught_up or self._is_cut_off:
+        if written_ms <= backlog_ms or self._broker.caught_up or self._is_disconnected:
             return 0.0
         return until_s - self._now()
 
@@ -181,7 +183,7 @@ class MergedBatches:
         if batch is not None and batch.sender != self._tag:
             self._backlog = self._now() + BACKLOG_S, batch.hlc >> 16
         elif batch is None and broker.entries.is_idle and self._own.is_done and self._own.is_confirmed:
-            broker.missing.forget_own()
+            broker.missing.discard_own()
         return batch
 
     async def close(self) -> None:

@@ -79,7 +79,7 @@ class MissingEvents:
         offset = self._offset
         is_new = not offset.stream_offset.seq and (not offset.sources or bool(offset.ahead))
         self._listed = {*self._singles, *following.routes}
-        self._forget_purged()
+        self._discard_purged()
         for route in self.routes_in(following):
             state = following.routes.get(route.address)
             if not is_new and route.address not in self._singles:
@@ -96,7 +96,7 @@ class MissingEvents:
             if state is not None:
                 self.learn(route, state)
 
-    def _forget_purged(self) -> None:
+    def _discard_purged(self) -> None:
         """Or the offset would grow with every route that has ever matched."""
         offset = self._offset
         for address in [address for address in offset.passed if address not in self._listed]:
@@ -199,7 +199,7 @@ class MissingEvents:
         if passed is not None and entry.seq <= passed.seq and offset.ahead.get(route.address, 0) < 0:
             offset.ahead[route.address] = min(0, offset.ahead[route.address] + events)
 
-    def forget_own(self) -> None:
+    def discard_own(self) -> None:
         """Record that the broker has delivered all that was read from outboxes."""
         self._offset.ahead = dict.fromkeys(self._offset.ahead, 0)
 

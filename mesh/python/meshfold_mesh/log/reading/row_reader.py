@@ -7,7 +7,7 @@ Invariants
 - `ReaderOffset.rows` only saves time. The event numbers decide what is new,
   and the broker delivers whatever is left out here.
 - `ReaderOffset.since_ns` is a time of the broker, and a row has only that of its node. So the broker delivers
-  the rows that it has from that time on. The times of the rows decide only while the node is cut off.
+  the rows that it has from that time on. The times of the rows decide only while the node is disconnected.
 """
 
 from __future__ import annotations

@@ -80,7 +80,7 @@ class Acknowledger:
             due = [producer for producer in marks if producer not in told]
             for start in range(0, len(due), AT_ONCE_MAX):
                 some = due[start : start + AT_ONCE_MAX]
-                answered = await all_of(self._tell(producer, marks[producer]) for producer in some)
+                answered = await all_of(self._notify(producer, marks[producer]) for producer in some)
                 told |= {producer: marks[producer] for producer in compress(some, answered)}
                 await asyncio.sleep(max(0.0, len(some) / PER_S - PAUSE_S))
             attempts = attempts - 1 if len(told) < len(marks) else 0
@@ -109,7 +109,7 @@ class Acknowledger:
             )
         }
 
-    async def _tell(self, producer: _Producer, mark: _Mark) -> bool:
+    async def _notify(self, producer: _Producer, mark: _Mark) -> bool:
         route = self._route
         if producer.address != route.address:
             route = route.at(parse_address(producer.address))

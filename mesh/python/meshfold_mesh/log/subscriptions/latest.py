@@ -66,7 +66,7 @@ class LatestReader(DurableReader):
             self._working()
             async for batch in log_reader:
                 try:
-                    if not await self._take(log_reader, values.tasks.order(batch)):
+                    if not await self._take(log_reader, values.tasks.fence(batch)):
                         return
                 except FrameRejected as error:
                     self._refusals.reject(error.reason, self.route.text)

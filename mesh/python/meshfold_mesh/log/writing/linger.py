@@ -78,7 +78,7 @@ class LingerTimer:
         else:
             self._end()
 
-    def hurry(self) -> None:
+    def expedite(self) -> None:
         """End the wait, because somebody waits for the events."""
         if self._timer is not None:
             self._timer.cancel()

@@ -89,16 +89,16 @@ class OutboxRecovery:
             outboxes.offer(rows)
         for saved_route in routes:
             if saved_route.name not in self._shared and saved_route.name not in self._kept:
-                self._start_keeping(saved_route, 0.0)
+                self._start_maintaining(saved_route, 0.0)
         outboxes.finish_loading()
 
-    def _start_keeping(self, saved_route: _SavedRoute, after_s: float) -> None:
+    def _start_maintaining(self, saved_route: _SavedRoute, after_s: float) -> None:
         scope = self._kept[saved_route.name] = self._scope.child(saved_route.name)
         self._unconfirmed.add(saved_route.name)
         scope.defer(partial(self._unconfirmed.discard, saved_route.name))
-        scope.retrying("outbox", partial(self._keep, scope, saved_route, after_s))
+        scope.retrying("outbox", partial(self._maintain, scope, saved_route, after_s))
 
-    async def _keep(self, scope: Scope, saved_route: _SavedRoute, after_s: float) -> None:
+    async def _maintain(self, scope: Scope, saved_route: _SavedRoute, after_s: float) -> None:
         """A writer declares its route, which the program may have given up.
 
         So one runs only while the store lacks rows.
@@ -123,7 +123,7 @@ class OutboxRecovery:
         await outbox.open()
         while outbox.confirmed >= outbox.last and not await self._has_lost_data(writer):
             self._unconfirmed.discard(name)
-            await writer.tidy()
+            await writer.clean_up()
             if not outbox.size_bytes:
                 return False
             await asyncio.sleep(IDLE_S)
@@ -187,7 +187,7 @@ class OutboxRecovery:
     def take_back(self, name: str) -> None:
         """Send the rest of an outbox whose writer has ended. Do nothing if it was not handed over."""
         if (saved_route := self._shared.pop(name, None)) is not None and not self._scope.closing:
-            self._start_keeping(saved_route, TAKE_BACK_S)
+            self._start_maintaining(saved_route, TAKE_BACK_S)
 
     async def _save(self, saved_route: _SavedRoute) -> None:
         store = self._committer.store

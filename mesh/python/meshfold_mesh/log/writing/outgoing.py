@@ -253,10 +253,10 @@ class DurablePublisher(Publisher):
             left -= taken
         return True
 
-    def hurry(self) -> int:
+    def expedite(self) -> int:
         """Let `stage` take the events that linger. Return the number of the last one that was published."""
         self._queue.awaited_seq = self._queue.last_seq()
-        self._linger.hurry()
+        self._linger.expedite()
         return self._queue.awaited_seq
 
     def has_staged(self, seq: int) -> bool:
@@ -267,7 +267,7 @@ class DurablePublisher(Publisher):
         """Return when all events that were published before the call are on the disk,
         or the bridge is closed.
         """
-        await poll_until(partial(self.has_staged, self.hurry()))
+        await poll_until(partial(self.has_staged, self.expedite()))
         await self.writer.wait_until_written()
 
     def awaits_stored(self, seq: int) -> bool:
@@ -308,7 +308,7 @@ class DurablePublisher(Publisher):
 
     def _when(self, level: Level, seq: int, timeout_s: float | None) -> asyncio.Future[None]:
         outbox = self.outbox
-        self.hurry()
+        self.expedite()
         if self._queue.tap.pending == 1 and outbox.written == outbox.sent == outbox.last:
             # Nothing is under way, so the disk and the broker both get the event in the next
             # step of the loop.
@@ -337,19 +337,19 @@ class DurablePublisher(Publisher):
     def _late(self, level: Level, timeout_s: float | None) -> TransportTimeout:
         return TransportTimeout(
             f"the events of {self.route.text} have not reached the level `{level}` after {timeout_s} s:"
-            f" {self._obstacle(level)}",
+            f" {self._blocking_error(level)}",
             fix="they are still on their way, so do not publish them again",
             subject=self.route.text,
             timeout_s=timeout_s,
         )
 
-    def _obstacle(self, level: Level) -> object:
+    def _blocking_error(self, level: Level) -> object:
         if self._queue.tap.pending:
             return "the outbox is full" if self.outbox.is_full else "they wait for keys or for the disk"
         if self.outbox.written < self.outbox.last and (level == "local" or not self._sender.error):
             return "they wait for the disk"
         if self.outbox.sent < self.outbox.last:
-            return self._sender.obstacle or "the broker has not acknowledged them"
+            return self._sender.blocking_error or "the broker has not acknowledged them"
         return (
             "no link to another site has them" if level == "replicated" else "no consumer has processed them"
         )

@@ -103,7 +103,7 @@ class OutboxSender:
         self._outbox.notify()
 
     @property
-    def obstacle(self) -> MeshfoldError | str | None:
+    def blocking_error(self) -> MeshfoldError | str | None:
         """Why rows are not sent, if that is known."""
         if self._outbox.sent < self._outbox.last and not self._log.policy_sync.is_online:
             return "its events wait on the disk until the broker and a voter answer"

@@ -53,7 +53,7 @@ async def load_values(refusals: Refusals, log: DurableLog, log_reader: LogReader
     """Read what is stored of a route. Raises as `LogReader.next`."""
     values = LatestTable(log_reader.offset)
     async for stored in log_reader.backlog():
-        batch = values.tasks.order(stored)
+        batch = values.tasks.fence(stored)
         try:
             if batch.token > values.token:
                 await check_token(log, log_reader, batch)

@@ -170,18 +170,18 @@ class RouteWriter:
             await self._scope.attempt(
                 "confirming", self.sender.confirm, problem=f"confirmation of {self.route.text}"
             )
-            await self._scope.attempt("outbox", self.tidy, problem=f"outbox of {self.route.text}")
-            if why := self.sender.obstacle or (outbox.is_full and "its outbox is full"):
+            await self._scope.attempt("outbox", self.clean_up, problem=f"outbox of {self.route.text}")
+            if why := self.sender.blocking_error or (outbox.is_full and "its outbox is full"):
                 self._scope.report("sending", f"{self.route.text} is not stored: {why}")
             else:
                 self._scope.clear("sending")
 
-    async def tidy(self) -> None:
+    async def clean_up(self) -> None:
         """Delete the rows that are no longer needed, and save the progress. Raises as `LocalStore`."""
         await self._evict(may_wait=True)
         await self.outbox.save(may_wait=True)
         self._record_retention()
-        await self.outbox.rows.tidy(is_owner=self._log.opener.may_own(self.route))
+        await self.outbox.rows.clean_up(is_owner=self._log.opener.may_own(self.route))
 
     def _record_retention(self) -> None:
         self.outbox.rows.age_s = longest_age_s(self._options.retention, self.outbox.declared)

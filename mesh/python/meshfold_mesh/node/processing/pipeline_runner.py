@@ -195,7 +195,7 @@ class PipelineRunner:
         stored: Sequence[Route[Any]],
         read_times: Sequence[Route[int]],
     ) -> None:
-        from meshfold_mesh.consumers.pipelines.read_time import tell_read_time
+        from meshfold_mesh.consumers.pipelines.read_time import publish_read_time
 
         def close_if_removed() -> None:
             if all(info.id != operator.id for info in graph.operators()):
@@ -215,7 +215,7 @@ class PipelineRunner:
             elif not any(other != route and other.addr.covers(route.addr) for other in stored):
                 readers.append(self._store.routes.replay(scope, route, graph))
         if read_times:
-            scope.spawn("telling the read time", tell_read_time(tell, partial(_read_until_s, readers)))
+            scope.spawn("telling the read time", publish_read_time(tell, partial(_read_until_s, readers)))
 
 
 def _push(graph: Graph, event: Event[Any]) -> None:

@@ -82,8 +82,8 @@ class PolicySigning:
         self._signing = asyncio.Lock()
         self._fetching = asyncio.Lock()
         self._scope = scope
-        responder.serve(POLICY_SIGN, self.answer_sign)
-        responder.serve(VOTER_KEYS, self.answer_keys)
+        responder.serve(POLICY_SIGN, self.handle_sign)
+        responder.serve(VOTER_KEYS, self.handle_keys)
 
     def _others(self) -> list[Identity]:
         newest = [self._trust.directory.lookup(voter.tag) or voter for voter in self._trust.voters]
@@ -110,7 +110,7 @@ class PolicySigning:
         floor = Rank(0, 0)
         # The slower voters go on after the return, because they also store the keys.
         pending = {
-            self._scope.isolate("asking for a signature", self._ask_signature(voter, record, request))
+            self._scope.isolate("asking for a signature", self._request_signature(voter, record, request))
             for voter in self._others()
         }
         while pending and 2 * len(signatures) <= voters:
@@ -136,7 +136,7 @@ class PolicySigning:
             group=GROUP,
         )
 
-    async def _ask_signature(
+    async def _request_signature(
         self, voter: Identity, record: PolicyRecord, request: SignPolicy
     ) -> _Signature | Rank | str:
         """The signature of a voter; or the rank that it has signed already;
@@ -194,7 +194,7 @@ class PolicySigning:
 
     # -- answering --
 
-    async def answer_keys(self, sender: Identity, request: KeyNames) -> VoterKeys:
+    async def handle_keys(self, sender: Identity, request: KeyNames) -> VoterKeys:
         """Answer `voter_keys`: the keys with these names, as far as they are here.
 
         :raises GrantDenied: if the sender is not a voter
@@ -202,7 +202,7 @@ class PolicySigning:
         self._trust.require_voter(sender)
         return VoterKeys(self._shared.give(request.names))
 
-    async def answer_sign(self, sender: Identity, request: SignPolicy) -> PolicySignature:
+    async def handle_sign(self, sender: Identity, request: SignPolicy) -> PolicySignature:
         """Answer `policy_sign`: our signature, or the rank that we have signed already.
 
         :raises GrantDenied: if the sender is not a voter

@@ -163,7 +163,7 @@ class PolicyStore:
         async with self._leading:
             self._take(self._log.state.values.get(POLICY_KEY))
             await self._follow_voters()
-            self._require_term()
+            self._require_valid_issuers()
             term = self._log.status().term
             if term == self._verified_term and self.is_current:
                 return
@@ -199,7 +199,7 @@ class PolicyStore:
         if not self._trust.is_voter:
             raise NoQuorum("the voters are changing", fix="try again shortly", group=GROUP)
 
-    def _require_term(self) -> None:
+    def _require_valid_issuers(self) -> None:
         """Return if the grants of the issuers count.
 
         After a long time without voters they do not, for a moment.
@@ -207,7 +207,8 @@ class PolicyStore:
         known = self._trust.known_voters
         if not known.in_term(self._me.clock.now_ms()):
             raise NoQuorum(
-                f"by the clock of {self._me.name}, the issuers ended at {utc(known.term_ends_ms)} and are"
+                f"by the clock of {self._me.name},"
+                f" the issuers ended at {utc(known.issuers_expire_ms)} and are"
                 " not renewed yet",
                 fix="start the voters that are away, and check their clocks",
                 group=GROUP,

@@ -34,7 +34,7 @@ def group_folder(state_dir: Path, identity: Identity) -> Path:
     return folder
 
 
-def _refuse_log_of_one(state_dir: Path) -> None:
+def _reject_single_voter_log(state_dir: Path) -> None:
     """Raise `ConfigError` if a single voter has kept its log here.
 
     Several new voters would outvote it, and start from nothing.
@@ -62,7 +62,7 @@ def open_group(me: ThisNode, trust: MeshTrust, wire: RaftTransport) -> RaftLog:
     if trust.known_voters.number == 0 and trust.is_voter:
         founders = sorted(raft_id(voter.tag) for voter in trust.voters)
         if len(founders) > 1:
-            _refuse_log_of_one(state_dir)
+            _reject_single_voter_log(state_dir)
     path = group_folder(state_dir, identity) / "raft"
     mark = me.store.restart_state.folder / "voted"
     # A voter that is no founder got its log as a learner.

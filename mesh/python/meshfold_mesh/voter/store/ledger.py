@@ -179,8 +179,8 @@ class Ledger:
         if address not in self._addresses:
             self._addresses[address] = Address.parse(address)
         key = (self._addresses[address], label.writer)
-        is_refused_copy = self._owners.is_refused_copy(label)
-        owned = not is_refused_copy and self._owners.owned(*key, self._times.stored_ms(message.time_ns))
+        is_rejected_copy = self._owners.is_rejected_copy(label)
+        owned = not is_rejected_copy and self._owners.owned(*key, self._times.stored_ms(message.time_ns))
         if owned and self._has_room(address, message, label):
             return self._accept(key, kind, message, label)
         was_accepted = (
@@ -194,7 +194,7 @@ class Ledger:
         if was_accepted:
             # It gets no new attestation, because only the broker says that it is the same message.
             return self._add(address, kind, message, label)
-        if owned or is_refused_copy or kind != "s":
+        if owned or is_rejected_copy or kind != "s":
             return False
         self._held.hold(key, message, label, self._place())
         return True

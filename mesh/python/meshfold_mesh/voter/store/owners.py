@@ -11,7 +11,7 @@ from typing import Final
 from meshfold_core.model.address import Address
 from meshfold_core.model.registry import Action
 from meshfold_mesh.base.clocks import HybridClock
-from meshfold_mesh.log.client.proofs import learn_writer
+from meshfold_mesh.log.client.proofs import record_writer
 from meshfold_mesh.log.entry import EntryLabel
 from meshfold_mesh.member.directory import Directory
 from meshfold_mesh.voter.store.catalog import StoreCatalog
@@ -53,7 +53,7 @@ class OwnershipHistory:
             book.set_policy(policy)
         revocations.notice()
 
-    def is_refused_copy(self, label: EntryLabel) -> bool:
+    def is_rejected_copy(self, label: EntryLabel) -> bool:
         """Whether a message is from a copy of its writer that an operator has refused."""
         return self._starts.is_refused(label.writer, label.incarnation)
 
@@ -77,7 +77,7 @@ class OwnershipHistory:
             return 0
         # The writer may have stopped before this voter started,
         # and its grants may have been renewed since it declared the route.
-        learn_writer(self._clock, self._directory, self._book, writer)
+        record_writer(self._clock, self._directory, self._book, writer)
         grants = [*map(Grant.parse, writer.grants), *self._catalog.grants_of(Identity.parse(writer.identity))]
         return max((self._end_of(grant) for grant in grants if _gives(grant, address)), default=0)
 

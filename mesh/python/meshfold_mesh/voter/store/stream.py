@@ -152,7 +152,7 @@ class _Filter(msgspec.Struct):
     filter_subjects: list[str] | None = None
 
 
-class _Answer(msgspec.Struct):
+class _ApiResponse(msgspec.Struct):
     """The fields that are used of all other answers."""
 
     streams: list[str] | None = None
@@ -236,7 +236,7 @@ class StoreStream:
 
     async def find(self) -> str | None:
         """Return the name of the stream, or None if there is none."""
-        answer = await self._call("STREAM.NAMES", _Answer, subject=self._connection.subjects.every("s"))
+        answer = await self._call("STREAM.NAMES", _ApiResponse, subject=self._connection.subjects.every("s"))
         return answer.streams[0] if answer.streams else None
 
     async def create(self) -> str:
@@ -251,12 +251,14 @@ class StoreStream:
             "num_replicas": REPLICAS if self._connection.transport.server.get("cluster") else 1,
         }
         try:
-            await self._call(f"STREAM.CREATE.{name}", _Answer, **config, max_consumers=STREAM_CONSUMERS_MAX)
+            await self._call(
+                f"STREAM.CREATE.{name}", _ApiResponse, **config, max_consumers=STREAM_CONSUMERS_MAX
+            )
         except StoreUnavailable as error:
             if error.fields.get("err_code") != TOO_MANY_CONSUMERS:
                 raise
             # The account has a lower limit, which then holds.
-            await self._call(f"STREAM.CREATE.{name}", _Answer, **config)
+            await self._call(f"STREAM.CREATE.{name}", _ApiResponse, **config)
         return name
 
     @property
@@ -270,7 +272,7 @@ class StoreStream:
         """
         await self._call(
             f"STREAM.CREATE.{self._probe}",
-            _Answer,
+            _ApiResponse,
             name=self._probe,
             description=f"the mesh {self._me.context.mesh} measures the free space; this can be deleted",
             subjects=[self._probe],
@@ -283,7 +285,7 @@ class StoreStream:
     async def delete_probe(self) -> None:
         """Remove that stream, if it is there."""
         try:
-            await self._call(f"STREAM.DELETE.{self._probe}", _Answer)
+            await self._call(f"STREAM.DELETE.{self._probe}", _ApiResponse)
         except StoreUnavailable as error:
             if error.fields.get("err_code") != NO_STREAM:
                 raise
@@ -322,12 +324,12 @@ class StoreStream:
         """Remove a message, if it is there."""
         await self._about_message(f"STREAM.MSG.DELETE.{name}", seq=seq, no_erase=True)
 
-    async def _about_message(self, what: str, **body: object) -> _Answer:
+    async def _about_message(self, what: str, **body: object) -> _ApiResponse:
         try:
-            return await self._call(what, _Answer, **body)
+            return await self._call(what, _ApiResponse, **body)
         except StoreUnavailable as error:
             if error.fields.get("err_code") in NO_MESSAGE:
-                return _Answer()
+                return _ApiResponse()
             raise
 
     async def purge(self, name: str, pattern: str, before_seq: int) -> int:
@@ -335,7 +337,7 @@ class StoreStream:
         # The server reads 0, and some versions 1, as everything.
         if before_seq <= 1:
             return 0
-        return (await self._call(f"STREAM.PURGE.{name}", _Answer, filter=pattern, seq=before_seq)).purged
+        return (await self._call(f"STREAM.PURGE.{name}", _ApiResponse, filter=pattern, seq=before_seq)).purged
 
     async def consume(
         self,
@@ -386,7 +388,9 @@ class StoreStream:
         if direct := self._degraded and not pulled:
             config["direct"] = True
         made = await self._promptly(
-            lambda: self._call(f"CONSUMER.CREATE.{name}.{consumer}", _Answer, stream_name=name, config=config)
+            lambda: self._call(
+                f"CONSUMER.CREATE.{name}.{consumer}", _ApiResponse, stream_name=name, config=config
+            )
         )
         if direct:
             self._direct.add(consumer)
@@ -439,19 +443,21 @@ class StoreStream:
         """Remove a consumer, if it is there."""
         await self._about_consumer(f"CONSUMER.DELETE.{name}.{consumer}")
 
-    async def _about_consumer(self, what: str) -> _Answer:
+    async def _about_consumer(self, what: str) -> _ApiResponse:
         try:
-            return await self._call(what, _Answer)
+            return await self._call(what, _ApiResponse)
         except StoreUnavailable as error:
             if error.fields.get("err_code") == NO_CONSUMER:
-                return _Answer()
+                return _ApiResponse()
             raise
 
     async def consumers(self, name: str) -> set[str]:
         """Return the names of all consumers."""
         names: set[str] = set()
         while True:
-            page = (await self._call(f"CONSUMER.NAMES.{name}", _Answer, offset=len(names))).consumers or []
+            page = (
+                await self._call(f"CONSUMER.NAMES.{name}", _ApiResponse, offset=len(names))
+            ).consumers or []
             if names.issuperset(page):
                 return names | self._direct if self._degraded else names
             names.update(page)

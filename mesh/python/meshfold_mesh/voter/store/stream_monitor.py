@@ -153,7 +153,7 @@ class StreamMonitor:
         while True:
             try:
                 if self._catalog.leading_term() is not None and self._catalog.head() is not None:
-                    await self._keep(await self.ledger())
+                    await self._monitor(await self.ledger())
                     continue
                 problems.clear(PROBLEM)
             except MeshfoldError as error:
@@ -178,7 +178,7 @@ class StreamMonitor:
             )
         )
 
-    async def _keep(self, ledger: Ledger) -> None:
+    async def _monitor(self, ledger: Ledger) -> None:
         """Count messages until the ledger is replaced."""
         loop = asyncio.get_running_loop()
         reader = EntryReader(
