@@ -60,7 +60,7 @@ def test_a_plan_says_what_its_file_needs_and_reads_no_secret(tmp_path: Path) -> 
         ("config.topics", "config.topic", "did you mean topics"),
         ("connections = ", 'since = "soon"\nconnections = ', "since = 'soon' is not valid"),
         ("connections = ", "retry = { time = 1 }\nconnections = ", "retry is not valid"),
-        ('name = "line-7"', 'name = "history"', "and so is a sink"),
+        ('name = "line-7"', 'name = "history"', "would both run as the consumer"),
         ('use = "mqtt"', 'use = "mqt"', "did you mean"),
         ('of = "totals"', 'of = "total"', "did you mean totals"),
         ('{ count = "int", sum = "float" }', '"float"', "has records"),
@@ -260,7 +260,7 @@ async def test_changes_are_applied_without_loss_and_those_that_do_not_fit_are_no
         change('sink = "five.in" }', 'sink = "once.in" }, { source = "once.out", sink = "five.in" }')
         change("actors.five", 'actors.once = { use = "deadband", config.by = 0.5 }\nactors.five')
         await until(lambda: "once" in gateway.plan.network.actors)
-        await refuse('"second"', '""', "Memory cannot be made")
+        await refuse('"second"', '""', "Memory cannot be created")
         await refuse("width", "with", "did you mean")
         await refuse('"5s"', '"7s"', 'line/five does not fit: `width` has changed from "5s" to "7s"')
         assert (len(nodes), Counter.opened) == (1, [0])

@@ -193,7 +193,7 @@ async def test_after_each_kind_of_refusal_the_last_accepted_version_starts(
         ("line.toml", "routes.raw", "routes raw", "line.toml: "),
         ("line.toml", '"3s"', '"7s"', '`width` has changed from "3s" to "7s"'),
         ("line.toml", 'name = "line"', 'name = "lime"', 'from "line" to "lime"'),
-        ("level.txt", "2", "two", "Meter cannot be made"),
+        ("level.txt", "2", "two", "Meter cannot be created"),
         ("offset.txt", "0", "zero", "the offset is not a number"),
         ("offset.txt", "0", "13", "an actor cannot start"),
     ):

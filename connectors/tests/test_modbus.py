@@ -81,8 +81,8 @@ async def test_a_dead_unit_and_a_wrong_address_spoil_only_their_own_tags(peer: P
                 "load": 0.0,
                 "far": 0.0,
                 "r31": 0,
-                "r32": "unit 1 answers with exception 2: it does not have this address",
-                "dead": "unit 9 does not answer",
+                "r32": "unit 1 responded with exception 2: illegal data address",
+                "dead": "unit 9 does not respond",
             }
 
 

@@ -62,7 +62,7 @@ def test_a_missing_library_gives_the_command_that_installs_it(monkeypatch: pytes
         (b'{"d": {"v": 1.5}, "t": 1.25}', 1_250_000),
         (b'{"d": {"v": 1.5}, "t": "2030-01-31T08:00Z"}', datetime(2030, 1, 31, 8, tzinfo=UTC)),
         (b'{"d": 3, "t": 1}', "it has no field d.v"),
-        (b'{"d": {"v": 1.5}, "t": true}', "neither a text nor a number"),
+        (b'{"d": {"v": 1.5}, "t": true}', "neither a string nor a number"),
         (b"[" * 100_000, ""),
         (b"", ""),
     ],

@@ -1,6 +1,6 @@
-"""Sources and sinks for other systems. Give one to `Node.source` or `Node.sink`.
+"""Source and sink connectors for external systems, and the gateway that runs them from a file.
 
-The public names are in `meshfold.connectors`.
+The public API is `meshfold.connectors`.
 """
 
 __all__ = ()

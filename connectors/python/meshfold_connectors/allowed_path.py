@@ -1,4 +1,8 @@
-"""`AllowedPath`: a file or folder that a setting of a connector names."""
+"""Access-checked paths in the settings of a connector.
+
+A path is resolved and checked on every use, not only once, because its symbolic links can change, for example
+when a certificate is renewed.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +22,15 @@ FILE_BYTES_MAX: Final = 64 << 20
 
 @dataclass(frozen=True, slots=True)
 class AllowedPath:
-    """A path that is resolved and checked at each use, because its symbolic links may change, as when a
-    certificate is renewed.
+    """A path that is resolved and checked against the operator's permissions on every use.
 
-    A gateway gives one to each parameter that is annotated with `PathSetting`. Open what it leads to only
-    with a `Folder`. Its methods raise `OSError`, and `EffectDenied` or `WiringError` if the path leads out of
-    what the operator has allowed.
+    A gateway passes one to each parameter that is annotated with `PathSetting`. Always open the resolved path
+    through a `Folder`. The methods raise `OSError` for I/O errors, and `EffectDenied` or `WiringError` if the
+    path leads outside of what the operator has allowed.
 
-    :param check_file: raises unless a path without links may be read. None:
-        a program has named it, so it may lead anywhere
-    :param check_folder: the same, for all that is in a folder, and also for writing
+    :param check_file: raises unless the resolved path may be read. None allows any path, which is the default
+        for paths that a program passes directly
+    :param check_folder: the same check for reading and writing everything in a folder
     """
 
     path: Path
@@ -40,7 +43,7 @@ class AllowedPath:
         return given if isinstance(given, AllowedPath) else cls(Path(given).absolute())
 
     def folder(self) -> Path:
-        """Return the folder without links. It need not exist."""
+        """Return the resolved path of the folder, which does not have to exist."""
         return self._resolved(self.check_folder)
 
     def read(self) -> bytes:
@@ -48,9 +51,7 @@ class AllowedPath:
         return read_at_most(self._resolved(self.check_file), FILE_BYTES_MAX)
 
     def file_name(self) -> str:
-        """Return the name of a regular file without links, for a library that can only open it itself,
-        such as OpenSSL.
-        """
+        """Return the resolved name of a regular file, for a library such as OpenSSL that opens it itself."""
         with open_to_read(self._resolved(self.check_file)) as file:
             return file.name
 

@@ -1,4 +1,7 @@
-"""The signals of a CAN bus, on python-can (LGPL-3.0) and cantools."""
+"""A CAN bus source, built on python-can (LGPL-3.0) and cantools.
+
+python-can blocks, so a background thread receives the frames and passes them to a `ReadingBuffer`.
+"""
 
 from __future__ import annotations
 
@@ -22,31 +25,36 @@ from meshfold_core.ports.connectors import Reading, Readings, Setup
 
 __all__ = ("CanBus",)
 
-#: Seconds between two looks of the thread whether it should end.
+#: How often the receiver thread checks whether it should stop, in seconds.
 POLL_S: Final = 0.2
-#: A frame's time counts if it is so near this machine's, in seconds.
-#: Some adapters count from their own start.
+#: A frame's timestamp is used only if it is within this many seconds of the local clock, because some
+#: adapters count from their own startup.
 CLOCK_TOLERANCE_S: Final = 60.0
 
 
 class CanBus:
-    """Decodes the frames of a bus with a DBC file, and makes a reading of each signal,
-    with the key `MESSAGE.SIGNAL`.
+    """A source that decodes CAN frames with a DBC file and produces one reading for each signal.
 
-    It only listens. A bus has no history, so an error frame and each time without the bus show as
-    bad quality. So does a value outside the range of its signal. A frame that does not fit its
-    message is refused, and one that the file lacks is left out. Needs the extra `can`, whose
-    python-can is under the LGPL.
+    The key of a reading is `MESSAGE.SIGNAL`. The source only listens and never transmits. A CAN bus cannot
+    replay data, so error frames and outages are reported as bad quality, as is a value outside its signal's
+    range. A frame that cannot be decoded gets the quality `refused`. Frames that the DBC file does not define
+    are ignored.
+
+    Requires the `can` extra. Its dependency python-can is licensed under the LGPL.
 
     >>> from meshfold.connectors import CanBus
     >>> CanBus.replays
     False
 
-    :param channel: such as `can0`
-    :param interface: of python-can. Its configuration files and variables are not read
-    :param messages: the names of those to read. None: all
-    :param bitrate: in bit/s, for an interface that sets it itself
-    :raises ConfigError: if the file cannot be read, or lacks one of the messages
+    :param channel: the CAN channel, such as `can0`
+    :param dbc: the path of the DBC file
+    :param interface: the python-can interface. python-can's configuration files and environment variables are
+        ignored
+    :param messages: the names of the messages to read. None reads all of them
+    :param bitrate: the bit rate in bit/s, for interfaces that set it themselves
+    :param fd: whether to enable CAN FD
+    :raises ConfigError: if the channel is invalid, or the DBC file cannot be read or lacks one of the
+        messages
     """
 
     replays = False
@@ -150,7 +158,7 @@ class CanBus:
 
 
 def _is_in_range(signal: Any, value: float) -> bool:
-    """Half a step is allowed for the rounding of the scale."""
+    """Check the signal's range, with a tolerance of half a step for rounding."""
     margin = abs(signal.scale) / 2
     is_low = signal.minimum is not None and value < signal.minimum - margin
     return not is_low and (signal.maximum is None or value <= signal.maximum + margin)

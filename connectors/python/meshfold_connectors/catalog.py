@@ -1,7 +1,7 @@
-"""The connectors by the names that files use for them: the built-in ones, and those that other packages add.
+"""The registry of connectors, by the names that gateway files use.
 
-A package adds one with an entry point in the group `meshfold.sources` or `meshfold.sinks`,
-which names a class.
+It contains the built-in connectors and those of other packages. A package registers a connector class with an
+entry point in the group `meshfold.sources` or `meshfold.sinks`.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def load_class(name: str) -> Any:
 
 
 def find_class(kind: Kind, use: str) -> Any:
-    """Return the class of a source or a sink. A built-in one wins over an entry point.
+    """Return the class of a source or a sink. A built-in connector takes precedence over an entry point.
 
     :raises ConfigError: if there is none, or it cannot be imported
     """

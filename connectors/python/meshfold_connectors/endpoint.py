@@ -1,4 +1,7 @@
-"""`Endpoint`: the checked URL of a peer. It never holds a password, so it may appear in messages."""
+"""URL validation for connectors.
+
+An `Endpoint` never contains a password, so it is safe to include in error messages and logs.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ __all__ = ("Endpoint", "Reach")
 
 
 class Reach(NamedTuple):
-    """Something outside the mesh that a connector uses. The operator must allow it before a file may use it.
+    """An external resource that a connector uses. The operator must allow it before a gateway file can.
 
     :param effect: `connect`, `listen`, `devices` or `files`, as in `Effects`
     """
@@ -44,7 +47,7 @@ class Endpoint(NamedTuple):
         secure: str = "",
         has_query: bool = False,
     ) -> Endpoint:
-        """Check a URL. No error repeats it, because it may have a secret.
+        """Parse and validate a URL. Errors never include the URL, because it may contain a secret.
 
         :param ports: the default port of each scheme that is allowed
         :param secure: the scheme that uses TLS. Empty if `tls` alone decides
@@ -57,7 +60,9 @@ class Endpoint(NamedTuple):
         except (ValueError, KeyError, AttributeError):
             raise ConfigError("the URL is not valid", fix=f"write {form}", item="url") from None
         if parts.password is not None or "@" in parts.path + parts.query + parts.fragment:
-            raise ConfigError("the URL has a password", fix="pass it as password", item="url")
+            raise ConfigError(
+                "the URL has a password", fix="remove it from the URL, and pass it as `password`", item="url"
+            )
         if parts.scheme not in ports or not parts.hostname or "," in parts.netloc or parts.fragment:
             raise ConfigError("the URL is not valid", fix=f"write {form}", item="url")
         if parts.query and not has_query:
@@ -75,5 +80,5 @@ class Endpoint(NamedTuple):
 
     @property
     def reach(self) -> Reach:
-        """What a connection to it needs."""
+        """The permission that a connection to this endpoint requires."""
         return Reach("connect", self.address)

@@ -1,4 +1,7 @@
-"""InfluxDB's line protocol over HTTP, on httpx."""
+"""An InfluxDB sink that writes the line protocol over HTTP, built on httpx.
+
+It also works with other servers that accept the line protocol, such as Grafana Live.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from meshfold_core.ports.connectors import Secret, Setup
 
 __all__ = ("Influx",)
 
-#: The answers that are about the lines: not valid, too large, or of another type than their field.
+#: Status codes that reject the data itself: it is invalid, too large, or conflicts with a field's type.
 _PERMANENT_ERRORS: Final = (400, 413, 422)
 _OPTIONS: Final = frozenset(("db", "rp", "org", "orgID", "bucket", "consistency"))
 ANSWER_CHARS_MAX: Final = 300
@@ -29,24 +32,28 @@ _IN_TEXTS: Final = str.maketrans({'"': r"\"", "\\": r"\\"})
 
 
 class Influx:
-    """Writes a point for each event, at least once.
+    """A sink that writes one InfluxDB point for each event.
 
-    A repeat replaces its own point, so the result is the same.
+    Delivery is at least once. A retried write overwrites its own point, so it creates no duplicates.
 
-    A point has the time of the event, its key as the tag `key`, and the field `value` or the fields of a
-    record. Events with the same key and time are one point. One that the server refuses, or with a number
-    that is not finite, becomes a dead letter. A field `time` is written as `time_`, because InfluxDB drops a
-    field of that name. Needs the extra `influx`.
+    A point has the event's time, the event's key as the tag `key`, and either the field `value` or the fields
+    of a record. Events with the same key and time are merged into one point. A field named `time` is written
+    as `time_`, because InfluxDB would drop it. An event becomes a dead letter if the server rejects it or if
+    it contains a non-finite number.
+
+    Requires the `influx` extra.
 
     >>> from meshfold.connectors import Influx
     >>> Influx("https://db.local:8086/api/v2/write?org=plant&bucket=line", measurement="load").reaches
     [Reach(effect='connect', target='db.local:8086')]
 
-    :param url: where lines are posted: `/write?db=NAME` of InfluxDB 1,
-        `/api/v2/write?org=NAME&bucket=NAME` of later versions, or `/api/live/push/STREAM` of Grafana.
-        With `USER@` before the host it uses `password`
-    :param tags: further tags of each point
-    :param token: sent as a bearer token
+    :param url: the write endpoint: `/write?db=NAME` for InfluxDB 1, `/api/v2/write?org=NAME&bucket=NAME` for
+        later versions, or `/api/live/push/STREAM` for Grafana
+    :param measurement: the name of the measurement
+    :param tags: additional tags for every point
+    :param token: a token to send as a bearer token
+    :param password: the password for basic authentication. It requires `USER@` before the host in the URL
+    :param tls: the certificates for an `https://` URL
     :raises ConfigError: if an argument is invalid
     """
 
@@ -70,7 +77,9 @@ class Influx:
             fix = f"name db or bucket, and nothing but {', '.join(sorted(_OPTIONS))}"
             raise ConfigError("the options of the URL are not valid", fix=fix, item="url")
         if (password is None) != (endpoint.user is None) or None not in (password, token):
-            raise ConfigError("a login is a token, or USER@ in the URL with a password", item="password")
+            raise ConfigError(
+                "a login needs either a token, or USER@ in the URL with a password", item="password"
+            )
         try:
             pairs = (f"{_name(tag)}={_name(text)}" for tag, text in sorted((tags or {}).items()))
             self._series = ",".join((_name(measurement).replace(r"\=", "="), *pairs))
@@ -86,7 +95,7 @@ class Influx:
         """See `Sink.open`."""
         endpoint = self._endpoint
         layout = self._layout = Layout(setup.route.schema, None)
-        #: JSON does not tell 1 from 1.0, and a field keeps the type of its first value
+        #: JSON does not distinguish 1 from 1.0, and a field keeps the type of its first value
         self._integers = {
             name
             for name, shape in layout.fields.items()
@@ -105,7 +114,8 @@ class Influx:
             endpoint.tls.client_context() if endpoint.tls else False
         )  # Without TLS there is nothing to verify.
         self._client = httpx.AsyncClient(headers=headers, verify=verify, trust_env=False, timeout=None)
-        # It shows a wrong address or login at once. Some servers refuse a write without lines.
+        # An empty write reveals a wrong address or login immediately.
+        # Some servers reject a write without lines.
         await self._post(b"", accepted=_PERMANENT_ERRORS)
 
     async def _post(self, lines: bytes, accepted: Sequence[int] = ()) -> None:
@@ -115,7 +125,9 @@ class Influx:
         answer = await self._client.post(url, content=lines)
         if not answer.is_success and answer.status_code not in accepted:
             kind = Rejected if answer.status_code in _PERMANENT_ERRORS else ConnectionError
-            raise kind(f"{endpoint.address} answers {answer.status_code}: {answer.text[:ANSWER_CHARS_MAX]}")
+            raise kind(
+                f"{endpoint.address} responded with {answer.status_code}: {answer.text[:ANSWER_CHARS_MAX]}"
+            )
 
     async def write(self, events: Sequence[Event[Any]], offset: bytes) -> None:
         """See `Sink.write`."""
@@ -138,7 +150,7 @@ class Influx:
             return "true" if value else "false"
         if isinstance(value, int | float):
             if isinstance(value, float) and not math.isfinite(value):
-                raise Rejected(f"the line protocol has no {value}")
+                raise Rejected(f"the line protocol cannot represent {value}")
             return f"{value}i" if name in self._integers else repr(value)
         text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
         return f'"{text.translate(_IN_TEXTS)}"'

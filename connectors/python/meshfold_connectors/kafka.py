@@ -1,4 +1,7 @@
-"""Kafka in and out, on confluent-kafka. Its calls block, so each connection has a thread."""
+"""A Kafka source and sink, built on confluent-kafka.
+
+The client library blocks, so each connection runs its calls in a dedicated thread.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ __all__ = ("KafkaSink", "KafkaSource")
 T = TypeVar("T")
 _Mechanism: TypeAlias = Literal["SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN"]
 
-#: Seconds for a request, between two looks for new partitions, and in which a message must be stored.
+#: The request timeout, the interval of partition discovery, and the delivery timeout, in seconds.
 TIMEOUT_S: Final = 5.0
 METADATA_REFRESH_S: Final = 10.0
 DELIVERY_S: Final = 20.0
@@ -40,7 +43,7 @@ class _Cluster:
     endpoints: list[Endpoint]
     password: Secret | None = field(repr=False)
     mechanism: str
-    #: the last error that the library has reported by itself, such as a refused login
+    #: the last error that the library has reported by itself, such as a rejected login
     last_error: str = ""
     thread: ThreadPoolExecutor | None = None
 
@@ -53,7 +56,7 @@ class _Cluster:
             Endpoint.parse(own, {"kafka": 9092, "kafkas": 9093}, tls, secure="kafkas") for own in urls
         ]
         if len({(endpoint.scheme, endpoint.user) for endpoint in endpoints}) != 1:
-            raise ConfigError("the URLs must have one scheme and one user", item="url")
+            raise ConfigError("all URLs must have the same scheme and user", item="url")
         if (password is None) != (endpoints[0].user is None):
             raise ConfigError("a login needs USER@ in the URL and a password", item="password")
         return cls(endpoints, password, mechanism)
@@ -89,7 +92,7 @@ class _Cluster:
         return await asyncio.get_running_loop().run_in_executor(self.thread, work, *arguments)
 
     async def end(self, close: Callable[[], object]) -> None:
-        """Run a last function, also if the caller stops waiting, and end the thread."""
+        """Run `close` in the thread, even if the caller is cancelled, and then stop the thread."""
         thread = self.thread
         self.thread = None
         if thread is not None:
@@ -100,7 +103,7 @@ class _Cluster:
     def partitions(self, client: Any, topic: str) -> list[int]:
         """Return the partitions of a topic.
 
-        Raises `ConnectionError` if no broker answers, or there is no such topic.
+        Raises `ConnectionError` if no broker responds, or there is no such topic.
         """
         try:
             listed = client.list_topics(topic, timeout=TIMEOUT_S).topics[topic]
@@ -113,24 +116,31 @@ class _Cluster:
 
 
 class KafkaSource:
-    """Reads all partitions of some topics, exactly once: their offsets are saved with the events.
+    """A source that reads all partitions of one or more Kafka topics, exactly once.
 
-    Needs the extra `kafka`.
+    The Kafka offsets are saved atomically with the events. The source assigns all partitions to itself and
+    takes no part in rebalancing. Without a saved offset, it starts at the earliest message. After each save,
+    it also commits its offsets to its consumer group, for failover and for tools that monitor lag. Messages
+    that Kafka deleted before they were read are reported as a gap.
 
-    It takes part in no rebalance. It begins at the first message, and commits its offsets to its group
-    after each save, for failover and for tools that show lag. Messages that were deleted before it read
-    them show as a gap. The key and the time are those of the message. It also connects to the brokers that
-    the first ones name.
+    By default, an event has the key and the timestamp of its message. The client also connects to the brokers
+    that the bootstrap servers advertise.
+
+    Requires the `kafka` extra.
 
     >>> from meshfold.connectors import KafkaSource
     >>> KafkaSource("kafka://broker.local", topics=["orders"]).reaches
     [Reach(effect='connect', target='broker.local:9092')]
 
-    :param url: `kafka://USER@HOST:PORT`, or `kafkas://` for TLS; or a list of them
-    :param fields: where a JSON message has its `value`, `key`, `time` and `id`,
-        and the `time_unit` of a number
-    :param group: a group that nobody else uses. None is made from the names of the node and the source
-    :param mechanism: of SASL, for the user and the `password`
+    :param url: one bootstrap server or a list of them, as `kafka://USER@HOST:PORT`, or `kafkas://` for TLS
+    :param topics: the names of the topics
+    :param fields: for JSON messages, the fields that contain the `value`, `key`, `time` and `id`, and the
+        `time_unit` of a numeric time
+    :param group: the consumer group, which no other consumer may use. None derives it from the names of the
+        node and the source
+    :param password: the SASL password of the user in the URL
+    :param mechanism: the SASL mechanism
+    :param tls: the certificates for a `kafkas://` URL
     :raises ConfigError: if an argument is invalid
     """
 
@@ -190,7 +200,7 @@ class KafkaSource:
             self._assigned.update((start.topic, start.partition) for start in starts)
 
     def _start_of(self, consumer: Any, committed: Any) -> TopicPartition:
-        """Continue behind the saved offset, or behind that of the group if another node has come further."""
+        """Resume at the saved offset, or at the group's offset if another node has read further."""
         offsets = self._offsets.setdefault(committed.topic, {})
         first, end = consumer.get_watermark_offsets(committed, timeout=TIMEOUT_S)
         known = [offset for offset in (offsets.get(committed.partition, -1), committed.offset) if offset >= 0]
@@ -246,19 +256,22 @@ class KafkaSource:
 
 
 class KafkaSink:
-    """Produces a message for each event, at least once, and waits for all replicas in sync.
+    """A sink that produces one Kafka message for each event.
 
-    Needs the extra `kafka`.
+    Delivery is at least once, and each write waits for all in-sync replicas. A message has the key and the
+    time of its event, and carries the event id in the header `meshfold-id`. Keys are mapped to the same
+    partitions as in Kafka's Java client. An event whose message is too large becomes a dead letter.
 
-    A message has the key and the time of its event, and the id in the header `meshfold-id`. Keys go to the
-    same partitions as with Kafka's own clients. A message that is too large becomes a dead letter.
+    Requires the `kafka` extra.
 
     >>> from meshfold.connectors import KafkaSink
     >>> KafkaSink("kafkas://broker.local", topic="means").reaches
     [Reach(effect='connect', target='broker.local:9093')]
 
-    :param url: as for `KafkaSource`
-    :param envelope: send a JSON object with `id`, `key`, `time` in ns and `value`, and not only the value
+    :param url: the bootstrap servers. This, `password`, `mechanism` and `tls` are the same as for
+        `KafkaSource`
+    :param topic: the name of the topic
+    :param envelope: send a JSON object with `id`, `key`, `time` (in ns) and `value` instead of the bare value
     :raises ConfigError: if an argument is invalid
     """
 
@@ -301,7 +314,7 @@ class KafkaSink:
             if error.name() not in _PERMANENT_ERRORS:
                 raise ConnectionError(self._cluster.last_error or error.str())
         if failed:
-            raise Rejected(f"the broker refuses a message: {failed[0].str()}")
+            raise Rejected(f"the broker rejected a message: {failed[0].str()}")
 
     def _produce(
         self,

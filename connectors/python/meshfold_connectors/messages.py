@@ -1,4 +1,8 @@
-"""Turns the messages of brokers into readings, and events into messages."""
+"""Message encoding shared by the connectors.
+
+Sources use `MessageDecoder` to turn messages into readings. Sinks use `payload_of` and `name_for` to turn
+events into messages.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +26,15 @@ _JSON_SCALARS: Final = ("float", "int", "bool")
 
 
 class MessageDecoder:
-    """Makes a reading of each message. One that does not fit is `refused`.
+    """Decodes messages into readings. A message that cannot be decoded gets the quality `refused`.
 
-    Without `fields` the message is the value: as it is for bytes and text, JSON for numbers and records, and
-    else in the encoding of the schema.
+    Without `fields`, the whole message is the value. It is used as is for bytes and strings, parsed as JSON
+    for numbers and records, and otherwise decoded with the schema.
 
-    :param fields: the message is a JSON object. Names its field for `value`, `key`, `time` or `id`, with dots
-        for nested ones. A time is ISO 8601 with a zone, or a number in `time_unit`: `s`, `ms`, `us` or `ns`
-    :raises ConfigError: for another key or unit
+    :param fields: for JSON messages, the fields that contain the `value`, `key`, `time` and `id`. Use dots
+        for nested fields. A time is either ISO 8601 with a time zone, or a number in the `time_unit` `s`,
+        `ms`, `us` or `ns`
+    :raises ConfigError: if `fields` has an unknown key or unit
     """
 
     def __init__(self, fields: Mapping[str, str] | None) -> None:
@@ -79,7 +84,7 @@ class MessageDecoder:
         if isinstance(given, str):
             return datetime.fromisoformat(given)
         if type(given) not in (int, float):
-            raise ValueError("its time is neither a text nor a number")
+            raise ValueError("its time is neither a string nor a number")
         if self._unit_ns is None:
             raise ValueError("its time is a number, and fields has no time_unit")
         return given * self._unit_ns if isinstance(given, int) else int(Decimal(repr(given)) * self._unit_ns)
@@ -97,7 +102,7 @@ def _at(document: Any, path: list[str]) -> Any:
 def _name_at(document: Any, path: list[str]) -> str | int:
     name = _at(document, path)
     if not isinstance(name, str | int):
-        raise ValueError(f"its field {'.'.join(path)} is neither a text nor a whole number")  # noqa: TRY004 - bad data
+        raise ValueError(f"its field {'.'.join(path)} is neither a string nor an integer")  # noqa: TRY004 - bad data
     return name
 
 

@@ -1,4 +1,7 @@
-"""Modbus over TCP, TLS and serial lines, on pymodbus."""
+"""A Modbus source for TCP, TLS and serial connections, built on pymodbus.
+
+The library's own retries and reconnects are disabled, because a retried request could write a setpoint twice.
+"""
 
 from __future__ import annotations
 
@@ -28,43 +31,54 @@ from meshfold_core.ports.connectors import Reading, Readings, Setup
 
 __all__ = ("Modbus",)
 
-#: A unit that has not answered is left out for so many timeouts, so that it does not slow the others down. An
-#: answer in RTU does not say which request it is for, so this also keeps a late one from becoming the value
+#: An unresponsive unit is skipped for this many timeouts, so that it does not slow down the others. An RTU
+#: response does not identify its request, so this also keeps a late response from being read as the value
 #: of another tag.
 SKIPPED_TIMEOUTS: Final = 10
 _PORTS: Final = {"tcp": 502, "tls": 802, "rtu+tcp": 502}
 _NO_SUCH_ADDRESS: Final = 2
 _EXCEPTIONS: Final = {
-    1: "it does not have this function",
-    2: "it does not have this address",
-    3: "it does not take this value",
-    4: "it has failed",
-    6: "it is busy",
-    10: "its gateway has no path to it",
-    11: "it does not answer its gateway",
+    1: "illegal function",
+    2: "illegal data address",
+    3: "illegal data value",
+    4: "server device failure",
+    6: "server device busy",
+    10: "gateway path unavailable",
+    11: "gateway target device failed to respond",
 }
 
 
 class Modbus:
-    """Polls tags, and writes setpoints to those that are `writable`. Needs the extra `modbus`.
+    """A source that polls Modbus tags, and writes setpoints to those that are `writable`.
 
-    Modbus has no times and no history. A reading has the time of its answer, and each time without one
-    shows as bad quality. So does a float that is not finite. A unit or an address that fails makes only
-    its own tags bad.
+    Modbus has neither timestamps nor history. Each reading is stamped with the time of its response, and a
+    missed poll is reported as bad quality, as is a non-finite float. A failing unit or address affects only
+    its own tags.
+
+    Each tag has these fields:
+
+    - `key`: the key of its readings.
+    - `holding`, `input`, `coil` or `discrete`: its zero-based address in that table. Give exactly one.
+    - `unit`: the unit id, 1 by default.
+    - `type`: for a register, a type from `int16` to `float64`.
+    - `order`: the byte order of a type with several registers. `ABCD` has the most significant byte first,
+      and `CDAB` the least significant word.
+    - `scale` and `offset`: a register's value is `raw * scale + offset`.
+    - `writable`: whether it accepts setpoints.
+
+    Requires the `modbus` extra.
 
     >>> from meshfold.connectors import Modbus
     >>> load = {"key": "load", "holding": 0, "type": "float32", "order": "CDAB"}
     >>> Modbus("tcp://press.local", tags=[load], every="500ms").reaches
     [Reach(effect='connect', target='press.local:502')]
 
-    :param url: `tcp://HOST:PORT`, `tls://` or `rtu+tcp://`;
-        or `rtu:///dev/ttyUSB0`, with `baud`, `parity` and `stop_bits`
-    :param tags: a list, or a CSV file with these columns. Each has a `key`; one of `holding`, `input`, `coil`
-        and `discrete` with its address from 0; and a `unit`, 1 by default. A register has a `type` from
-        `int16` to `float64`, and one of several words their `order`: `ABCD` has the most significant byte
-        first, and `CDAB` the least significant word. Its value is `raw * scale + offset`
-    :param every: the time between two polls
-    :param timeout: for each request
+    :param url: `tcp://HOST:PORT`, `tls://HOST:PORT`, `rtu+tcp://HOST:PORT`, or a serial port such as
+        `rtu:///dev/ttyUSB0`, which uses `baud`, `parity` and `stop_bits`
+    :param tags: a list of tags, or the path of a CSV file that has their fields as columns
+    :param every: the polling interval, in seconds or as a string such as `"500ms"`
+    :param timeout: the timeout of each request, in the same form
+    :param tls: the certificates for a `tls://` URL
     :raises ConfigError: if an argument or a tag is invalid, or the file cannot be read
     :raises WiringError: if a duration is invalid
     """
@@ -103,7 +117,7 @@ class Modbus:
         """See `Source.open`."""
         self._schema = setup.route.schema
         self._blocks = blocks_of(self._tags.values())
-        # A late answer on a serial line outlasts the connection.
+        # On a serial line, a late response can still arrive after a reconnect.
         if self._endpoint is not None and self._endpoint.scheme != "rtu+tcp":
             self._silent.clear()
         #: held for each read, so that one that has waited sees whether its unit has become silent
@@ -116,12 +130,12 @@ class Modbus:
         connection = client.ctx.transport.get_extra_info("socket") if self._endpoint else None
         if connection is not None:
             # A close then discards what is unsent.
-            # Otherwise the system would go on trying to deliver a setpoint.
+            # Otherwise the system would keep trying to deliver a setpoint.
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
     def _new_client(self) -> ModbusBaseClient:
         endpoint = self._endpoint
-        # The library must neither connect again nor repeat a request: that could be a setpoint.
+        # The library must neither reconnect nor retry, because the request could be a setpoint.
         options: dict[str, Any] = {"timeout": self._timeout_s, "retries": 0, "reconnect_delay": 0}
         if endpoint is None:
             return AsyncModbusSerialClient(self.reaches[0].target, **self._line, **options)
@@ -139,17 +153,17 @@ class Modbus:
         for block in list(self._blocks):
             items += await self._poll(block)
         if all(block.unit in self._silent for block in self._blocks):
-            raise ConnectionError(f"no unit at {self.reaches[0].target} answers")
+            raise ConnectionError(f"no unit at {self.reaches[0].target} responds")
         return Readings(items)
 
     async def _poll(self, block: Block) -> list[Reading]:
         async with self._reading:
             if time.monotonic() < self._silent.get(block.unit, 0.0):
-                return _bad(block, f"unit {block.unit} does not answer")
+                return _bad(block, f"unit {block.unit} does not respond")
             answer = await self._read_block(block)
             if answer is None:
                 self._silent[block.unit] = time.monotonic() + SKIPPED_TIMEOUTS * self._timeout_s
-                return _bad(block, f"unit {block.unit} does not answer")
+                return _bad(block, f"unit {block.unit} does not respond")
         self._silent.pop(block.unit, None)
         if answer.isError() and answer.exception_code == _NO_SUCH_ADDRESS and len(block.tags) > 1:
             singles = [Block.of(tag) for tag in block.tags]
@@ -163,7 +177,7 @@ class Modbus:
     def _readings(self, block: Block, answer: ModbusPDU) -> list[Reading]:
         words: Sequence[int] = answer.bits if block.tags[0].is_bit else answer.registers
         if len(words) < block.size or (len(words) > block.size and not block.tags[0].is_bit):
-            return _bad(block, f"unit {block.unit} has answered with another number of registers")
+            return _bad(block, f"unit {block.unit} responded with the wrong number of registers")
         now_ns = time.time_ns()
         readings: list[Reading] = []
         for tag in block.tags:
@@ -191,7 +205,7 @@ class Modbus:
         return self._client
 
     async def _answer(self, request: Awaitable[ModbusPDU]) -> ModbusPDU | None:
-        """Return None if the unit does not answer."""
+        """Return None if the unit does not respond."""
         try:
             return await request
         except ModbusIOException:
@@ -202,12 +216,13 @@ class Modbus:
             return None
 
     async def write(self, key: str, value: Any) -> Any:
-        """Write a tag once, and return the value that is then read from it.
+        """Write a value to a tag once, without retries, and return the value that is read back.
 
-        If that read fails, return the confirmed one.
+        If the read-back fails, this returns the value that the device confirmed.
 
-        :raises Rejected: if the tag is not writable, cannot have the value, or its unit is silent or refuses
-        :raises OSError: if it is not known whether the value was written
+        :raises Rejected: if the tag is not writable or cannot hold the value, or if its unit is unresponsive
+            or rejects the write
+        :raises OSError: if it is unknown whether the value was written
         """
         tag = self._tags.get(key)
         if tag is None or not tag.writable:
@@ -215,7 +230,7 @@ class Modbus:
         words = tag.encode(value)
         client = self._client
         if client is None or not client.connected or tag.unit in self._silent:
-            raise Rejected(f"unit {tag.unit} does not answer")
+            raise Rejected(f"unit {tag.unit} does not respond")
         if tag.is_bit:
             request = client.write_coil(tag.address, bool(words[0]), device_id=tag.unit)
         elif len(words) == 1:
@@ -246,4 +261,4 @@ def _bad(block: Block, reason: str) -> list[Reading]:
 
 def _refusal(unit: int, answer: ModbusPDU) -> str:
     code = answer.exception_code
-    return f"unit {unit} answers with exception {code}: {_EXCEPTIONS.get(code, 'see its manual')}"
+    return f"unit {unit} responded with exception {code}: {_EXCEPTIONS.get(code, 'see its manual')}"

@@ -1,6 +1,6 @@
-"""The tags of a Modbus device: where each is, how its registers make a number, and which requests read them.
+"""Modbus tags: their addresses, their conversion to and from registers, and their grouping into requests.
 
-No network.
+This module does no network I/O.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class Tag(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     @property
     def address(self) -> int:
-        """Of its first register or its bit, from 0."""
+        """The zero-based address of its first register, or of its bit."""
         return int(getattr(self, self.table))
 
     @property
@@ -86,7 +86,7 @@ class Tag(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True)
 
     @property
     def count(self) -> int:
-        """Its registers or bits."""
+        """The number of its registers or bits."""
         return 1 if self.type is None else struct.calcsize(f">{_FORMATS[self.type]}") // 2
 
     def _reordered(self, words: Sequence[int]) -> list[int]:
@@ -140,9 +140,9 @@ class Block(NamedTuple):
 
 
 def blocks_of(tags: Iterable[Tag]) -> list[Block]:
-    """Join neighbours into few requests.
+    """Merge adjacent tags into as few requests as possible.
 
-    None reads a register without a tag, which the device might refuse.
+    No request includes a register that belongs to no tag, because the device might reject it.
     """
     blocks: list[Block] = []
     for tag in sorted(tags, key=lambda tag: (tag.unit, tag.table, tag.address)):

@@ -1,4 +1,7 @@
-"""MQTT in and out, on paho-mqtt."""
+"""An MQTT source and sink, built on paho-mqtt.
+
+Both use QoS 1, and support MQTT 5 and 3.1.1.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ TOPICS_MAX: Final = 16_384
 UNANSWERED_MAX: Final = 20
 #: The size of a message apart from its topic and payload, at most.
 HEADER_BYTES: Final = 16
-#: The answers to a message that are about the message itself: its topic, its size or its format is not valid.
+#: Reason codes that reject the message itself, because its topic, size or format is invalid.
 _PERMANENT_ERRORS: Final = (0x90, 0x95, 0x99)
 
 
@@ -42,26 +45,33 @@ class _Session(msgspec.Struct):
 
 
 class MqttSource:
-    """Subscribes with QoS 1 in a session that the broker keeps,
-    and acknowledges a message when it is on the disk.
+    """A source that subscribes to MQTT topics with QoS 1 in a persistent session.
 
-    The key is the topic. Messages can come twice after a failure, unless `fields` names their `id`. If the
-    broker has lost the session, that shows as a gap. It keeps no messages that were published with QoS 0, so
-    with those each time without a connection is a gap, too. Needs the extra `mqtt`.
+    A message is acknowledged only after it is on disk, and its topic becomes the key of the event. Delivery
+    is at least once: a message can arrive twice after a failure, unless `fields` names an `id` by which to
+    deduplicate.
+
+    If the broker loses the session, the source reports a gap. A broker does not queue messages that were
+    published with QoS 0, so for those every disconnection is also reported as a gap.
+
+    Requires the `mqtt` extra.
 
     >>> from meshfold.connectors import MqttSource
     >>> MqttSource("mqtts://gateway@broker.local", topics=["plant/+/celsius"]).reaches
     [Reach(effect='connect', target='broker.local:8883')]
 
     :param url: `mqtt://USER@HOST:PORT`, or `mqtts://` for TLS
-    :param topics: filters that do not overlap
-    :param fields: where a JSON message has its `value`, `key`, `time` and `id`,
-        and the `time_unit` of a number
-    :param retained: take the retained messages, once, when a filter is new.
-        Their age is not known without a `time`
-    :param dropped_topic: where the broker counts the messages that it has dropped, for any client.
-        A rise shows as a gap. Mosquitto has `$SYS/broker/publish/messages/dropped`
-    :param client_id: None is made from the names of the node and the source
+    :param topics: the topic filters, which must not overlap
+    :param fields: for JSON messages, the fields that contain the `value`, `key`, `time` and `id`, and the
+        `time_unit` of a numeric time
+    :param retained: whether to ingest retained messages, once, when a filter is first subscribed. Their age
+        is unknown unless they have a `time` field
+    :param dropped_topic: the topic on which the broker counts the messages that it has dropped for any
+        client, such as Mosquitto's `$SYS/broker/publish/messages/dropped`. An increase is reported as a gap
+    :param password: the password of the user in the URL
+    :param tls: the certificates for an `mqtts://` URL
+    :param client_id: the MQTT client id. None derives it from the names of the node and the source
+    :param version: the MQTT protocol version
     :raises ConfigError: if an argument is invalid
     """
 
@@ -108,15 +118,17 @@ class MqttSource:
         self._gap = "the broker has lost the session" if saved.topics and self._is_session_new else ""
         self._was_offline = bool(saved.topics)
         self._has_news = self._is_session_new or self._session != saved
-        # The answers come behind the backlog of the session, which only `read` takes.
+        # The subscription acknowledgements arrive after the session's backlog, which only `read` consumes.
         await connection.until(lambda: self._is_answered(connection) or connection.messages)
 
     def _request_filters(self, connection: MqttConnection, known: list[str]) -> None:
-        """Ask also for the `known` filters: a broker that has restarted may have an earlier session,
-        or an empty one.
+        """Subscribe to the configured filters, and unsubscribe from those that were removed.
+
+        The `known` filters are subscribed again, because a restarted broker may have an older or an empty
+        session.
         """
         client = connection.client
-        #: the topics of the requests without an answer, by their number
+        #: the topics of the requests without a response, by their number
         self._requests = {client.unsubscribe(topic)[1]: topic for topic in known if topic not in self._topics}
         for topic in self._topics:
             if connection.is_v5:
@@ -130,14 +142,14 @@ class MqttSource:
     def _is_answered(self, connection: MqttConnection) -> bool:
         """Return whether the broker has granted all requests.
 
-        Raises `PermissionError` if it has refused one.
+        Raises `PermissionError` if it has rejected one.
         """
         while connection.answers:
             number, codes = connection.answers.popitem()
             topic = self._requests.pop(number)
             for code in codes:
                 if code.is_failure:
-                    raise PermissionError(f"the broker refuses {topic}: {code}")
+                    raise PermissionError(f"the broker rejected the subscription to {topic}: {code}")
         return not self._requests
 
     async def read(self) -> Readings:
@@ -171,7 +183,7 @@ class MqttSource:
             self._was_offline = False
             self._gap = (
                 self._gap
-                or "the broker keeps no messages with QoS 0 while the source is away; publish with QoS 1"
+                or "the broker keeps no messages with QoS 0 while the source is offline; publish with QoS 1"
             )
         if not self._is_wanted(topic):
             reason = "its topic matches no filter: the session has an earlier subscription"
@@ -239,16 +251,19 @@ def _overlap(first: list[str], second: list[str]) -> bool:
 
 
 class MqttSink:
-    """Publishes each event with QoS 1, at least once. Needs the extra `mqtt`.
+    """A sink that publishes each event to an MQTT broker with QoS 1. Delivery is at least once.
+
+    Requires the `mqtt` extra.
 
     >>> from meshfold.connectors import MqttSink
     >>> MqttSink("mqtt://broker.local", topic="means/{key}").reaches
     [Reach(effect='connect', target='broker.local:1883')]
 
-    :param url: as for `MqttSource`
-    :param topic: `{key}` stands for the key of the event
-    :param envelope: send a JSON object with `id`, `key`, `time` in ns and `value`, and not only the value
-    :param retain: let the broker keep the last message of each topic
+    :param url: the broker. This, `password`, `tls`, `client_id` and `version` are the same as for
+        `MqttSource`
+    :param topic: the topic to publish to. `{key}` is replaced by the key of the event
+    :param envelope: send a JSON object with `id`, `key`, `time` (in ns) and `value` instead of the bare value
+    :param retain: set the retain flag, so that the broker keeps the last message of each topic
     :raises ConfigError: if an argument is invalid
     """
 
@@ -299,7 +314,7 @@ class MqttSink:
         if size_max and any(
             len(topic.encode()) + len(data) + HEADER_BYTES > size_max for topic, data in messages
         ):
-            raise Rejected(f"the broker takes messages of at most {size_max} bytes")
+            raise Rejected(f"the broker accepts messages of at most {size_max} bytes")
         most = min(UNANSWERED_MAX, getattr(limits, "ReceiveMaximum", UNANSWERED_MAX))
         self._is_writing = True
         try:
@@ -317,7 +332,7 @@ class MqttSink:
         for (code,) in connection.answers.values():
             if code.is_failure:
                 kind = Rejected if code.value in _PERMANENT_ERRORS else ConnectionError
-                raise kind(f"the broker refuses a message: {code}")
+                raise kind(f"the broker rejected a message: {code}")
 
     async def close(self) -> None:
         """See `Sink.close`."""

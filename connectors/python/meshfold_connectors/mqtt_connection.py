@@ -1,6 +1,6 @@
-"""`MqttConnection`: a client of paho, driven by the event loop.
+"""A paho MQTT client that is driven by the asyncio event loop.
 
-It reads only when asked, so TCP holds a broker back.
+The connection reads from its socket only on demand, so TCP flow control applies backpressure to the broker.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ __all__ = ("PORTS", "Broker", "MqttConnection")
 
 PORTS: Final = {"mqtt": 1883, "mqtts": 8883}
 KEEP_ALIVE_S: Final = 15
-#: Messages that the broker may send before the first is acknowledged, and that one look at the socket takes.
+#: Messages that the broker may send before the first is acknowledged,
+#: and that one read of the socket consumes.
 IN_FLIGHT_MAX: Final = 2048
 RECEIVED_BYTES_MAX: Final = 16 * 1024 * 1024
 _NEVER_EXPIRES: Final = 0xFFFF_FFFF
@@ -44,13 +45,15 @@ class Broker:
 
     def __post_init__(self) -> None:
         if self.version not in ("5", "3.1.1"):
-            raise ConfigError(f"there is no MQTT {self.version!r}", fix='use "5" or "3.1.1"', item="version")
+            raise ConfigError(
+                f"MQTT version {self.version!r} is not supported", fix='use "5" or "3.1.1"', item="version"
+            )
         if self.password is not None and self.endpoint.user is None:
             raise ConfigError("a password needs a user", fix="write mqtt://USER@HOST", item="url")
 
 
 class _ClosingSocket(ssl.SSLSocket):
-    """paho forgets a socket whose handshake fails."""
+    """Closes itself if the TLS handshake fails, because paho would leak the socket."""
 
     def do_handshake(self, block: bool = False) -> None:
         try:
@@ -61,7 +64,7 @@ class _ClosingSocket(ssl.SSLSocket):
 
 
 class MqttConnection:
-    """One connection. Its methods raise `OSError` when that has ended.
+    """One connection. Its methods raise `OSError` once it is closed.
 
     :param keeps_session: whether the broker keeps subscriptions and messages afterwards
     """
@@ -91,9 +94,9 @@ class MqttConnection:
         client.on_message = self._on_message
         client.on_subscribe = client.on_unsubscribe = self._on_answer
         client.on_publish = self._on_published
-        #: the messages that have arrived. Whoever takes them replaces the list
+        #: the messages that have arrived. The consumer takes them by replacing the list
         self.messages: list[paho.MQTTMessage] = []
-        #: the broker's answers by the id of the request
+        #: the broker's responses by the id of the request
         self.answers: dict[int, list[ReasonCode]] = {}
         #: None until the broker has accepted the connection
         self.had_session: bool | None = None
@@ -111,7 +114,7 @@ class MqttConnection:
         limits: Properties | None,
     ) -> None:
         if code.is_failure:
-            self._ended = f"refuses the connection: {code}"
+            self._ended = f"rejected the connection: {code}"
         else:
             self.had_session = flags.session_present
             self.limits = limits
@@ -120,7 +123,7 @@ class MqttConnection:
         self, client: object, data: object, flags: Any, code: ReasonCode, more: object
     ) -> None:
         reason = f": {code}" if flags.is_disconnect_packet_from_server else ""
-        self._ended = self._ended or f"has ended the connection{reason}"
+        self._ended = self._ended or f"closed the connection{reason}"
 
     def _on_message(self, client: object, data: object, message: paho.MQTTMessage) -> None:
         self.messages.append(message)

@@ -1,4 +1,7 @@
-"""Plain NATS in and out, with or without JetStream, on nats-py. The server is not that of the mesh."""
+"""A source and a sink for an external NATS server, with or without JetStream, built on nats-py.
+
+These connectors exchange plain messages with other NATS clients. They do not use the mesh's own broker.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,9 @@ class _Server:
     def of(cls, url: str, password: Secret | None, token: Secret | None, tls: Tls | None) -> _Server:
         endpoint = Endpoint.parse(url, {"nats": 4222, "tls": 4222}, tls, secure="tls")
         if (password is None) != (endpoint.user is None) or None not in (password, token):
-            raise ConfigError("a login is a token, or USER@ in the URL with a password", item="password")
+            raise ConfigError(
+                "a login needs either a token, or USER@ in the URL with a password", item="password"
+            )
         return cls(endpoint, password, token)
 
     async def connect(self, setup: Setup, on_error: Callable[[Exception], None] = lambda error: None) -> None:
@@ -90,9 +95,9 @@ class _Server:
         self.error = None
 
     async def confirm(self) -> None:
-        """Return when the server has all that was sent. Raise if it has refused something."""
-        # The library sends the question of a flush ahead of what it has not written yet.
-        # So the first one proves nothing.
+        """Return when the server has all that was sent. Raise if it has rejected something."""
+        # The library sends the PING of a flush ahead of its buffered messages, so only a second flush proves
+        # that they have arrived.
         await self.client.flush(TIMEOUT_S)
         await self.client.flush(TIMEOUT_S)
         if self.error is not None:
@@ -104,22 +109,27 @@ class _Server:
 
 
 class NatsSource:
-    """Reads a subject of a NATS server. The key is the subject of the message.
+    """A source that reads a subject of a NATS server. The subject of a message is the key of its event.
 
-    With `stream` it has a durable consumer, acknowledges a message when it is on the disk, and drops repeats
-    by their number. Messages that the stream's limits remove before they are read show as a gap, and so does
-    a stream that was made anew. Without `stream` the server keeps nothing, so each time without a connection
-    shows as bad quality.
+    With `stream`, the source uses a durable JetStream consumer. It acknowledges a message only after it is on
+    disk, and drops redeliveries by their sequence number. It reports a gap if the stream's limits remove
+    messages before they are read, or if the stream is recreated.
+
+    Without `stream`, the source uses core NATS, which stores nothing. Every disconnection is then reported as
+    bad quality.
 
     >>> from meshfold.connectors import NatsSource
     >>> NatsSource("nats://events.local", subject="orders.>", stream="ORDERS").replays
     True
 
-    :param url: `nats://USER@HOST:PORT`, or `tls://`
-    :param subject: it may have wildcards
-    :param stream: the stream of JetStream that has it
-    :param fields: where a JSON message has its `value`, `key`, `time` and `id`,
-        and the `time_unit` of a number
+    :param url: `nats://USER@HOST:PORT`, or `tls://` for TLS
+    :param subject: the subject to read, which may contain wildcards
+    :param stream: the JetStream stream that stores the subject
+    :param fields: for JSON messages, the fields that contain the `value`, `key`, `time` and `id`, and the
+        `time_unit` of a numeric time
+    :param password: the password of the user in the URL
+    :param token: an authentication token, as an alternative to a user and a password
+    :param tls: the certificates for a `tls://` URL
     :raises ConfigError: if an argument is invalid
     """
 
@@ -168,7 +178,7 @@ class NatsSource:
         acknowledged = consumer.ack_floor.stream_seq if consumer.ack_floor else 0
         self._gap = _REMOVED if saved and first > max(saved, acknowledged) + 1 else ""
         if saved and not (consumer.delivered and consumer.delivered.consumer_seq):
-            self._gap = "the stream or its consumer was made anew"
+            self._gap = "the stream or its consumer was recreated"
         #: up to this number, each message of the stream was read, has another subject, or is in a known gap
         self._seen = max(first - 1, acknowledged)
         self._consumer = await streams.pull_subscribe_bind(name, self._stream)
@@ -220,7 +230,7 @@ class NatsSource:
         reading = self._decoder.decode(self._schema, message.data, message.subject)
         reading.time = stored.timestamp if reading.time is None else reading.time
         if reading.id is None:
-            # A stream that is made anew has the same numbers, but other times.
+            # A recreated stream reuses sequence numbers, so the id includes the timestamp.
             reading.id = f"{stored.sequence.stream} {stored.timestamp}"
         return reading
 
@@ -237,21 +247,23 @@ class NatsSource:
 
 
 class NatsSink:
-    """Publishes each event on a NATS server.
+    """A sink that publishes each event to a NATS server.
 
-    The header `Nats-Msg-Id` has its id, a hyphen, and a hash of the subject.
+    With `stream`, each write waits until JetStream has stored the message, and JetStream drops duplicates
+    within its duplicate window. For that purpose, the header `Nats-Msg-Id` contains the event id, a hyphen
+    and a hash of the subject.
 
-    With `stream` it waits until JetStream has stored a message, and that drops repeats within its duplicate
-    window. Without, the server gets it at least once, and passes it on to those who listen then.
+    Without `stream`, the server receives each event at least once and delivers it only to its current
+    subscribers.
 
     >>> from meshfold.connectors import NatsSink
     >>> NatsSink("nats://events.local", subject="means.{key}").reaches
     [Reach(effect='connect', target='events.local:4222')]
 
-    :param url: as for `NatsSource`
-    :param subject: `{key}` stands for the key of the event
-    :param stream: the stream of JetStream that must store it
-    :param envelope: send a JSON object with `id`, `key`, `time` in ns and `value`, and not only the value
+    :param url: the server. This, `password`, `token` and `tls` are the same as for `NatsSource`
+    :param subject: the subject to publish to. `{key}` is replaced by the key of the event
+    :param stream: the JetStream stream that must store the messages
+    :param envelope: send a JSON object with `id`, `key`, `time` (in ns) and `value` instead of the bare value
     :raises ConfigError: if an argument is invalid
     """
 
@@ -281,9 +293,9 @@ class NatsSink:
         client = self._server.client
         messages = [self._message_of(event) for event in events]
         if any(len(payload) + HEADER_BYTES > client.max_payload for _, payload, _ in messages):
-            raise Rejected(f"the server takes messages of at most {client.max_payload} bytes")
+            raise Rejected(f"the server accepts messages of at most {client.max_payload} bytes")
         if not all(all(subject.split(".")) for subject, _, _ in messages):
-            raise Rejected("a key makes a subject with an empty part")
+            raise Rejected("the key results in a subject with an empty token")
         if self._stream is None:
             for subject, payload, headers in messages:
                 await client.publish(subject, payload, headers=headers)
@@ -296,12 +308,13 @@ class NatsSink:
             )
         except APIError as error:
             if error.err_code == _TOO_LARGE_FOR_STREAM:
-                raise Rejected(f"the stream refuses a message: {error.description}") from None
+                raise Rejected(f"the stream rejected a message: {error.description}") from None
             raise
 
     def _message_of(self, event: Event[Any]) -> tuple[str, bytes, dict[str, str]]:
-        """A stream drops a repeated id on any subject,
-        so the id differs between the subjects of one event.
+        """Return the subject, payload and headers for an event.
+
+        JetStream deduplicates ids across all subjects of a stream, so the id includes the subject.
         """
         subject = name_for(self._subject, event, " *>")
         message_id = f"{event.id}-{hashlib.sha256(subject.encode()).hexdigest()[:16]}"

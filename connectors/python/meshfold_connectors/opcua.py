@@ -1,4 +1,8 @@
-"""OPC UA subscriptions and writes, on asyncua (LGPL-3.0-or-later)."""
+"""An OPC UA source with subscriptions and writes, built on asyncua (LGPL-3.0-or-later).
+
+The subscription also monitors the server's clock, which serves as a heartbeat that reveals a dead
+subscription.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +35,10 @@ from meshfold_core.ports.connectors import Reading, Readings, Secret, Setup
 
 __all__ = ("OpcUa",)
 
-#: Seconds for a request, and without the server's time after which the subscription counts as dead.
+#: The request timeout in seconds. A subscription that is silent for this long,
+#: plus three sampling intervals, counts as dead.
 TIMEOUT_S: Final = 10.0
-#: Seconds between two attempts to subscribe to nodes that the server has refused.
+#: Seconds between two attempts to subscribe to nodes that the server has rejected.
 RESUBSCRIBE_S: Final = 5.0
 #: Nodes that browsing visits, and nodes of one request.
 BROWSED_MAX: Final = 20_000
@@ -45,28 +50,30 @@ _OVERFLOW: Final = 0x480
 
 
 class OpcUa:
-    """Subscribes to variables, with their source times and their status,
-    and writes setpoints to those that are `writable`.
+    """A source that subscribes to OPC UA variables, and writes setpoints to those that are `writable`.
 
-    Every good status code is good, and a value with another one never becomes an event. A node that the
-    server lacks is bad, and is tried again. The subscription also has the server's clock, and is made anew if
-    that stops arriving. Each time without it shows as bad quality. Needs the extra `opcua`, whose asyncua is
-    under the LGPL.
+    Readings carry the source timestamp and the status of their variable. Only a value with a good status code
+    becomes an event; any other code is reported as uncertain or bad quality. A node that the server does not
+    have is reported as bad and retried. The subscription also monitors the server's clock and is recreated if
+    that stops arriving. Any time without a subscription is reported as bad quality.
+
+    Requires the `opcua` extra. Its dependency asyncua is licensed under the LGPL.
 
     >>> from meshfold.connectors import OpcUa
     >>> OpcUa("opc.tcp://press.local", nodes={"load": "ns=2;s=Load"}).reaches
     [Reach(effect='connect', target='press.local:4840')]
 
     :param url: `opc.tcp://USER@HOST:PORT/PATH`
-    :param nodes: the id of the node for each key, such as `ns=2;i=7` or `nsu=urn:press;s=Load`. Prefer `nsu`:
-        the index of a namespace may change when the server restarts, and that of a URI is looked up at each
-        connection. While the server lacks the URI, the key is bad and its setpoints are rejected
-    :param browse: the id of a folder. All variables below it are read, too, with their path as the key,
-        at each connection
-    :param writable: as `nodes`, for those that also take setpoints
-    :param every: how often the server samples and sends
-    :param tls: signs and encrypts with Basic256Sha256. `ca` is the certificate of the server itself, and
-        `cert` and `key` are this client's. None: no security
+    :param nodes: the node id for each key, such as `ns=2;i=7` or `nsu=urn:press;s=Load`. Prefer `nsu`,
+        because a namespace index can change when the server restarts, whereas a URI is resolved on every
+        connection. While the server lacks the URI, the key has bad quality and its setpoints are rejected
+    :param browse: the node id of a folder, which is browsed on every connection. All variables below it are
+        also read, with their path as the key
+    :param writable: like `nodes`, for variables that also accept setpoints
+    :param every: the sampling and publishing interval, in seconds or as a string such as `"500ms"`
+    :param password: the password of the user in the URL. It requires `tls`
+    :param tls: enables signing and encryption with Basic256Sha256. `ca` is the server's own certificate, and
+        `cert` and `key` belong to this client. None disables security
     :raises ConfigError: if an argument is invalid, or a password would be sent without `tls`
     :raises WiringError: if the duration is invalid
     """
@@ -120,9 +127,9 @@ class OpcUa:
         try:
             await client.connect()
         except AssertionError:
-            # So the library says that the server has ended the handshake.
+            # This is how the library reports that the server aborted the handshake.
             raise ConnectionError(
-                "the server refuses a secure channel: does each side trust the other's certificate?"
+                "the server rejected the secure channel; check that each side trusts the other's certificate"
             ) from None
         #: the keys of each node, and the node of each key that is not subscribed
         self._keys: dict[Any, list[str]] = {}
@@ -249,10 +256,11 @@ class OpcUa:
         return Readings([])
 
     async def write(self, key: str, value: Any) -> Any:
-        """Write a variable once, in its own data type, and return the value that is then read from it.
+        """Write a value to a variable once, in its own data type, and return the value that is read back.
 
-        :raises Rejected: if it is not writable, cannot have the value,
-            or the server lacks its namespace or refuses
+        :raises Rejected: if the variable is not writable or cannot hold the value, or if the server lacks its
+            namespace or rejects the write
+        :raises TimeoutError: if the server did not confirm the write, so that its outcome is unknown
         """
         if key not in self._writable:
             raise Rejected(f"there is no writable node {key!r:.80}")
@@ -265,13 +273,13 @@ class OpcUa:
         try:
             variant = _variant(value, await node.read_data_type_as_variant_type())
         except ua.UaStatusCodeError as error:
-            raise Rejected(f"the server refuses {key}: {error}") from None
+            raise Rejected(f"the server rejected the write to {key}: {error}") from None
         request = ua.WriteValue(node.nodeid, AttributeIds.Value, Value=ua.DataValue(variant))
         (status,) = await node.write_params(ua.WriteParameters([request]))
         if status.name in ("BadTimeout", "BadCommunicationError", "BadNoCommunication"):
             raise TimeoutError(f"the server has not confirmed the setpoint {key}: {status.name}")
         if status.value >> 31:
-            raise Rejected(f"the server refuses {key}: {status.name}")
+            raise Rejected(f"the server rejected the write to {key}: {status.name}")
         return tag_value(self._schema, await node.read_value())
 
     async def ack(self) -> None:

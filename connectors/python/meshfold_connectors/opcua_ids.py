@@ -1,7 +1,7 @@
-"""The ids of OPC UA nodes, as users write them.
+"""A strict parser for OPC UA node ids.
 
-The library's parser is not used: it ignores what it does not know, and its client ignores a namespace URI and
-a server index. In each case it would reach another node.
+asyncua's own parser ignores parts that it does not know, and its client ignores namespace URIs and server
+indexes. Either behaviour could silently address the wrong node.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Parquet files in a folder, with the writer of `meshfold route export`.
+"""A sink that writes Parquet files to a folder, with the same writer as `meshfold route export`.
 
-A file is written under a hidden name. Then the offset is saved, together with that name, and then the
-file gets its real name. So the offset alone decides what was written, and whoever takes finished
-files away changes nothing. Others may write to the folder, so the saved name is used only if this sink
-could have made it.
+A commit has three steps: the file is written under a hidden name, the offset is saved together with that
+name, and the file is renamed. The saved offset alone therefore determines what was written, and moving
+finished files elsewhere has no effect. Other processes may write to the folder, so the saved name is used
+only if this sink could have generated it.
 """
 
 from __future__ import annotations
@@ -45,19 +45,22 @@ class _Commit(msgspec.Struct):
 
 
 class Parquet:
-    """Writes a file for each batch, exactly once.
+    """A sink that writes one Parquet file for each batch, exactly once.
 
-    A file has its name `NAME-TIME-RANDOM.parquet` only when it is complete.
+    A file appears under its final name, `NAME-TIME-RANDOM.parquet`, only when it is complete. It has the same
+    columns as the output of `meshfold route export`, and only the node's user and group can read it. By
+    default, a batch ends after 65,536 events or five minutes.
 
-    The columns are those of `meshfold route export`. Finished files may be moved away. Leave the hidden ones,
-    which have the offset. Only the node's user and group can read the files. By default a batch has 65,536
-    events or five minutes. Needs the extra `arrow`.
+    You can move or delete finished files. Leave the hidden files in place, because they store the sink's
+    offset.
+
+    Requires the `arrow` extra.
 
     >>> from meshfold.connectors import Parquet
     >>> Parquet("/data/means").reaches
     [Reach(effect='files', target='/data/means')]
 
-    :param folder: it is created if its parent exists
+    :param folder: the output folder. It is created if its parent exists
     """
 
     batch = 65_536
@@ -66,7 +69,7 @@ class Parquet:
     def __init__(self, folder: PathSetting) -> None:
         self._folder = AllowedPath.of(folder)
         self.reaches = [Reach("files", str(self._folder))]
-        #: a write that was given up may still run in its thread
+        #: a write that timed out may still run in its thread
         self._lock = threading.Lock()
 
     async def open(self, setup: Setup) -> bytes | None:

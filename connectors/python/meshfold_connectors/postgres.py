@@ -1,4 +1,7 @@
-"""A table of PostgreSQL, on asyncpg."""
+"""A PostgreSQL sink, built on asyncpg.
+
+Rows and the sink's offset are written in one transaction, which gives exactly-once delivery.
+"""
 
 from __future__ import annotations
 
@@ -36,12 +39,14 @@ _ROW_ERRORS: Final = ("22", "23", "54", "P0001")
 
 
 class Postgres:
-    """Inserts a row for each event, exactly once: its offset is stored in the same transaction.
+    """A sink that inserts one row for each event into a PostgreSQL table, exactly once.
 
-    The columns are `time`, `key`, `event_id`, and `value` or the fields of a record. It creates the table,
-    adds columns for new fields, and keeps offsets in `meshfold_offsets`. A table of your own needs a
-    unique index on `(time, event_id)`. A row that the database refuses becomes a dead letter. It reads no
-    `PG*` variable, `.pgpass` or `~/.postgresql`. Needs the extra `postgres`.
+    The sink stores its offset in the table `meshfold_offsets`, in the same transaction as the rows. The
+    columns are `time`, `key`, `event_id`, and either `value` or the fields of a record. The sink creates the
+    table if necessary and adds columns for new fields. If you create the table yourself, it needs a unique
+    index on `(time, event_id)`. An event whose row the database rejects becomes a dead letter.
+
+    `PG*` environment variables, `.pgpass` and `~/.postgresql` are ignored. Requires the `postgres` extra.
 
     >>> from meshfold.connectors import Postgres
     >>> Postgres("postgresql://plant@db.local/plant", table="means").reaches
@@ -49,9 +54,11 @@ class Postgres:
 
     :param url: `postgresql://USER@HOST:PORT/DATABASE`
     :param table: `TABLE` or `SCHEMA.TABLE`
-    :param tls: None connects without TLS
-    :param refill: if the row that it wrote last is gone, as after the restore of this table alone, write all
-        that the route still has and the table lacks. Turn it off if something deletes new rows on purpose
+    :param password: the password of the user in the URL
+    :param tls: the certificates for TLS. None connects without TLS
+    :param refill: whether to backfill when the last written row has disappeared, for example after only this
+        table was restored. The sink then writes every event that the route still retains and the table lacks.
+        Disable it if recent rows are deleted on purpose
     :raises ConfigError: if an argument is invalid
     """
 
@@ -124,9 +131,7 @@ class Postgres:
         )
 
     async def _prepare_tables(self, columns: dict[str, str]) -> None:
-        """Change only what is missing, so that a user without the right to create tables can write into
-        existing ones.
-        """
+        """Create only what is missing, so that a user without CREATE permission can use existing tables."""
         execute = self._connection.execute
         if not await self._columns_of(self._offsets):
             await execute(
@@ -155,9 +160,9 @@ class Postgres:
         return {row["attname"] for row in await self._connection.fetch(query, table)}
 
     def _statement(self, columns: dict[str, str]) -> str:
-        """One statement is one transaction.
+        """Return the insert as a single statement, and therefore a single transaction.
 
-        It returns whether the last row was still there, and writes nothing if not.
+        The statement returns true if the last written row still exists. Otherwise it writes nothing.
         """
         names = ", ".join(map(_quoted, columns))
         return f"""
@@ -192,10 +197,12 @@ class Postgres:
         except asyncpg.PostgresError as error:
             state = str(getattr(error, "sqlstate", ""))
             if state.startswith(_ROW_ERRORS):
-                raise Rejected(f"the database refuses the row: {error}") from None
+                raise Rejected(f"the database rejected the row: {error}") from None
             if state == "42P10":
                 fix = f"run: CREATE UNIQUE INDEX ON {self._table} ({self._row_key})"
-                raise ConfigError("the table cannot tell repeats", fix=fix, item="table") from None
+                raise ConfigError(
+                    "the table has no unique index by which to detect duplicates", fix=fix, item="table"
+                ) from None
             raise
         if not is_written:
             raise ConnectionResetError(

@@ -1,4 +1,8 @@
-"""`ReadingBuffer`: holds the readings of a source whose peer cannot wait, until the node takes them."""
+"""A bounded buffer for sources whose peer does not support backpressure.
+
+`ReadingBuffer` holds readings until the node takes them. When it is full, new readings are dropped and
+reported as a gap.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,10 @@ WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
 class ReadingBuffer:
-    """Create it in the event loop. Any thread may call `put`, `record_gap` and `fail`."""
+    """A queue of readings.
+
+    Create it in the event loop. Any thread may call `put`, `record_gap` and `fail`.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -33,7 +40,7 @@ class ReadingBuffer:
         self._changed = asyncio.Event()
 
     def put(self, reading: Reading) -> None:
-        """Add a reading, unless the inbox is full."""
+        """Add a reading, or drop it if the buffer is full."""
         with self._lock:
             if len(self._waiting) >= WAITING_MAX or self._size_bytes >= WAITING_BYTES_MAX:
                 self._dropped += 1
@@ -45,11 +52,11 @@ class ReadingBuffer:
             self._wake()
 
     def record_gap(self, reason: str) -> None:
-        """Let the next readings say that some are missing."""
+        """Report a gap together with the next readings."""
         self._gap = reason
 
     def fail(self, error: BaseException) -> None:
-        """Let `take` raise an error, after the readings that wait."""
+        """Have `take` raise an error once the buffered readings are consumed."""
         self._error = self._error or error
         self._wake()
 

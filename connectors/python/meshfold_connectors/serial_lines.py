@@ -1,4 +1,7 @@
-"""Lines from a serial port, on pyserial."""
+"""A source that reads lines from a serial port, built on pyserial.
+
+The port is non-blocking and is read from the event loop.
+"""
 
 from __future__ import annotations
 
@@ -21,26 +24,32 @@ from meshfold_core.ports.connectors import Reading, Readings, Setup
 __all__ = ("SerialLines",)
 
 LINE_BYTES_MAX: Final = 65_536
-#: A line that begins within so many seconds after the port was opened may have lost its beginning.
+#: A line that begins within this many seconds after the port was opened may have lost its beginning.
 QUIET_S: Final = 0.1
 
 
 class SerialLines:
-    """Makes a reading of each line that a device sends. Needs the extra `serial`.
+    """A source that produces one reading for each line that a serial device sends.
 
-    A line has no history, so each time without the port shows as bad quality. A line that was under way when
-    the port was opened is refused, because `21.5` may have become `1.5`. So is one of more than 64 KiB. Empty
-    lines are left out.
+    A serial port cannot replay data, so any time without the port is reported as bad quality. A line that was
+    already being transmitted when the port was opened gets the quality `refused`, because `21.5` may have
+    been truncated to `1.5`. So does a line longer than 64 KiB. Empty lines are ignored.
+
+    Requires the `serial` extra.
 
     >>> from meshfold.connectors import SerialLines
     >>> SerialLines("/dev/ttyUSB0", baud=9600, key="scale").reaches
     [Reach(effect='devices', target='/dev/ttyUSB0')]
 
-    :param device: its path. One in `/dev/serial/by-id` stays the same when it is plugged in again
-    :param end: what ends a line. With the default, a carriage return before it is removed, too
-    :param key: of each reading
-    :param fields: where a JSON line has its `value`, `key`, `time` and `id`, and the `time_unit` of a number
-    :param parity: with `E` or `O`, a line with a damaged byte is refused. A zero byte counts as damaged
+    :param device: the path of the port. A path under `/dev/serial/by-id` stays the same when the device is
+        plugged in again
+    :param baud: the baud rate
+    :param end: the line terminator. With the default, a carriage return before it is also removed
+    :param key: the key of every reading
+    :param fields: for JSON lines, the fields that contain the `value`, `key`, `time` and `id`, and the
+        `time_unit` of a numeric time
+    :param parity: `N`, `E` or `O`. With parity, a line that contains a corrupted byte or a zero byte gets the
+        quality `refused`
     :raises ConfigError: if an argument is invalid
     """
 
@@ -60,7 +69,7 @@ class SerialLines:
     ) -> None:
         self.reaches = [Reach("devices", device)]
         if not end:
-            raise ConfigError("a line needs an end", item="end")
+            raise ConfigError("the line terminator `end` must not be empty", item="end")
         try:
             self._port = serial.Serial(None, baud, data_bits, parity, stop_bits, timeout=0, exclusive=True)
         except ValueError as error:
@@ -79,8 +88,8 @@ class SerialLines:
         self._port.open()
         if self._has_parity:
             self._check_parity()
-        #: why the next line is refused
-        self._damage = "it was under way when the port was opened"
+        #: why the next line is rejected
+        self._damage = "it was already being transmitted when the port was opened"
         self._is_silent = True
         asyncio.get_running_loop().add_reader(self._port.fileno(), self._receive)
         await asyncio.sleep(QUIET_S)

@@ -1,4 +1,7 @@
-"""`Tls`: the certificates of a connector."""
+"""The TLS configuration of a connector.
+
+Certificates are read again for each connection, so a renewed certificate takes effect without a restart.
+"""
 
 from __future__ import annotations
 
@@ -13,17 +16,18 @@ __all__ = ("Tls",)
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """PEM files, which are read for each connection.
+    """The TLS certificates of a connector, as paths of PEM files.
 
-    The certificate and the name of the peer are always verified.
+    The files are read again for each connection. The peer's certificate and host name are always verified.
 
     >>> from meshfold.connectors import Tls
     >>> Tls(ca="plant-ca.pem").cert is None
     True
 
-    :param ca: the authorities to trust. None: those of the system
-    :param cert: this side's certificate, and `key` its private key without a passphrase
-    :raises ConfigError: if there is a key without a certificate
+    :param ca: the certificate authorities to trust. None uses the system's trust store
+    :param cert: this side's certificate
+    :param key: the private key for `cert`, without a passphrase
+    :raises ConfigError: if `key` is given without `cert`
     """
 
     ca: PathSetting | None = None
@@ -49,7 +53,7 @@ class Tls:
     def client_context(self) -> ssl.SSLContext:
         """Return the context for a connection to a server.
 
-        Raises as `file_names`, and `OSError` if a file cannot be used.
+        Raises the same errors as `file_names`, and `OSError` if a file cannot be used.
         """
         ca, cert, key = self.file_names()
         context = ssl.create_default_context(cafile=ca)

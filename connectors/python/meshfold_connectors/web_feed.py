@@ -1,4 +1,7 @@
-"""A WebSocket and server-sent events for a page of one's own, on starlette and uvicorn."""
+"""A sink that streams events to browsers, built on Starlette and uvicorn.
+
+Each client has a bounded queue, so a slow client is disconnected and never blocks the sink.
+"""
 
 from __future__ import annotations
 
@@ -33,13 +36,13 @@ from meshfold_core.ports.connectors import Secret, Setup
 __all__ = ("WebFeed",)
 
 CLIENTS_MAX: Final = 256
-#: The characters of the newest events of the keys, and of those that wait for one visitor.
+#: The characters of the newest events of the keys, and of those that are queued for one client.
 LATEST_CHARS_MAX: Final = 8 * 1024 * 1024
 WAITING_CHARS_MAX: Final = 2 * LATEST_CHARS_MAX
-#: Seconds without an event after which a visitor gets a comment, so that proxies keep the connection.
+#: Seconds without an event after which a client gets a comment, so that proxies keep the connection.
 QUIET_S: Final = 15.0
 _LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
-#: uvicorn would only find out at the first visitor that it is missing.
+#: uvicorn would only find out at the first connection that it is missing.
 _NEEDED: Final = websockets
 
 
@@ -53,7 +56,7 @@ class _Client:
         self.is_over = False
 
     def add(self, messages: Sequence[str]) -> None:
-        """End the visit if too much waits. A browser then connects again, and gets the newest values."""
+        """Queue messages, or disconnect a slow client. Its browser reconnects and gets the latest values."""
         if self._chars > WAITING_CHARS_MAX:
             self._waiting = []
             self.is_over = True
@@ -73,25 +76,26 @@ class _Client:
 
 
 class WebFeed:
-    """Serves events to browsers: as server-sent events at `/events`, and on a WebSocket at `/ws`.
+    """A sink that serves events to browsers, as server-sent events at `/events` and a WebSocket at `/ws`.
 
-    Needs the extra `web`.
+    Each message is a JSON object with `id`, `key`, `time` (in ns) and `value`. A new client first receives
+    the latest event of each key that the sink has seen since it started, and then every later event. A client
+    that cannot keep up is disconnected, so it never blocks the sink or other clients.
 
-    Each message is a JSON object with `id`, `key`, `time` in ns and `value`. A visitor first gets the newest
-    event of each key that the sink has had since its start, and then all that follow. One that does not keep
-    up is disconnected, and holds up nobody.
+    Requires the `web` extra.
 
     >>> from meshfold.connectors import WebFeed
     >>> WebFeed("127.0.0.1:8090").reaches
     [Reach(effect='listen', target='127.0.0.1:8090')]
 
-    :param listen: `HOST:PORT`
-    :param pages: a folder that is served at `/`, to everybody who can connect
-    :param token: visitors must send it, as `?token=` or as a bearer token.
-        Required unless the host is this machine's loopback
-    :param origins: further sites whose pages may connect, such as `https://panel.local`
-    :param tls: the server's `cert` and `key`. With `ca`, visitors need a certificate of that authority
-    :raises ConfigError: if a token is missing, or `tls` has no certificate
+    :param listen: the address to listen on, as `HOST:PORT`
+    :param pages: a folder of static files to serve at `/`. They do not require the token
+    :param token: a token that clients must send, as `?token=` or as a bearer token. It is required unless the
+        host is a loopback address
+    :param origins: additional origins whose pages may connect, such as `https://panel.local`
+    :param tls: the server's `cert` and `key`. With `ca`, clients must present a certificate from that
+        authority
+    :raises ConfigError: if a required token is missing, or `tls` has no certificate
     :raises WiringError: if the address is invalid
     """
 
@@ -111,7 +115,7 @@ class WebFeed:
         self.reaches = [Reach("listen", listen), *([] if pages is None else [Reach("files", str(pages))])]
         if token is None and self._host not in _LOOPBACK:
             raise ConfigError(
-                f"everybody who reaches {listen} could read the events", fix="give it a token", item="token"
+                f"anyone who can reach {listen} could read the events", fix="give it a token", item="token"
             )
         if tls is not None and tls.cert is None:
             raise ConfigError("a server needs cert and key", item="tls")
@@ -154,9 +158,9 @@ class WebFeed:
         if origin not in (None, *self._origins) and str(origin).partition("://")[2] != headers.get("host"):
             return "pages of this origin may not connect"
         if len(self._clients) >= CLIENTS_MAX:
-            return "there are too many visitors"
+            return "there are too many clients"
         if self._token is None:
-            # A foreign site can make its own name lead to this machine.
+            # Guard against DNS rebinding: another site can point its own name at this machine.
             return "" if visit.url.hostname in _LOOPBACK else "another host name needs a token"
         given = visit.query_params.get("token") or headers.get("authorization", "").removeprefix("Bearer ")
         return "" if hmac.compare_digest(given.encode(), self._token.encode()) else "the token is wrong"

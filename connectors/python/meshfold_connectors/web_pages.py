@@ -1,4 +1,7 @@
-"""`Pages`: the files that a web feed serves."""
+"""Static file serving for `WebFeed`.
+
+Symbolic links are followed only within the served folder, so a request can never read a file outside it.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Sources and sinks for other systems. Give one to `Node.source` or `Node.sink`.
+"""Source and sink connectors for external systems such as MQTT, Kafka, Modbus and PostgreSQL.
 
-Each is imported when it is first used. If its library is missing,
-that raises `ConfigError` with the command that installs it.
+Pass a source to `Node.source` to ingest data into a route, or a sink to `Node.sink` to write a route to an
+external system. Each connector is imported on first use. If its client library is not installed, the import
+raises `ConfigError` with the `pip` command that installs it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Tests that every connector must pass against its real peer. They need pytest and the extra `server`.
+"""Conformance tests that every connector must pass against the real external system, its peer.
 
-Subclass `SourceConformance` or `SinkConformance` under a name that begins with `Test`,
-and give it a fixture `peer`.
+To test your own connector, subclass `SourceConformance` or `SinkConformance` under a name that starts with
+`Test`, and define a fixture named `peer`. The tests require pytest and the `server` extra.
 """
 
 from meshfold_connectors.conformance.peers import ServerProcess, SinkPeer, SourcePeer

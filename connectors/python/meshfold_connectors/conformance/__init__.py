@@ -1,6 +1,6 @@
-"""Tests that every connector must pass against its real peer. They need pytest and the extra `server`.
+"""Conformance tests that every connector must pass against the real external system.
 
-The public names are in `meshfold.connectors.conformance`.
+They require pytest and the `server` extra. The public API is `meshfold.connectors.conformance`.
 """
 
 __all__ = ()

@@ -1,4 +1,7 @@
-"""The gateway that a conformance test kills. That test sends it its import path and its connector."""
+"""The gateway subprocess that a conformance test kills.
+
+The test sends its import path and a connector factory to standard input, both pickled.
+"""
 
 from __future__ import annotations
 

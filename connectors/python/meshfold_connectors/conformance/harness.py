@@ -1,4 +1,8 @@
-"""`Harness`: a real mesh for one test, whose gateway runs in this process or in one that can be killed."""
+"""The harness of the conformance tests.
+
+`Harness` runs a real mesh for one test. The connector runs on a gateway node, either in the test process or
+in a subprocess that the test can kill.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ NUMBERS: Final = route("gateway/line/numbers", float, retention="1h")
 #: What a sink writes. Another node publishes it, so that it flows while the gateway is dead.
 RESULTS: Final = route("hub/line/results", float, retention="1h")
 WAIT_S: Final = 120.0
-#: Seconds after which a write has failed, and for which a slow peer answers nothing.
+#: The write timeout, and how long a slow peer stays unresponsive, in seconds.
 WRITE_S: Final = 2.0
 SLOW_S: Final = 3.0
 
@@ -103,7 +107,7 @@ class Harness:
         try:
             assert process.stdin is not None and process.stdout is not None
             process.stdin.write(pickle.dumps(sys.path) + pickle.dumps(make))
-            assert await process.stdout.readline(), "the gateway has ended before it was connected"
+            assert await process.stdout.readline(), "the gateway exited before it connected"
             yield
         finally:
             with contextlib.suppress(ProcessLookupError):

@@ -1,4 +1,8 @@
-"""What the conformance tests need of the other system."""
+"""The interface through which the conformance tests control the external system, called the peer.
+
+Implement `SourcePeer` or `SinkPeer` for your system. `ServerProcess` is a base class for peers that run as a
+local server process.
+"""
 
 from __future__ import annotations
 
@@ -30,15 +34,15 @@ _port_offsets = itertools.cycle(range(BLOCK_PORTS))
 
 class _Peer(Protocol):
     async def start(self) -> None:
-        """Start it, at the same address and with the data that it had. Return when it answers."""
+        """Start the peer at the same address and with its previous data. Return when it is ready."""
         ...
 
     def kill(self) -> None:
-        """End it without warning. Idempotent."""
+        """Kill the peer without a graceful shutdown. This must be idempotent."""
         ...
 
     def pause(self) -> None:
-        """Let it answer nothing, while its connections stay open."""
+        """Make the peer unresponsive while its connections stay open."""
         ...
 
     def resume(self) -> None:
@@ -47,34 +51,40 @@ class _Peer(Protocol):
 
 
 class SourcePeer(_Peer, Protocol):
-    """The system that a source reads. The fixture yields it before it is started."""
+    """The external system that a source reads. The `peer` fixture yields it before it is started."""
 
     def connector(self) -> Callable[[], Source]:
-        """Return what makes the source, for a route of floats. It is pickled, so use `functools.partial`."""
+        """Return a factory that creates the source for a route of floats.
+
+        The factory is pickled, so use `functools.partial` instead of a lambda.
+        """
         ...
 
     async def send(self, numbers: Sequence[int]) -> None:
-        """Send numbers, or let a tag have them one after the other.
+        """Send the numbers as messages, or set a tag to each of them in turn.
 
-        If the source replays, each must have an id.
+        If the source can replay, each message must have an id.
         """
         ...
 
     async def send_bad(self) -> None:
-        """Send something that is no float, or let a tag be bad."""
+        """Send a message that is not a float, or set a tag to bad quality."""
         ...
 
 
 class SinkPeer(_Peer, Protocol):
-    """The system that a sink writes to. The fixture yields it before it is started."""
+    """The external system that a sink writes to. The `peer` fixture yields it before it is started."""
 
     @property
     def is_exactly_once(self) -> bool:
-        """Whether it never has an event twice."""
+        """Whether the sink guarantees that the peer never receives an event twice."""
         ...
 
     def connector(self) -> Callable[[], Sink]:
-        """Return what makes the sink, for a route of floats. It is pickled, so use `functools.partial`."""
+        """Return a factory that creates the sink for a route of floats.
+
+        The factory is pickled, so use `functools.partial` instead of a lambda.
+        """
         ...
 
     async def received(self) -> list[float]:
@@ -82,14 +92,15 @@ class SinkPeer(_Peer, Protocol):
         ...
 
     async def rejected_event(self) -> tuple[float, str] | None:
-        """Return the value and the key of an event that the sink rejects. None if it takes every float."""
+        """Return the value and key of an event that the sink rejects, or None if it accepts every float."""
         ...
 
 
 class ServerProcess:
-    """A base for peers that are a program which listens on a port of the loopback.
+    """A base class for peers that run as a server process on a loopback port.
 
-    Its output goes to `log` in its folder.
+    Set `command` to the program and its arguments. The process runs in `folder`, and its output goes to the
+    file `log` there.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -108,8 +119,7 @@ class ServerProcess:
 
     @staticmethod
     def free_port() -> int:
-        """Return a port that nothing listens on, and that the system does not give away while
-        the peer is down.
+        """Return an unused port that the operating system does not reassign while the peer is down.
 
         :raises RuntimeError: if all ports of this process are in use
         """
@@ -120,9 +130,10 @@ class ServerProcess:
         raise RuntimeError(f"the ports {first} to {first + BLOCK_PORTS - 1} are all in use")
 
     async def start(self) -> None:
-        """Run the command, and wait until `answers`.
+        """Run `command`, and wait until `answers` returns True.
 
-        Raises `RuntimeError` with its output if it ends before.
+        :raises RuntimeError: if the process exits first. The message includes the end of its output
+        :raises TimeoutError: if the server is not ready within two minutes
         """
         process = self._process = self._spawn()
         async with asyncio.timeout(START_S):
@@ -138,7 +149,7 @@ class ServerProcess:
             return subprocess.Popen(self.command, cwd=self.folder, stdout=log, stderr=log, **self.options)
 
     async def answers(self) -> bool:
-        """Return whether it is ready. By default, whether its port takes a connection."""
+        """Return whether the server is ready. By default, this checks that its port accepts a connection."""
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", self.port)) == 0
 
@@ -155,22 +166,22 @@ class ServerProcess:
         return family
 
     def kill(self) -> None:
-        """End it with SIGKILL."""
+        """Kill the process and its children with SIGKILL."""
         self._signal(signal.SIGKILL)
         if self._process is not None:
             self._process.wait()
 
     def terminate(self) -> None:
-        """End it with SIGTERM."""
+        """Stop the process with SIGTERM, and wait for it to exit."""
         if self._process is not None:
             self.resume()
             self._process.terminate()
             self._process.wait()
 
     def pause(self) -> None:
-        """Stop it with SIGSTOP."""
+        """Suspend the process and its children with SIGSTOP."""
         self._signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Let it continue."""
+        """Resume the process and its children with SIGCONT."""
         self._signal(signal.SIGCONT)

@@ -1,4 +1,8 @@
-"""`SinkConformance`: what every sink must survive."""
+"""The conformance tests for sinks.
+
+They check that a sink loses no event when its peer is down or slow, when its node is killed, or when the peer
+rejects a record.
+"""
 
 from __future__ import annotations
 
@@ -41,12 +45,16 @@ class _Scenario:
 
 
 class SinkConformance:
-    """The tests of a sink. Each number must arrive, and only once if the peer says so."""
+    """The conformance tests for a sink.
+
+    Every published number must arrive at the peer. If the peer sets `is_exactly_once`, it must arrive only
+    once.
+    """
 
     def test_a_peer_that_is_down_at_the_start_and_is_killed_later(
         self, peer: SinkPeer, tmp_path: Path, monkeypatch: Any
     ) -> None:
-        """Each outage is a problem, which ends by itself and loses nothing."""
+        """Each outage is reported as a problem that clears on its own, and no event is lost."""
 
         async def test(scenario: _Scenario) -> None:
             async with scenario.harness.gateway(scenario.sink) as (node, _):
@@ -62,7 +70,7 @@ class SinkConformance:
         run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
 
     def test_the_node_is_killed(self, peer: SinkPeer, tmp_path: Path, monkeypatch: Any) -> None:
-        """It is killed right after a write, and more is published before it is back."""
+        """The node is killed right after a write, and more events are published while it is down."""
 
         async def test(scenario: _Scenario) -> None:
             await peer.start()
@@ -78,7 +86,7 @@ class SinkConformance:
     def test_a_bad_record_and_a_slow_peer(self, peer: SinkPeer, tmp_path: Path, monkeypatch: Any) -> None:
         """The record becomes a dead letter, and the others of its batch are written.
 
-        A write that times out is repeated.
+        A write that times out is retried.
         """
 
         async def test(scenario: _Scenario) -> None:

@@ -1,4 +1,8 @@
-"""`SourceConformance`: what every source must survive."""
+"""The conformance tests for sources.
+
+They check how a source behaves when its peer is down or slow, when its node is killed, and when it receives a
+malformed record.
+"""
 
 from __future__ import annotations
 
@@ -62,15 +66,16 @@ class _Scenario:
 
 
 class SourceConformance:
-    """The tests of a source.
+    """The conformance tests for a source.
 
-    One that replays must deliver each number once. Any other must show each gap as bad quality.
+    A source that can replay must deliver every number exactly once and in order. Any other source must report
+    each gap as bad quality.
     """
 
     def test_a_peer_that_is_down_at_the_start_and_is_killed_later(
         self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any
     ) -> None:
-        """Each outage is a problem, which ends by itself."""
+        """Each outage is reported as a problem that clears on its own."""
 
         async def test(scenario: _Scenario) -> None:
             async with scenario.harness.gateway(scenario.source) as (node, run):
@@ -87,7 +92,7 @@ class SourceConformance:
         run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
 
     def test_the_node_is_killed(self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any) -> None:
-        """It is killed while numbers arrive, and more are sent before it is back."""
+        """The node is killed while numbers arrive, and more are sent while it is down."""
 
         async def test(scenario: _Scenario) -> None:
             await peer.start()
@@ -102,7 +107,7 @@ class SourceConformance:
         run_scenario(_Scenario, test, peer, tmp_path, monkeypatch)
 
     def test_a_bad_record_and_a_slow_peer(self, peer: SourcePeer, tmp_path: Path, monkeypatch: Any) -> None:
-        """The record is kept or shown as bad quality, and neither stops the source."""
+        """A bad record is stored or reported as bad quality. Neither it nor a slow peer stops the source."""
 
         async def test(scenario: _Scenario) -> None:
             refused = scenario.harness.collect(refused_route(NUMBERS))

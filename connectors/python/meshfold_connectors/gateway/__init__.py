@@ -1,3 +1,6 @@
-"""A gateway as a file: a network file with routes, sources and sinks. The commands use this package."""
+"""Declarative gateways: network files that also declare routes, sources and sinks.
+
+The `meshfold` commands use this package to validate, probe and run such a file.
+"""
 
 __all__ = ()

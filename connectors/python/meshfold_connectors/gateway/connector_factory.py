@@ -1,7 +1,8 @@
-"""Makes a connector from the `config` of a file, by the annotations of its parameters.
+"""Creates connectors from the `config` tables of a gateway file.
 
-A file is not trusted. It gets a secret only for a parameter that is a `Secret`, and only from where the
-operator allows. A secret is read when the connector connects, and never here.
+Each setting is converted according to the type annotation of the connector's parameter. The file is
+untrusted: it can reference a secret only for a parameter of type `Secret`, and only from a location that the
+operator allows. Secrets are read when the connector connects, never here.
 """
 
 from __future__ import annotations
@@ -29,11 +30,11 @@ __all__ = ("ConnectorFactory",)
 
 
 class ConnectorFactory:
-    """Converts the settings of the connectors of one file.
+    """Creates the connectors of one gateway file.
 
-    :param folder: that of the file. Relative paths begin there, and what is in it may be read
-    :param require: called for all else that a setting needs, before anything is read
-    :param named: notes the files that connectors read, such as their tags
+    :param folder: the folder that contains the file. Relative paths start there, and its contents may be read
+    :param require: called for every other resource that a setting needs, before anything is read
+    :param named: records the files that connectors read, such as tag lists
     """
 
     def __init__(
@@ -67,8 +68,8 @@ class ConnectorFactory:
         except MeshfoldError:
             raise
         except Exception as error:
-            # A changed file must not end the gateway that runs the version before it.
-            raise WiringError(f"{kind.__name__} cannot be made: {error!r:.300}", item="config") from error
+            # A changed file must not crash the gateway, which is still running the previous version.
+            raise WiringError(f"{kind.__name__} cannot be created: {error!r:.300}", item="config") from error
         if not hasattr(connector, "reaches"):
             raise WiringError(
                 f"{kind.__name__} has no attribute `reaches`, so a file cannot use it", item="use"
@@ -76,7 +77,7 @@ class ConnectorFactory:
         for effect, target in connector.reaches:
             self._require(Reach(effect, target))
             if effect == "files":
-                # The connector works on it, so a copy cannot take its place.
+                # The connector uses the path itself, so a copy cannot take its place.
                 self._named.contents.pop(Path(target), None)
         return connector
 
@@ -86,7 +87,9 @@ class ConnectorFactory:
         if any(get_origin(member) is Callable for member in members):
             return self._secret(where, given)
         if _has_secret(given):
-            raise WiringError(f"{where} cannot be a secret, because it may be shown or sent on", item=name)
+            raise WiringError(
+                f"{where} cannot be a secret, because its value may be displayed or forwarded", item=name
+            )
         if Tls in members:
             files = convert(given, dict[str, str], where)
             for key in files.keys() - {"ca", "cert", "key"}:

@@ -1,4 +1,8 @@
-"""The tables that make a network file a gateway, and the routes that they declare."""
+"""The schema of a gateway file.
+
+A gateway file is a network file with the additional tables `routes`, `sources` and `sinks`. This module
+parses those tables and builds the routes that they declare.
+"""
 
 from __future__ import annotations
 
@@ -138,7 +142,7 @@ class _ConsumerEntry(_Entry, frozen=True):
 
 
 class GatewayDocument(msgspec.Struct, frozen=True):
-    """What a file says. Its connections may name routes as well as ports."""
+    """A parsed gateway file. Its connections may name routes as well as ports."""
 
     network: NetworkSpec
     routes: dict[str, RouteEntry]

@@ -1,6 +1,7 @@
-"""`Plan`: a gateway file, checked as far as that is possible without a node.
+"""Validation of a gateway file, as far as that is possible without a node.
 
-Making one connects to nothing and reads no secret.
+A `Plan` contains the routes, connectors and actors of one version of the file, together with its errors.
+Creating a plan opens no connection and reads no secret.
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ _Since: TypeAlias = Literal["first", "last"] | datetime | None
 
 @dataclass(frozen=True, slots=True)
 class GatewayEnvironment:
-    """What the operator gives a file.
+    """The permissions, actors and packs that the operator provides to a gateway file.
 
-    :param enforces: False only lists what the file needs, for `meshfold network check`
+    :param enforces: with False, required permissions are only listed, as for `meshfold network check`
     """
 
     effects: Effects
@@ -60,7 +61,7 @@ class PlannedConnector(NamedTuple):
     connector: Any
     route: Route[Any]
     options: dict[str, Any]
-    #: equal for two versions of a file only if it may run on as it is
+    #: equal in two versions of a file only if the connector can keep running unchanged
     identity: object
 
 
@@ -145,7 +146,9 @@ class Plan:
 
     def _add_route(self, name: str, route: Route[Any]) -> None:
         if "." in name or name in self.document.network.exposed:
-            raise WiringError("the name of a route has no '.', and is not that of an exposed port", item=name)
+            raise WiringError(
+                "the name of a route must not contain '.' or be the name of an exposed port", item=name
+            )
         if any(known.address == route.address for known in self.routes.values()):
             raise WiringError(f"{route.text} is declared twice", item=name)
         self.routes[name] = route
@@ -157,7 +160,7 @@ class Plan:
 
     def _add_connector(self, name: str, entry: SourceEntry | SinkEntry) -> None:
         if name in self.connectors:
-            raise WiringError("a source has this name", item=name)
+            raise WiringError("a source has this name already", item=name)
         kind: Kind = "source" if isinstance(entry, SourceEntry) else "sink"
         route = self._route(entry.into if isinstance(entry, SourceEntry) else entry.of)
         connector = self._arguments.make(find_class(kind, entry.use), entry.config)
@@ -195,7 +198,7 @@ class Plan:
                 )
 
     def _without_routes(self, network: NetworkSpec) -> NetworkSpec:
-        """Take the connections with routes out. Their ports get the types of the routes, and are exposed."""
+        """Remove the connections with routes, and expose their ports with the types of those routes."""
         actors = dict(network.actors)
         exposed = dict(network.exposed)
         inner: list[ConnectionSpec] = []
@@ -207,7 +210,8 @@ class Plan:
             with self._at(f"connections[{place}]"):
                 if link.flow is not None or link.durable or link in self.links:
                     raise WiringError(
-                        "a connection with a route is there once, without options", item=link.sink
+                        "a connection to or from a route must be declared only once, and without options",
+                        item=link.sink,
                     )
                 if link.sink in self.routes and self.routes[link.sink].placeholders:
                     raise WiringError(
@@ -230,7 +234,7 @@ class Plan:
     def _check_consumer(self) -> None:
         if self.has_consumer and self.consumer_name in self.document.sinks:
             raise WiringError(
-                f"the actors are the consumer {self.consumer_name}, and so is a sink",
+                f"the actors and a sink would both run as the consumer {self.consumer_name}",
                 fix="rename the sink",
                 item=self.consumer_name,
             )
@@ -255,7 +259,7 @@ class Plan:
     ) -> tuple[Network, list[tuple[Route[Any], Route[Any]]]]:
         """Return the actors, not started, and the two routes of each link.
 
-        :param errors: gets what is wrong. None: the first error is raised
+        :param errors: collects the errors. With None, the first error is raised
         """
         environment = self._environment
         effects = self.actor_files.recording(environment.effects)
@@ -277,7 +281,7 @@ class Plan:
                 if errors is None:
                     raise
                 errors.append(located(error, f"{self.file}: {link.source:.100} -> {link.sink:.100}"))
-                # Others may only repeat it.
+                # Further errors would probably have the same cause.
                 break
         return net, pairs
 
@@ -330,7 +334,7 @@ class Plan:
 
     @property
     def extras(self) -> list[str]:
-        """What has to be installed."""
+        """The package extras that the file requires."""
         entries: list[SourceEntry | SinkEntry] = [
             *self.document.sources.values(),
             *self.document.sinks.values(),
@@ -344,7 +348,8 @@ class Plan:
     def failover(self) -> bool:
         """Whether its actors run on one gateway at a time.
 
-        They do if one of their sources does, or each would publish all results.
+        This is implied if one of their sources has failover,
+        because otherwise every gateway would publish all results.
         """
         shared = {entry.into for entry in self.document.sources.values() if entry.failover}
         return self.document.failover or any(link.source in shared for link in self.links)

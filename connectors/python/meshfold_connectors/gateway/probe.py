@@ -1,4 +1,8 @@
-"""Reads each source of a file once, without a mesh. Nothing is acknowledged or saved."""
+"""Probes the sources of a gateway file without a mesh.
+
+Each source is opened and read once. Nothing is acknowledged or saved, so a probe does not affect a running
+gateway's offsets.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ class ProbedReading(msgspec.Struct, frozen=True):
 
 
 class ProbeResult(msgspec.Struct, frozen=True):
-    """What a source has given, or why it has given nothing."""
+    """The readings that a source produced, or the reason why it produced none."""
 
     source: str
     readings: list[ProbedReading]

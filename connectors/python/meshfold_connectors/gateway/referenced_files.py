@@ -1,5 +1,7 @@
-"""`ReferencedFiles`: the files that belong to a version of a gateway file,
-such as its tags or an OpenAPI document.
+"""Tracks the files that a gateway file references, such as tag lists or an OpenAPI document.
+
+These files are part of the gateway's version: changing one triggers a reload, and they are saved together
+with the gateway file.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ _HASHED_BYTES_MAX: Final = 1 << 20
 
 
 def digest_of(path: Path) -> bytes:
-    """Return what changes with the content of a file.
+    """Return a fingerprint that changes with the content of a file.
 
     It is empty for a folder, or a file that cannot be read.
     """
@@ -36,7 +38,7 @@ def digest_of(path: Path) -> bytes:
 
 
 class ReferencedFiles:
-    """Notes the files that connectors or templates read as a part of their settings.
+    """Records the files that connectors or templates read as a part of their settings.
 
     :param copies: for a saved version, the copy to read in place of each file
     """
@@ -58,11 +60,11 @@ class ReferencedFiles:
         return source
 
     def have_changed(self) -> bool:
-        """Return whether one of the files is no longer as it was noted."""
+        """Return whether any of the files has changed since it was recorded."""
         return any(digest_of(path) != digest for path, digest in self.digests.items())
 
     def recording(self, effects: Effects) -> Effects:
-        """Return the same permissions, with a `read_config` that notes its files here."""
+        """Return the same permissions, with a `read_config` that records its files here."""
         allowed: dict[str, Any] = {
             own.name: getattr(effects, own.name) for own in dataclasses.fields(Effects)
         }
@@ -74,9 +76,7 @@ class _RecordingEffects(Effects):
     named: ReferencedFiles
 
     def __post_init__(self) -> None:
-        """Do not resolve the allowed folders again:
-        a link that has appeared since must allow nothing more.
-        """
+        """Skip resolving the allowed folders again, so that a new symbolic link cannot widen access."""
 
     def read_config(self, path: str | os.PathLike[str]) -> bytes:
         self.check_path(path)

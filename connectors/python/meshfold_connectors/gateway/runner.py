@@ -1,14 +1,14 @@
-"""`Gateway`: runs a file on a node, and follows its changes.
+"""Runs a gateway file on a node, and reloads it when it changes.
 
-A change is checked as a whole before anything is touched. Connectors that have not changed stay
-connected. The actors are one consumer, so new ones continue from the last checkpoint of the old ones,
-while the sources go on. A graph keeps the schema of each route for good, so a change of one needs a new
-node, in the same process.
+A new version is validated as a whole before anything is changed, and unchanged connectors stay connected. All
+actors run as one consumer, so new actors resume from the last checkpoint of the old ones while the sources
+keep running. A graph cannot change the schema of a route, so such a change restarts the node within the same
+process.
 
-Invariant: if a version cannot run, the one before it runs on, and that is a problem until the file
-changes again. That holds across a restart, because each version that runs is saved in the node's folder.
-A start tries the present file first, so that events which have waited meanwhile do not go through a
-version that was replaced.
+Invariant: if a version cannot run, the previous version keeps running, and the node reports a problem until
+the file changes again. This also holds across restarts, because every version that runs is saved in the
+node's folder. At startup, the gateway tries the current file first, so that buffered events are not processed
+by an outdated version.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from meshfold_mesh.node import Node
 
 __all__ = ("Gateway",)
 
-#: Seconds between two looks at the file. A change is applied when two looks agree,
-#: so a file that is half written is not.
+#: How often the file is polled, in seconds. A change is applied only when two polls agree, so that a
+#: partially written file is never loaded.
 POLL_S: Final = 0.5
 #: Seconds that a start waits for the voters to accept the schemas of its routes.
 READY_S: Final = 10.0
@@ -69,7 +69,7 @@ class _Installation:
     async def share(self, plan: Plan) -> None:
         """Share the routes that the plan publishes on.
 
-        Raises if the node may not, or the voters refuse a schema.
+        Raises if the node may not, or the voters reject a schema.
         """
         shares = [self._node.share(route) for route in plan.written.values()]
         with contextlib.suppress(TransportTimeout):
@@ -123,7 +123,7 @@ class _Installation:
             self._connectors[name] = planned, run
 
     async def change(self, before: Plan, after: Plan) -> None:
-        """Go from one plan to another. After an error, the first one runs again."""
+        """Switch from one plan to another. After an error, the first one runs again."""
         await self.share(after)
         has_new_files = await asyncio.to_thread(before.actor_files.have_changed)
         has_new_actors = has_new_files or _actors_of(before) != _actors_of(after)
@@ -155,9 +155,9 @@ def _actors_of(plan: Plan) -> object:
 
 
 class Gateway:
-    """A file that runs.
+    """A running gateway file.
 
-    Call `run` with a new node for as long as `pop_restart_request` returns true afterwards.
+    After `run` returns, call it again with a new node if `pop_restart_request` returns True.
     """
 
     #: the version that runs, once `run` has chosen one
@@ -174,7 +174,7 @@ class Gateway:
         self._fallback: Plan | None = None
         #: why the file is not what runs
         self.refusal: MeshfoldError | None = None
-        #: a new name of the network that was refused. The next start must refuse it, too
+        #: a new name of the network that was rejected. The next start must reject it, too
         self._refused_name = ""
         self._needs_restart = False
         try:
@@ -193,7 +193,7 @@ class Gateway:
     def choose_version(self, node_folder: Path) -> None:
         """Choose between the file and the version that is saved in the folder of the node.
 
-        `run` does that if nobody has.
+        `run` calls this if it has not been called yet.
 
         :raises MeshfoldError: the first error of the file, if there is no saved version that may run
         """
@@ -214,9 +214,7 @@ class Gateway:
         self._saved = saved
 
     def _plan_of(self, version: Version | None) -> Plan | None:
-        """Return the plan of a saved version, unless it has an error,
-        as when the operator no longer allows what it needs.
-        """
+        """Return the plan of a saved version, or None if it has an error, such as a withdrawn permission."""
         if version is None:
             return None
         try:
@@ -233,18 +231,17 @@ class Gateway:
         _log.error("the change of %s is not applied: %s", self._file, error)
 
     def pop_restart_request(self) -> bool:
-        """Return whether the last `run` has ended only to get a new node, and forget that."""
+        """Return whether the last `run` ended to request a new node, and clear that request."""
         wants = self._needs_restart
         self._needs_restart = False
         return wants
 
     async def run(self, node: Node, stop: asyncio.Event) -> None:
-        """Run on a node that has nothing else, until `stop` is set.
+        """Run the gateway on a dedicated node until `stop` is set.
 
-        It sets that itself if it wants a new node.
+        The gateway sets `stop` itself when a change requires a new node.
 
-        :raises MeshfoldError: if the file cannot start,
-            and no version that the gateway has accepted before can
+        :raises MeshfoldError: if neither the file nor a previously accepted version can start
         """
         await asyncio.to_thread(self.choose_version, node.admin.folder)
         installation = _Installation(node)
@@ -370,15 +367,16 @@ def _renamed(before: Plan, after: Plan) -> WiringError:
         "the states of the actors are saved under the `name` of the network,"
         f' which has changed from "{before.network.name}"'
         f' to "{after.network.name}"',
-        fix="undo the change. To begin empty under a new name, stop the gateway before you change it",
+        fix="undo the change. To start with empty state under a new name,"
+        " stop the gateway before you change it",
         item="name",
     )
 
 
 def _changes_a_route(before: Plan, after: Plan) -> bool:
-    """Whether a route is declared in another way, or is no longer published here or by the actors.
+    """Return whether a route is redeclared, or is no longer published by this node or by its actors.
 
-    A new node sends its outboxes.
+    Both cases need a new node, which also sends what is left in the outboxes.
     """
     entries = {entry.address: entry for entry in before.document.routes.values()}
     is_changed = any(entries.get(entry.address, entry) != entry for entry in after.document.routes.values())

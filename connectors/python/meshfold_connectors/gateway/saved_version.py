@@ -1,8 +1,8 @@
-"""`SavedVersion`: the last version of its file that a gateway has accepted, in the folder of its node.
+"""Persists the last accepted version of a gateway file in the node's folder.
 
-The copies of the files that it names are written first, each under the digest of its content. Then one record
-that lists them is replaced atomically. So a power failure leaves the earlier version or the later one, and
-each is complete.
+Copies of the referenced files are written first, each named by the digest of its content. A single record
+that lists them is then replaced atomically. After a power failure, either the old or the new version is
+therefore complete.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Version(NamedTuple):
     It is as untrusted as the file, and must be checked against the present permissions.
 
     :param copies: the copy of each file that it names
-    :param refused_name: another name for its network, which the running gateway has refused. Empty: none
+    :param refused_name: another name for its network, which the running gateway has rejected. Empty: none
     """
 
     data: bytes
