@@ -1,7 +1,10 @@
-"""A whole mesh in one process, on simulated time:
-real nodes, voters and commands, and a network that a test can cut.
+"""Deterministic simulation testing: a whole mesh in one process, on simulated time.
 
-With pytest, use the fixture `mesh`. Without it, call `simulate`. See `docs/guide/testing.md`.
+Nodes, voters and commands run their real code, while the network, the broker, the clocks and the disks are
+simulated. A test can inject faults such as network partitions, crashes and clock skew, and the same seed
+always reproduces the same run.
+
+With pytest, use the `mesh` fixture. Otherwise, call `simulate`. See `docs/guide/testing.md`.
 """
 
 from __future__ import annotations

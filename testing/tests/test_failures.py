@@ -196,4 +196,4 @@ def test_the_fixture_needs_no_other_plugin(pytester: pytest.Pytester) -> None:
         "-p", "no:asyncio", "-p", "no:anyio", "-W", "error", "--mesh-seed=3"
     )
     result.assert_outcomes(passed=1, failed=2)
-    result.stdout.fnmatch_lines(["*had the seed 9*", "*fault*hub cut off*", "*must be an `async def`*"])
+    result.stdout.fnmatch_lines(["*had the seed 9*", "*fault*hub disconnected*", "*must be an `async def`*"])

@@ -1,7 +1,6 @@
-"""A whole mesh in one process, on simulated time:
-real nodes, voters and commands, and a network that a test can cut.
+"""Deterministic simulation testing: a whole mesh in one process, on simulated time.
 
-The public names are in `meshfold.testing`.
+The public API is `meshfold.testing`.
 """
 
 __all__ = ()

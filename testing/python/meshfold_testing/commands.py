@@ -1,4 +1,7 @@
-"""Runs `meshfold` commands on a simulated machine."""
+"""Runs `meshfold` commands on a simulated machine.
+
+Each command runs in its own simulated process, and its output is captured.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ __all__ = ("CommandFailed", "CommandResult", "run_on")
 
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    """How a command has ended."""
+    """The exit code and the output of a `meshfold` command."""
 
     line: str
     #: its exit code
@@ -32,12 +35,15 @@ class CommandResult:
 
     @property
     def json(self) -> Any:
-        """The document that it has printed, if it was run with `--json`."""
+        """The parsed output of a command that was run with `--json`."""
         return json.loads(self.out)
 
 
 class CommandFailed(AssertionError):
-    """A command has ended with another exit code than 0."""
+    """Raised when a `meshfold` command in a simulation exits with a non-zero code.
+
+    The attribute `result` holds the exit code and the output of the command.
+    """
 
     def __init__(self, result: CommandResult) -> None:
         super().__init__(f"`meshfold {result.line}` has exit code {result.code}:\n{result.out}{result.err}")

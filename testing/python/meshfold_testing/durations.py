@@ -1,4 +1,7 @@
-"""Durations as tests write them."""
+"""Parsing of the durations that tests pass to a simulated mesh.
+
+Unlike the durations of a node's settings, these have no upper limit.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from meshfold_mesh.base.durations import parse_duration
 
 __all__ = ("Duration", "seconds_of")
 
-#: Seconds, a `timedelta`, or a text such as `200ms`, `31s`, `5m`, `2h` or `20d`.
+#: Seconds, a `timedelta`, or a string such as `200ms`, `31s`, `5m`, `2h` or `20d`.
 Duration = float | str | timedelta
 
 
@@ -25,7 +28,7 @@ def seconds_of(duration: Duration) -> float:
     if not 0 <= seconds < math.inf:
         raise ConfigError(
             f"{duration!r} is not a duration",
-            fix='pass seconds from 0, or a text such as "15s"',
+            fix='pass seconds from 0, or a string such as "15s"',
             item="duration",
         )
     return seconds

@@ -1,4 +1,7 @@
-"""`Fault`: something that is wrong with a simulated machine for a while."""
+"""The handle of an injected fault.
+
+The start and the end of each fault are recorded in the timeline.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ __all__ = ("Fault",)
 
 
 class Fault:
-    """A fault that has begun. It lasts until `end`, or until the end of its `with` block."""
+    """An active fault. It lasts until you call `end`, or until its `with` block exits."""
 
     def __init__(self, timeline: Timeline, text: str, undo: Callable[[], None]) -> None:
         self._timeline = timeline
@@ -20,7 +23,7 @@ class Fault:
         timeline.add("fault", text)
 
     def end(self) -> None:
-        """End it. Other faults of the same machine go on. Idempotent."""
+        """End this fault. Other faults on the same machine stay active. This method is idempotent."""
         undo = self._undo
         self._undo = None
         if undo is not None:

@@ -1,4 +1,7 @@
-"""`SimulatedMesh`: what a test holds. It starts nodes, moves the time, and causes faults."""
+"""The API through which a test controls a simulated mesh.
+
+`SimulatedMesh` starts and stops nodes, advances time, injects faults and runs operator commands.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ Who = Node | str
 #: A name, an app, or a name and an app.
 Member = str | App | tuple[str, App]
 
-#: Seconds between two looks of `until`.
+#: The polling interval of `until`, in seconds.
 POLL_S: Final = 0.02
 #: Seconds that a start may take, and that apps then get to share and read their routes.
 START_S: Final = 120.0
@@ -55,19 +58,18 @@ LINK_NODE = "link-1"
 
 
 class SimulatedMesh:
-    """A mesh whose network, broker, clocks, disks and randomness are simulated.
+    """A mesh that runs production code on a simulated network, broker, clocks, disks and randomness.
 
-    All else is what runs in production.
+    Get one from the `mesh` pytest fixture or from `simulate`. The broker, each voter and each node run on
+    their own simulated machine. Simulated time advances only while the test awaits something, and then as
+    fast as the CPU allows. The test can call nodes directly, but code that should die with a node belongs in
+    that node's app.
 
-    The broker, each voter and each node has a machine of its own. Simulated time passes only while the test
-    waits, and then as fast as the processor allows. The test may call the nodes. What is to end with a node
-    belongs in its app.
+    Unless the mesh was created with `rules`, it is open: every node may read every route and lead every
+    election.
 
-    Unless it was created with `rules`, the mesh is open:
-    every node may read everything and lead every election.
-
-    Methods take a node as its `Node` or as its name. The names `broker` and `relay` stand for those servers.
-    A duration is a number of seconds, a `timedelta`, or a text such as `200ms`, `31s` or `20d`. All methods
+    Methods accept a node as a `Node` or by name, and the names `broker` and `relay` refer to those servers. A
+    duration is a number of seconds, a `timedelta`, or a string such as `200ms`, `31s` or `20d`. All methods
     raise `WiringError` for an unknown name, and `ConfigError` for an invalid duration.
     """
 
@@ -106,7 +108,7 @@ class SimulatedMesh:
     ) -> SimulatedMesh:
         """Create a mesh as `meshfold init` does, and start it.
 
-        Tests get theirs from the fixture, `simulate` or `add_site`.
+        Tests do not call this directly. They use the fixture, `simulate` or `add_site`.
         """
         mesh = cls(simulation, name, sites or [])
         await mesh._init(voters, None if grace is None else check_grace(seconds_of(grace)), rules)
@@ -137,7 +139,7 @@ class SimulatedMesh:
 
     @property
     def _home(self) -> Path:
-        """The folder in which the mesh was made."""
+        """The folder in which the mesh was created."""
         return self.root_key.with_name(self._first_voter)
 
     def _add_machine(self, name: str) -> Machine:
@@ -182,18 +184,20 @@ class SimulatedMesh:
     @overload
     async def start(self, first: Member, second: Member, /, *more: Member) -> tuple[Node, ...]: ...
     async def start(self, *members: Member) -> Node | tuple[Node, ...]:
-        """Start nodes, each on its own machine. Return one `Node`, or a tuple of them in the same order.
+        """Start nodes, each on its own machine. Return the `Node`, or a tuple of them in the given order.
 
-        A new node joins with a token, and gets what the rules give it. This returns one simulated second
-        after the last app was called, so that the apps have shared and read their routes.
+        A new node joins with a token and receives the permissions that the rules give it. The call returns
+        one simulated second after the last app has started, which gives the apps time to share and read their
+        routes.
 
-        :param members: each is a name, an `async def app(node, stop)`, or both as a tuple. An app alone
-            gives its name to the node: `tracker_app` runs on `tracker`. A name alone runs the app that the
-            node had last, or none
-        :raises WiringError: if one of them runs already
+        :param members: each is a name, an `async def app(node, stop)`, or a tuple of both. An app without a
+            name runs on a node named after it, so `tracker_app` runs on `tracker`. A name without an app runs
+            the node's previous app, if it had one
+        :raises WiringError: if one of the nodes is already running
         :raises CommandFailed: if a name is not valid
-        :raises TimeoutError: if one has not started after two minutes, as when it cannot reach the broker
-        :raises Exception: what has ended a node or its app meanwhile
+        :raises TimeoutError: if a node has not started after two simulated minutes, for example because it
+            cannot reach the broker
+        :raises Exception: any exception that terminated a node or its app during startup
         """
         self._simulation.check_inside()
         programs = [await self._prepare(*_name_and_app(member)) for member in members]
@@ -236,12 +240,12 @@ class SimulatedMesh:
             raise errors[0][1]
 
     def launch(self, who: Who, app: App | None = None) -> None:
-        """Start a node again, or the broker, without waiting.
+        """Start a stopped node or the broker, without waiting for it to be ready.
 
-        Use it for a start that may not succeed, as during a cut.
+        Use this for a start that may not succeed, for example during a network partition.
 
-        :param app: another app, or another version of it
-        :raises WiringError: if it runs already
+        :param app: a different app, or a new version of the app, to run from now on
+        :raises WiringError: if it is already running
         """
         program = self._program(who)
         _check_stopped(program)
@@ -250,9 +254,10 @@ class SimulatedMesh:
         program.launch()
 
     async def stop(self, who: Who) -> None:
-        """Send SIGTERM, which sets the `stop` of an app, and wait for the end.
+        """Stop a process gracefully with SIGTERM, and wait for it to exit.
 
-        After 90 s the process is killed, as by systemd.
+        The signal sets the app's `stop` event. Like systemd, this kills the process if it is still running
+        after 90 simulated seconds.
         """
         process = self._program(who).process
         if process is not None and process.is_alive:
@@ -265,9 +270,10 @@ class SimulatedMesh:
                 process.kill()
 
     def kill(self, who: Who) -> None:
-        """Send SIGKILL: no more of its code runs, and its connections close.
+        """Kill a process with SIGKILL.
 
-        What it has written to its disk stays.
+        None of its code runs again, and its connections close. Everything that it has written to disk is
+        kept.
         """
         process = self._program(who).process
         if process is not None and process.is_alive:
@@ -279,11 +285,11 @@ class SimulatedMesh:
     @overload
     async def restart(self, who: Who, app: App | None = None) -> Node: ...
     async def restart(self, who: Who, app: App | None = None) -> Node | None:
-        """Stop a node if it runs, start it from the same folder, and return its new `Node`.
+        """Stop a node if it is running, start it again from the same folder, and return its new `Node`.
 
-        Raises as `start`.
+        For `broker` and `relay`, the result is None. Raises the same errors as `start`.
 
-        :param app: another app, or another version of it
+        :param app: a different app, or a new version of the app, to run from now on
         """
         program = self._program(who)
         await self.stop(who)
@@ -293,34 +299,31 @@ class SimulatedMesh:
         return program.nodes[-1] if isinstance(program, NodeProgram) else None
 
     def node(self, who: Who) -> Node | None:
-        """Return the `Node` of the process that runs now.
-
-        None if there is none, or it has not finished starting.
-        """
+        """Return the `Node` of the current process, or None if it is not running or is still starting."""
         return self._node_program(who).node
 
     def is_running(self, who: Who) -> bool:
-        """Return whether it has a process. Nothing restarts one that has ended."""
+        """Return whether the process is alive. A process that exits is not restarted automatically."""
         return self._program(who).is_running
 
     def exit_error(self, who: Who) -> BaseException | None:
-        """Return the exception that has ended its newest process, if any."""
+        """Return the exception that terminated the most recent process, or None."""
         return self._program(who).error
 
     def folder(self, who: Who) -> Path:
         """Return the state folder of a node.
 
-        Copy it while the node is stopped, to make an image or to restore one.
+        To take or restore a disk image, copy the folder while the node is stopped.
         """
         return self._node_program(who).folder
 
     def clone(self, who: Who, machine: str) -> None:
-        """Copy the folder of a stopped node to a new machine, with the same app.
+        """Copy the folder of a stopped node to a new machine, which runs the same app.
 
-        Both are the same member of the mesh.
+        Both copies have the same identity in the mesh.
 
-        :param machine: the name by which `start`, `launch` and the faults know the copy
-        :raises WiringError: if the node runs, or the name is taken
+        :param machine: the name of the copy, for `start`, `launch` and the fault methods
+        :raises WiringError: if the node is running, or the name is taken
         """
         original = self._node_program(who)
         _check_stopped(original)
@@ -330,12 +333,12 @@ class SimulatedMesh:
         shutil.copytree(original.folder, copy.folder)
 
     def add_replicas(self, who: Who, *machines: str) -> None:
-        """Add processes that open a stopped node with `replicas=True`.
+        """Add replicas of a stopped node: processes that open it with `replicas=True`.
 
-        They share its folder, and have its app.
+        The replicas share the node's folder and run its app.
 
-        :param machines: the names by which `start`, `kill` and the faults know them
-        :raises WiringError: if the node runs, or a name is taken
+        :param machines: the names of the replicas, for `start`, `kill` and the fault methods
+        :raises WiringError: if the node is running, or a name is taken
         """
         member = self._node_program(who)
         _check_stopped(member)
@@ -353,22 +356,22 @@ class SimulatedMesh:
         return (self._simulation.scheduler.now_ns - START_NS) / 1e9
 
     async def advance(self, duration: Duration) -> None:
-        """Move every clock, and run everything that is due, in order.
+        """Advance simulated time, and run everything that becomes due, in order.
 
-        For hours and days, `skip` is much faster.
+        For hours or days, `skip` is much faster.
         """
         self._simulation.check_inside()
         await asyncio.sleep(seconds_of(duration))
 
     async def skip(self, duration: Duration) -> None:
-        """Step over a long quiet time.
+        """Fast-forward through a long idle period.
 
-        Renewals, rotations and expiries happen in their order, and heartbeats are left out.
+        Renewals, key rotations and expiries happen in order, but most heartbeats are skipped. All clocks jump
+        by eight hours at a time, and the mesh runs briefly after each jump. With a longer `grace`, the jumps
+        grow to at most three days. The last 15 seconds pass as in `advance`.
 
-        All clocks jump by eight hours, and the mesh lives for a moment after each jump. With a longer `grace`
-        the jumps are longer, up to three days. A timer that is due fires once, at the end of the jump, so a
-        loop that publishes each second publishes three times a day. Leases end, and are won again. The last
-        15 s pass as in `advance`.
+        A timer that becomes due during a jump fires once at its end, so a loop that publishes every second
+        publishes only three times a day. Leases expire at each jump and are acquired again.
         """
         self._simulation.check_inside()
         seconds = seconds_of(duration)
@@ -376,11 +379,12 @@ class SimulatedMesh:
         await skip(self._simulation, seconds, min(site._grace_ms for site in self._sites))
 
     async def until(self, condition: Callable[[], T | None], within: Duration = 60) -> T:
-        """Advance until a function returns something true, and return that.
+        """Advance time until `condition` returns a truthy value, and return that value.
 
-        It is called every 20 simulated ms.
+        The condition is checked every 20 simulated milliseconds.
 
-        :raises TimeoutError: if it has not within this time
+        :param within: the longest simulated time to wait
+        :raises TimeoutError: if the condition is still false after that time
         """
         self._simulation.check_inside()
         result = await self._wait_for(condition, seconds_of(within))
@@ -399,11 +403,13 @@ class SimulatedMesh:
     # Faults
 
     def disconnect(self, *who: Who, direction: Literal["both", "in", "out"] = "both") -> Fault:
-        """Pull the network cable of machines.
+        """Disconnect machines from the network until the returned fault ends.
 
-        Nobody is told: bytes wait, until the cut ends or a timeout closes the connection.
+        As with an unplugged cable, neither side is notified. Bytes are held back until the fault ends or a
+        timeout closes the connection.
 
-        :param direction: `out` stops only what they send, and `in` only what they receive
+        :param direction: `out` blocks only what the machines send, and `in` only what they receive
+        :raises WiringError: if no machine is given
         """
         check_choice("direction", direction, ("both", "in", "out"))
         machines = [self._program(name).machine for name in who]
@@ -412,13 +418,13 @@ class SimulatedMesh:
                 "disconnect needs a node", fix='name one, or "broker" to cut off all', item="who"
             )
         directions = ("in", "out") if direction == "both" else (direction,)
-        text = f"{', '.join(machine.name for machine in machines)} cut off ({direction})"
+        text = f"{', '.join(machine.name for machine in machines)} disconnected ({direction})"
         return self._fault(
             text, [(machine.blocked_directions, way) for machine in machines for way in directions]
         )
 
     def delay(self, who: Who, duration: Duration) -> Fault:
-        """Make everything that a machine sends, and everything that it receives, take so much longer."""
+        """Add latency to everything that a machine sends and receives, until the returned fault ends."""
         machine = self._program(who).machine
         seconds = seconds_of(duration)
         return self._fault(
@@ -426,14 +432,16 @@ class SimulatedMesh:
         )
 
     def bandwidth(self, who: Who, bytes_per_s: float) -> Fault:
-        """Limit the line of a machine, in each direction.
+        """Limit a machine's bandwidth in each direction, until the returned fault ends.
 
-        What is sent meanwhile keeps its place in the line's queue.
+        Data that is already queued when the fault ends keeps its scheduled arrival time.
+
+        :raises ConfigError: if `bytes_per_s` is not positive
         """
         machine = self._program(who).machine
         if not bytes_per_s > 0:
             raise ConfigError(
-                f"{bytes_per_s} bytes per second",
+                f"the bandwidth must be positive, not {bytes_per_s} bytes per second",
                 fix="use `disconnect` to stop all traffic",
                 item="bytes_per_s",
             )
@@ -442,9 +450,11 @@ class SimulatedMesh:
         )
 
     def pause(self, who: Who) -> Fault:
-        """Stop a process as SIGSTOP does. Its clocks go on, and its connections stay open.
+        """Suspend a process as SIGSTOP does, until the returned fault ends.
 
-        :raises WiringError: if it does not run
+        Its clocks keep running, and its connections stay open.
+
+        :raises WiringError: if the process is not running
         """
         program = self._program(who)
         if program.process is None or not program.is_running:
@@ -453,20 +463,21 @@ class SimulatedMesh:
         return Fault(self.timeline, f"{program.machine.name} paused", program.process.resume)
 
     def fill_disk(self, who: Who) -> Fault:
-        """Fill the disk of a machine: `os.write`, `os.fsync`,
-        and changes by SQLite connections that were opened there fail.
+        """Make a machine's disk full, until the returned fault ends.
 
-        A broker that has met a full disk stores nothing more until it is restarted, as the real one.
+        On that machine, `os.write`, `os.fsync` and writes through SQLite connections fail. Like a real
+        server, a broker that has hit a full disk stores nothing more until it is restarted.
         """
         machine = self._program(who).machine
         return self._fault(f"the disk of {machine.name} is full", [(machine.disk_full_faults, object())])
 
     def set_clock(self, who: Who, time: Duration | datetime) -> Fault:
-        """Set the wall clock of a machine wrong.
+        """Skew a machine's wall clock, until the returned fault ends.
 
-        It keeps running, also over restarts. The monotonic clock does not change.
+        The clock keeps running, and the skew survives restarts. The monotonic clock is not affected.
 
-        :param time: how far it is moved, such as `+1h`, `-2d` or `-30.0`, or the time that it shows now
+        :param time: an offset such as `+1h`, `-2d` or `-30.0`, or the `datetime` that the clock should show
+            now
         """
         machine = self._program(who).machine
         if isinstance(time, datetime):
@@ -498,14 +509,13 @@ class SimulatedMesh:
                 program.store.full = bool(program.machine.disk_full_faults)
 
     def cut_power(self, *who: Who, unsynced: Duration = 0) -> None:
-        """Kill processes at the same moment, as a power failure of their host does.
+        """Kill several processes at the same instant, as a power failure of their host would.
 
-        Start them again with `launch` or `start`.
+        The folders of nodes keep everything that was written. Start the processes again with `launch` or
+        `start`.
 
-        The folders of nodes keep what was written.
-
-        :param unsynced: the broker loses the messages that it has stored within this time, as a server with
-            that `sync_interval` can
+        :param unsynced: the broker loses the messages that it stored within this duration, as a real server
+            with that `sync_interval` can
         """
         programs = [self._program(name) for name in who]
         unsynced_ns = nanoseconds(seconds_of(unsynced))
@@ -518,7 +528,7 @@ class SimulatedMesh:
                     stream.truncate(program.machine.wall_ns() - unsynced_ns)
 
     def wipe_broker(self) -> None:
-        """Kill the broker, and start it again with an empty disk. Every stored event is gone from it."""
+        """Kill the broker and restart it with an empty disk, so that it loses every stored event."""
         program = self._program("broker")
         assert isinstance(program, BrokerProgram)
         self.kill("broker")
@@ -530,13 +540,14 @@ class SimulatedMesh:
     # Operating
 
     async def command(self, line: str, *, check: bool = True) -> CommandResult:
-        """Run a `meshfold` command as the operator of this mesh, such as `node retire truck-7` or
-        `audit flow --json`.
+        """Run a `meshfold` command as the operator of this mesh, and return its result.
 
-        It runs in the first voter's folder, on a machine that has no faults.
+        The command runs with the first voter's folder, on a machine that has no faults.
 
-        :param check: whether another exit code than 0 is an error
-        :raises CommandFailed: if it is one
+        :param line: the command without the program name, such as `node retire truck-7` or
+            `audit flow --json`
+        :param check: whether to raise an error for a non-zero exit code
+        :raises CommandFailed: if `check` is true and the exit code is not 0
         """
         self._simulation.check_inside()
         self.timeline.add(self._operator.name, f"meshfold {line}")
@@ -549,10 +560,10 @@ class SimulatedMesh:
         return result
 
     async def apply(self, rules: str | Path) -> CommandResult:
-        """Put rules in force with `meshfold apply`. Running nodes have their new rights on return.
+        """Apply rules with `meshfold apply`. Running nodes have their new permissions when this returns.
 
-        :param rules: the text of a `rules.toml`, or its path
-        :raises CommandFailed: if they are not valid
+        :param rules: the content of a `rules.toml`, or its `Path`
+        :raises CommandFailed: if the rules are not valid
         """
         text = rules if isinstance(rules, str) else rules.read_text()  # noqa: ASYNC240 - time is simulated
         path = self.root_key.with_name("rules.toml")
@@ -564,8 +575,7 @@ class SimulatedMesh:
         return result
 
     async def status(self) -> Status:
-        """Return what `meshfold status` finds: its `problems`, its `warnings`,
-        and the nodes that are `silent`.
+        """Return the result of `meshfold status`: its `problems`, its `warnings` and the `silent` nodes.
 
         :raises CommandFailed: if the command reaches no node
         """
@@ -592,19 +602,19 @@ class SimulatedMesh:
     async def link(
         self, *others: SimulatedMesh, routes: Sequence[str] = (), back: Sequence[str] = (), options: str = ""
     ) -> None:
-        """Link other sites to this one with one token, through the server `relay`.
+        """Link other sites to this one through the server `relay`, using one token for all of them.
 
-        Start the node `link-1` where it does not run.
+        This starts the node `link-1` at each site that does not have it yet, and adds a table under `[links]`
+        to each site's rules. At this site, the table is named after the first other site. At the other sites,
+        it is named after this one. A later `apply` keeps the table unless the new rules define one with the
+        same name.
 
-        It adds a table of `[links]` to the rules of each site. A later `apply` keeps it, unless its text has
-        a table with that name. The table at each other site has this one's name. The one here has the name of
-        the first other site.
-
-        :param routes: the durable routes that go there, as `sends` has them, such as `press-4/>`
-        :param back: those that come here
-        :param options: further lines for the tables at all sites, such as `interval = "5s"`
-        :raises CommandFailed: if the commands refuse something
-        :raises TimeoutError: if a site is not admitted within two minutes
+        :param routes: the durable routes to send to the other sites, as patterns for `sends`, such as
+            `press-4/>`
+        :param back: the durable routes that the other sites send to this one
+        :param options: additional TOML lines for the tables at all sites, such as `interval = "5s"`
+        :raises CommandFailed: if one of the underlying commands fails
+        :raises TimeoutError: if a site is not admitted within two simulated minutes
         """
         self._simulation.check_inside()
         url = BrokerProgram.url_of((await self._relay(others)).machine)
@@ -648,23 +658,24 @@ class SimulatedMesh:
 
     @property
     def failures(self) -> list[TimelineEntry]:
-        """What fails the test at its end: handlers, operators and apps that have raised, and tasks and
-        threads that have died.
+        """The failures that will fail the test when it ends.
+
+        They are exceptions in handlers, operators and apps, and tasks and threads that have crashed.
         """
         return self.timeline.failures
 
     def allow_failures(self, pattern: str = "") -> None:
-        """Let the test pass in spite of some failures, earlier and later ones.
+        """Allow matching failures, both past and future, so that they do not fail the test.
 
-        :param pattern: a regular expression that is searched in `NODE: TEXT`. Without one, all are allowed
+        :param pattern: a regular expression to search for in `NODE: TEXT`. The default allows all failures
         """
         self.timeline.allow(pattern)
 
     async def check_accounting(self) -> None:
-        """Add a failure for each route and running reader where `offered = delivered + dropped + pending`
-        does not hold.
+        """Check that no event was lost silently.
 
-        This is done at the end of every test.
+        This records a failure for each route and running reader that violates
+        `offered = delivered + dropped + pending`. It runs automatically at the end of every test.
         """
         for program in self._all_programs():
             node = program.node if isinstance(program, NodeProgram) else None
@@ -676,7 +687,7 @@ class SimulatedMesh:
 
 
 async def _flow_rows(node: Node) -> Sequence[FlowRow]:
-    """A node that is closing, or whose event loop is blocked, has none to give."""
+    """Return a node's flow accounts, or nothing if it is closing or its event loop is blocked."""
     try:
         async with asyncio.timeout(SETTLE_S):
             return (await node.diagnostics.report("flow")).rows.flow

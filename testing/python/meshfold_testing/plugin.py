@@ -1,7 +1,7 @@
-"""The pytest plugin: the fixture `mesh`, the marker `mesh`, and the option `--mesh-seed`.
+"""The pytest plugin, which provides the `mesh` fixture, the `mesh` marker and the `--mesh-seed` option.
 
-A test that uses the fixture runs in the simulation, and so do the `async def` fixtures that depend on it.
-It needs no other plugin for asyncio, and does not disturb one.
+A test that uses the fixture runs inside the simulation, as do the `async def` fixtures that depend on it. The
+plugin needs no separate asyncio plugin, and does not interfere with one.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def simulated_mesh(request: pytest.FixtureRequest) -> Iterator[SimulatedMesh]:
 
 @pytest.fixture
 def mesh(simulated_mesh: SimulatedMesh) -> SimulatedMesh:
-    """A simulated mesh whose broker and voters run. See `meshfold.testing.SimulatedMesh`."""
+    """A simulated mesh with a running broker and voters. See `meshfold.testing.SimulatedMesh`."""
     return simulated_mesh
 
 
@@ -95,8 +95,9 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
 
 
 def _in_simulation(run: Run, function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a plain fixture function that runs an asynchronous one.
-    pytest binds a method to the test's instance again.
+    """Wrap an asynchronous fixture in a synchronous one that runs it in the simulation.
+
+    A method stays a method, because pytest binds it to the test's instance again.
     """
     plain = getattr(function, "__func__", function)
 

@@ -1,4 +1,7 @@
-"""What the machines of a simulated mesh run: a broker, or a node with its app."""
+"""The programs that the machines of a simulated mesh run: a broker, or a node with its app.
+
+A `Program` outlives its processes, so it carries what a restart needs.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +76,7 @@ class Program(ABC):
 class BrokerProgram(Program):
     """A NATS server.
 
-    :param accounts: whose logins it takes. None: it takes everybody
+    :param accounts: the accounts whose logins it accepts. None accepts any client
     """
 
     def __init__(self, machine: Machine, timeline: Timeline, accounts: BrokerAccounts | None) -> None:

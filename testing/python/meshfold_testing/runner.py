@@ -1,4 +1,7 @@
-"""Runs a test in a new simulated mesh, and checks the mesh afterwards."""
+"""Runs a test in a new simulated mesh, and checks the mesh afterwards.
+
+Any error is annotated with the seed and the end of the timeline, so that the run can be reproduced.
+"""
 
 from __future__ import annotations
 
@@ -76,26 +79,24 @@ def simulate(
     grace: Duration | None = None,
     rules: str | Path | None = None,
 ) -> T:
-    """Create a simulated mesh, and return the result of `await test(mesh)`.
+    """Create a simulated mesh, run `await test(mesh)` in it, and return the result.
 
-    The pytest fixture `mesh` does the same.
+    This is the equivalent of the `mesh` pytest fixture for code that does not use pytest. Any exception gets
+    a note with the seed and the timeline. All processes and folders of the mesh are removed afterwards.
 
-    Every error has a note with the seed and the timeline.
-    All processes and folders of the mesh are gone afterwards.
-
-    :param seed: decides the keys, the delays of the network,
-        and the order of things that happen at the same time
-    :param voters: the names of the voters: 1, 3, 5 or 7. They run when the test begins
-    :param grace: how long routes work without a voter, as `meshfold init --grace`
-    :param rules: the text of a `rules.toml`, or its path. A node may then do only what they say, as in a
-        mesh of `meshfold init`. Without them the mesh is open: every node may read everything and lead
-        every election
+    :param seed: determines the keys, the network delays and the order of concurrent events. The same seed
+        reproduces the same run
+    :param voters: the names of the 1, 3, 5 or 7 voters, which are running when the test starts
+    :param grace: how long routes keep working without a voter, like `meshfold init --grace`
+    :param rules: the content of a `rules.toml`, or its `Path`. Nodes may then do only what the rules allow,
+        as in a mesh created by `meshfold init`. Without rules, every node may read every route and lead every
+        election
     :raises CommandFailed: if the rules are not valid
-    :raises MeshFailed: if a handler has raised, a task has died or an event is unexplained;
-        see `SimulatedMesh.allow_failures`
-    :raises TimeoutError: if the test has waited for five simulated minutes without a timeout
-    :raises ConfigError: for voters or a grace period that a mesh cannot have
-    :raises WiringError: if it is called inside a simulation
+    :raises MeshFailed: if a handler raised an exception, a task crashed or an event is unaccounted for. See
+        `SimulatedMesh.allow_failures`
+    :raises TimeoutError: if the test waits for five simulated minutes with no timeout set
+    :raises ConfigError: if the voters or the grace period are not valid
+    :raises WiringError: if this function is called inside a simulation
     """
     with Run(seed=seed, voters=voters, grace=grace, rules=rules) as run:
         return run.test(lambda: test(run.mesh))

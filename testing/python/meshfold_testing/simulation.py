@@ -1,4 +1,8 @@
-"""`Simulation`: the machines of one test, from their start to their end."""
+"""The lifecycle of one simulation.
+
+A `Simulation` owns the machines of one test. It patches the operating system calls while it runs, detects a
+hanging test, and shuts down every simulated process at the end.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +34,10 @@ __all__ = ("Simulation",)
 
 T = TypeVar("T")
 
-#: Simulated seconds after which a test that waits without a timeout is taken to hang.
+#: Simulated seconds after which a test that waits without a timeout is considered to hang.
 HANGS_S: Final = 300
-#: At the end, tasks are cancelled and the time jumps, for at most so many rounds.
-#: Then threads are ended in as many.
+#: At the end, tasks are cancelled and the time jumps, for at most this many rounds.
+#: Threads are then stopped in the same way.
 END_ROUNDS: Final = 60
 END_JUMP_S: Final = 5
 END_MOMENT_S: Final = 0.005
@@ -65,7 +69,7 @@ class Simulation:
         return machine
 
     def check_inside(self) -> None:
-        """Return if the calling code runs in this simulation.
+        """Check that the calling code runs in this simulation.
 
         :raises WiringError: if it does not
         """
@@ -127,8 +131,8 @@ class Simulation:
             self.timeline.add_failure(who, text)
 
     async def report_dead_tasks(self) -> None:
-        """Add a failure for each task that has ended with an error which nobody has asked for."""
-        # Its owner may be about to.
+        """Add a failure for each task that raised an exception which was never retrieved."""
+        # The task's owner may be about to retrieve it.
         await asyncio.sleep(END_MOMENT_S)
         for loop in self._loops():
             loop.report_dead_tasks()
@@ -172,7 +176,7 @@ class Simulation:
     def _end_processes(self) -> None:
         scheduler = self.scheduler
         processes = self.world.processes
-        # Without sockets, nothing waits for an answer.
+        # Without sockets, nothing waits for a response.
         for process in processes:
             process.disconnect()
         self._cancel_tasks()

@@ -1,4 +1,7 @@
-"""Steps over a long time in jumps of all clocks."""
+"""Fast-forwards through long periods by jumping all clocks.
+
+Each jump is short enough that logins and keys are renewed before they expire.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +21,13 @@ JUMP_S_MAX: Final = 3 * 86_400.0
 #: Seconds of normal life after each jump, and after the last.
 MOMENT_S: Final = 0.8
 LAST_S: Final = 15.0
-#: A jump waits so long for answers that are on their way, which would look late after it.
+#: Before a jump, wait this long for responses in flight, which would otherwise appear to have timed out.
 QUIET_S: Final = 0.001
 QUIET_TRIES: Final = 100
 
 
 async def skip(simulation: Simulation, seconds: float, grace_ms: int) -> None:
-    """Return when so many simulated seconds have passed.
+    """Advance simulated time by `seconds`, in jumps.
 
     :param grace_ms: the shortest grace period of all sites. With a longer one, logins last longer
     """

@@ -1,4 +1,7 @@
-"""`Timeline`: what has happened in a simulation, for people to read."""
+"""A human-readable record of what happened in a simulation.
+
+The timeline is printed when a test fails, and its digest shows whether two runs were identical.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,15 @@ FAILURES_MAX: Final = 1_000
 
 
 class MeshFailed(AssertionError):
-    """A handler has raised, a task has died, or an event is unexplained,
-    and the test has not allowed that.
+    """Raised at the end of a test if the simulated mesh had a failure that the test did not allow.
+
+    A failure is an exception in a handler, a crashed task or an event that is unaccounted for. Call
+    `SimulatedMesh.allow_failures` if the test expects it.
     """
 
 
 class TimelineEntry(NamedTuple):
-    """Something that has happened."""
+    """One entry of the timeline."""
 
     #: simulated seconds since the start
     at_s: float
@@ -46,8 +51,9 @@ class TimelineEntry(NamedTuple):
 
 
 class Timeline:
-    """The starts and ends of processes, the faults, the warnings of all nodes,
-    and the notes of the test, in order.
+    """The history of a simulation, in order.
+
+    It contains process starts and exits, faults, the warnings of all nodes, and the test's own entries.
     """
 
     def __init__(self, network: Network, folder: Path) -> None:
@@ -83,7 +89,7 @@ class Timeline:
 
     @contextlib.contextmanager
     def without_repeated_warnings(self) -> Generator[None]:
-        """Note each kind of warning of a machine only once during the block."""
+        """Record each kind of warning of a machine only once during the block."""
         self._warned = set()
         try:
             yield
@@ -91,13 +97,13 @@ class Timeline:
             self._warned = None
 
     def add_failure(self, who: str, text: str) -> None:
-        """Note something that fails the test, unless it is allowed."""
+        """Record a failure, which fails the test unless it is allowed."""
         entry = self.add(who, text)
         if len(self.failures) < FAILURES_MAX and not self._is_allowed(entry):
             self.failures.append(entry)
 
     def allow(self, pattern: str) -> None:
-        """Allow the failures in whose text a regular expression is found, also earlier ones."""
+        """Allow past and future failures that match a regular expression."""
         self.allowed.append(re.compile(pattern))
         self.failures[:] = [entry for entry in self.failures if not self._is_allowed(entry)]
 

@@ -1,4 +1,7 @@
-"""The part of a NATS server and of JetStream that Meshfold uses, as an asyncio server."""
+"""A simulated NATS server.
+
+It implements the subset of NATS and JetStream that Meshfold uses, as an asyncio server.
+"""
 
 from meshfold_testing.broker.limits import BrokerLimits
 from meshfold_testing.broker.server import Broker

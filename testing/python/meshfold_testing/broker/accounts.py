@@ -1,6 +1,7 @@
-"""`Accounts`: who may log in.
+"""Account management and authentication in the simulated broker.
 
-Each account has its own subjects. Updates are kept in memory only, as by the memory resolver.
+Each account has its own subject space. Like the memory resolver of a real server, the broker keeps account
+updates only in memory.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Accounts:
     def log_in(self, jwt: str, signature: str, nonce: str) -> tuple[Account, Claims]:
         """Return the account and the claims of a client that has signed the nonce.
 
-        :raises ValueError: if the login is refused
+        :raises ValueError: if the login is rejected
         """
         login = read_claims(jwt, "user")
         account = self._by_key.get(login.nats.issuer_account or login.issuer)
@@ -58,7 +59,7 @@ class Accounts:
         if 0 < login.expires_s < int(time.time()):
             raise ValueError("the login has expired")
         if login.nats.bearer_token:
-            raise ValueError("the accounts of a mesh take no bearer tokens")
+            raise ValueError("the accounts of a mesh do not accept bearer tokens")
         if account.revokes(login):
             raise ValueError("the login is revoked")
         verify(login.key, signature, nonce.encode())

@@ -1,4 +1,7 @@
-"""Reads the JWTs of operators, accounts and users, and checks their signatures."""
+"""Parsing and signature verification of NATS JWTs for operators, accounts and users.
+
+Only the claims that the simulated broker enforces are decoded.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ class SubjectRule(msgspec.Struct, frozen=True):
 
 
 class Responses(msgspec.Struct, frozen=True):
-    """How often and how long a user may answer a request that it got."""
+    """How often and how long a user may respond to a request that it received."""
 
     count: int = msgspec.field(name="max")
     life_ns: int = msgspec.field(name="ttl")
@@ -44,7 +47,7 @@ class _Details(msgspec.Struct, frozen=True):
 
 
 class Claims(msgspec.Struct, frozen=True):
-    """What a JWT says. Times are seconds since 1970."""
+    """The claims of a JWT. Times are seconds since 1970."""
 
     issuer: str = msgspec.field(name="iss")
     key: str = msgspec.field(name="sub")

@@ -1,4 +1,7 @@
-"""`ClientConnection`: the broker's side of one connection, from the greeting to its end."""
+"""The broker's side of one client connection.
+
+`ClientConnection` handles the greeting, authentication, pings, permission checks and message delivery.
+"""
 
 from __future__ import annotations
 
@@ -101,7 +104,7 @@ class ClientConnection(asyncio.Protocol):
         self._output.send(b"INFO %b \r\n" % msgspec.json.encode(info))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Forget the client."""
+        """Clean up after the client has disconnected."""
         self.close()
 
     def data_received(self, data: bytes) -> None:
@@ -122,7 +125,7 @@ class ClientConnection(asyncio.Protocol):
                 self.close(str(violation))
 
     def close(self, error: str = "") -> None:
-        """End the connection, and tell the client the error if there is one. Idempotent."""
+        """Close the connection, after sending the error to the client if there is one. Idempotent."""
         if self._closed:
             return
         self._closed = True

@@ -1,4 +1,8 @@
-"""`CommandReader`: splits the bytes that a client sends into commands."""
+"""An incremental parser for the NATS client protocol.
+
+`CommandReader` splits the bytes from a client into commands, and buffers an incomplete one until the rest
+arrives.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,13 @@
-"""`Consumer`: pushes the messages of a stream to an inbox, each once and in order.
+"""JetStream consumers, which deliver the messages of a stream once and in order.
 
-It delivers while a client subscribes to exactly that inbox, and ends when none has for a while. Two things
-hold it back: *flow control* counts bytes until the client answers a request, and the *window* counts messages
-until it acknowledges them. A pull consumer has no inbox. It delivers what a request asks for, and ends when
-it has got none for a while. It is kept in memory, so it ends with the broker.
+A push consumer delivers while a client subscribes to exactly its inbox, and is deleted after a period without
+a subscriber. Two mechanisms apply backpressure: flow control limits the bytes sent until the client responds
+to a flow control request, and the window limits the number of unacknowledged messages.
+
+A pull consumer has no inbox. It delivers what each pull request specifies, and is deleted after a period
+without requests.
+
+Consumers are kept in memory, so they do not survive a restart of the broker.
 """
 
 from __future__ import annotations
@@ -24,7 +28,8 @@ from meshfold_testing.broker.times import parse_time
 
 __all__ = ("Consumer", "ConsumerConfig", "PullRequest")
 
-#: Bytes that may be under way with flow control. The limit doubles with each answer, up to the second number.
+#: The initial and the maximum number of bytes in flight under flow control.
+#: The limit doubles with each response.
 FLOW_BYTES: Final = 2 * 1024 * 1024
 FLOW_BYTES_MAX: Final = 32 * 1024 * 1024
 
@@ -57,9 +62,7 @@ class ConsumerConfig(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class PullRequest(msgspec.Struct, forbid_unknown_fields=True):
-    """The kind of pull request that is implemented:
-    it has both limits, and does not wait for new messages.
-    """
+    """A pull request. Only requests that set both limits and do not wait are implemented."""
 
     batch: Annotated[int, msgspec.Meta(gt=0)]
     max_bytes: Annotated[int, msgspec.Meta(gt=0)]
@@ -70,7 +73,7 @@ class _FlowControl:
     def __init__(self) -> None:
         self.limit_bytes = FLOW_BYTES
         self.unanswered_bytes = 0
-        #: the reply subject of the open request, and the bytes that its answer confirms
+        #: the reply subject of the open request, and the bytes that its response confirms
         self.request = b""
         self.requested_bytes = 0
 
@@ -83,7 +86,7 @@ class _FlowControl:
 class Consumer:
     """A consumer. It begins with `start`.
 
-    :param unused: called when nobody has listened for too long
+    :param unused: called when the consumer has been inactive for too long
     :raises ValueError: if the start time is malformed
     """
 
@@ -128,7 +131,7 @@ class Consumer:
             timer.stop()
 
     def info(self) -> dict[str, object]:
-        """The answer to a question about it."""
+        """Return the response to a consumer info request."""
         return {
             "stream_name": self._stream.config.name,
             "name": self.config.name,
@@ -144,7 +147,7 @@ class Consumer:
             self.deliver()
 
     def on_flow_answer(self, subject: bytes) -> None:
-        """The client has answered a request of flow control."""
+        """The client has responded to a flow control request."""
         if subject == self._flow.request:
             self._flow.answered()
             self.deliver()
@@ -235,7 +238,7 @@ class Consumer:
         flow.unanswered_bytes += size_bytes
         if flow.request:
             if flow.unanswered_bytes - flow.requested_bytes >= flow.limit_bytes:
-                # Otherwise the answer would not be enough to go on.
+                # Otherwise the response would not be enough to resume delivery.
                 flow.requested_bytes += size_bytes
         elif flow.unanswered_bytes > flow.limit_bytes // 2:
             flow.request = b"$JS.FC.%b.%b" % (self._names, os.urandom(2).hex().encode())

@@ -1,4 +1,7 @@
-"""The ways in which the broker says no."""
+"""The errors that the simulated broker returns to its clients.
+
+A feature that is not implemented also logs an error, so that the test which uses it fails.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,11 @@ _log = get_logger("meshfold.testing.broker")
 
 
 class ProtocolViolation(Exception):
-    """Ends a connection. The client gets its text, if it has one, in an `-ERR`."""
+    """Closes a connection. If the exception has a message, the client receives it in an `-ERR`."""
 
 
 class ApiError(Exception):
-    """The error in an answer of JetStream."""
+    """An error response of the JetStream API."""
 
     def __init__(self, status: int, err_code: int, description: str) -> None:
         super().__init__(description)
@@ -27,9 +30,7 @@ class ApiError(Exception):
 
 
 def unsupported(what: str) -> ApiError:
-    """Log that a client wants something that only a real server can do,
-    and return the error for its answer.
-    """
+    """Log that a client used a feature that is not implemented, and return the error to respond with."""
     description = f"the simulated broker does not implement {what}"
     _log.error("%s", description)
     return ApiError(400, BAD_REQUEST, description)

@@ -1,5 +1,7 @@
-"""`JetStreamApi`: answers the calls on `$JS.API`,
-and takes acknowledgements and the answers of flow control.
+"""The JetStream API of the simulated broker.
+
+`JetStreamApi` serves requests on `$JS.API`, and routes acknowledgements and flow control responses to their
+consumers.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ __all__ = ("JetStreamApi",)
 T = TypeVar("T")
 _Answer = Mapping[str, object]
 
-#: Names in one answer.
+#: The number of names in one page of a response.
 PAGE_NAMES: Final = 1024
 
 
@@ -200,7 +202,7 @@ class JetStreamApi:
         stream = opened.stream
         if config.subjects != stream.config.subjects:
             raise unsupported("changing the subjects of a stream")
-        # If the capacity has fallen below the reservations, even a lower one is refused.
+        # If the capacity has fallen below the reservations, even a lower one is rejected.
         self._check_reservation(max(0, max(config.max_bytes, 0) - max(stream.config.max_bytes, 0)))
         opened.check_writable(10069)
         stream.config = config

@@ -1,4 +1,7 @@
-"""`BrokerLimits`: how much a broker takes from a client, and how long it waits for one."""
+"""The size limits and timeouts that the simulated broker applies to its clients.
+
+Each field names the `nats-server` setting to which it corresponds.
+"""
 
 from __future__ import annotations
 

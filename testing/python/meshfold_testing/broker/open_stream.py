@@ -1,7 +1,7 @@
-"""`OpenStream`: a stream at a running broker. It stores what is published on its subjects, and has consumers.
+"""A stream in a running broker, which stores the messages on its subjects and owns its consumers.
 
-After a write to a full disk it is *frozen* until the broker restarts, even if there is space again:
-it can be read, but it stores and removes nothing, and publishers get no answer.
+After a write to a full disk, the stream is frozen until the broker restarts, even if space becomes available.
+A frozen stream can be read, but it stores and removes nothing, and publishers get no response.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ __all__ = ("OpenStream",)
 HEADERS_BYTES_MAX: Final = 65_535
 #: Consumers of a stream that sets no limit.
 CONSUMERS_MAX: Final = 1000
-#: The headers by which a publisher tells a real server to do more than store its message.
+#: The headers by which a publisher instructs a real server to do more than store its message.
 _INSTRUCTION: Final = re.compile(rb"\r\n(Nats-(?:Expected-Last|Incr|Batch|Schedul|Stream-Source)[\w-]*):")
 
 _log = get_logger("meshfold.testing.broker")
@@ -102,7 +102,7 @@ class OpenStream:
             raise ApiError(500, err_code, "no space left on device")
 
     def on_removed(self) -> None:
-        """Tell the consumers that messages were removed."""
+        """Notify the consumers that messages were removed."""
         for consumer in self.consumers.values():
             consumer.on_removed()
 
@@ -118,7 +118,7 @@ class OpenStream:
     def create_consumer(self, config: ConsumerConfig) -> Consumer:
         """Start a consumer, or return the one that has these settings.
 
-        :raises ApiError: if the settings are refused
+        :raises ApiError: if the settings are rejected
         """
         self._check_consumer(config)
         if existing := self.consumers.get(config.name):
@@ -136,7 +136,7 @@ class OpenStream:
         return consumer
 
     def delete_consumer(self, name: str) -> None:
-        """End a consumer. Raises as `consumer`."""
+        """End a consumer. Raises the same errors as `consumer`."""
         self.consumer(name).stop()
         del self.consumers[name]
 

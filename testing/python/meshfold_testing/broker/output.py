@@ -1,6 +1,6 @@
-"""`Output`: the bytes on their way to one client.
+"""The outbound buffer of one client connection.
 
-A client that does not take them in time is disconnected.
+As in a real server, a client that does not read fast enough is disconnected as a slow consumer.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Output:
         self._batch = batch
         self._collected: list[bytes] = []
         self._written_bytes = 0
-        #: so many of the written bytes must have left when the deadline ends
+        #: the number of written bytes that must have been sent by the deadline
         self._due_bytes = 0
         self._deadline = Timer(self._check_progress, restart_after_jump=True)
 

@@ -1,4 +1,7 @@
-"""`Permissions`: what one connection may publish and subscribe."""
+"""The publish and subscribe permissions of one connection.
+
+They follow the rules of a real server, including the temporary permission to respond to a received request.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ __all__ = ("Permissions",)
 
 #: Subjects for which a decision is remembered.
 CACHED_MAX: Final = 1024
-#: With more open requests than this, the expired ones are forgotten.
+#: With more open requests than this, the expired ones are evicted.
 REQUESTS_MAX: Final = 4096
 
 
@@ -66,7 +69,7 @@ class Permissions:
         return self._subscribe.allows(pattern)
 
     def may_publish(self, subject: bytes) -> bool:
-        """Whether the client may publish a message. An answer to a request is counted."""
+        """Whether the client may publish a message. A response to a request is counted."""
         if self._publish.allows(subject):
             return True
         request = self._requests.get(subject)
@@ -80,7 +83,7 @@ class Permissions:
     def admit(self, packet: Packet) -> bool:
         """Whether the client may get a message that it has subscribed.
 
-        If so, it may answer it from now on.
+        If so, it is now allowed to respond to it.
         """
         if self._subscribe.denies(packet.subject):
             return False

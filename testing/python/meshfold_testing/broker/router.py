@@ -1,7 +1,7 @@
-"""`Router`: the subscriptions of one account.
+"""Subject-based message routing within one account.
 
-A *subscription* belongs to a client, or is a *service* of the broker itself, such as a stream.
-Both get a message within the call that publishes it.
+A subscription belongs either to a client or to a service of the broker itself, such as a stream. Both receive
+a message synchronously, within the call that publishes it.
 """
 
 from __future__ import annotations
@@ -114,6 +114,6 @@ class Router:
                 subscription.deliver(packet)
 
     def answer(self, request: Packet, answer: object) -> None:
-        """Publish an answer as JSON, if the request wants one."""
+        """Publish a response as JSON, if the request wants one."""
         if request.reply:
             self.publish(Packet(request.reply, data=msgspec.json.encode(answer)))

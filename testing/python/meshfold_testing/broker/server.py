@@ -1,7 +1,8 @@
-"""`Broker`: one run of a NATS server.
+"""The simulated NATS server.
 
-A broker *serves* once. What must outlive it is in its `BrokerStore` at all times.
-It has no task but `serve`, and no timer but for the next thing that is due.
+A `Broker` represents one run of the server, so `serve` can be called only once. Everything that must survive
+a restart is in its `BrokerStore` at all times. The broker has no task other than `serve` and never polls, so
+it costs nothing while it is idle.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ __all__ = ("Broker",)
 
 #: The version of nats-server that it behaves like.
 VERSION: Final = "2.15.1"
-#: The settings of the embedded server that `meshfold doctor` asks for.
+#: The settings of the embedded server that `meshfold doctor` checks.
 _JETSTREAM_SETTINGS: Final = {"sync_interval": 120 * 10**9, "sync_always": True, "strict": True}
 
 

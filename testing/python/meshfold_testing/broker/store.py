@@ -1,8 +1,8 @@
-"""`BrokerStore`: what a server has on its disk.
+"""The persistent state of the simulated broker: streams and their messages.
 
-A *store* has *streams*, and a stream has numbered *messages*. A number is used twice only after `truncate`.
-Nothing here refers to a broker or an event loop, and each change is complete when its call returns. So a
-broker may be killed between any two callbacks.
+Messages have sequence numbers, which are reused only after `truncate`. Nothing in this module refers to a
+broker or an event loop, and each change is complete when its call returns. A broker can therefore be killed
+between any two callbacks without corrupting its store.
 """
 
 from __future__ import annotations
@@ -150,9 +150,7 @@ class Stream:
         return self.records.get(max((numbers[-1] for numbers in self._select(filters)), default=0))
 
     def seq_at(self, time_ns: int) -> int:
-        """Return the number of the first message that was stored at this time or later,
-        or else the next number.
-        """
+        """Return the sequence number of the first message stored at or after a time, or else the next one."""
         return next(
             (seq for seq, record in self.records.items() if record.time_ns >= time_ns), self.last_seq + 1
         )
@@ -172,7 +170,7 @@ class Stream:
 class BrokerStore:
     """The disk of a broker, in memory.
 
-    Give it to the next `Broker` for a restart, or make a new one for a lost disk.
+    Give it to the next `Broker` for a restart, or create a new one for a lost disk.
     """
 
     def __init__(self) -> None:

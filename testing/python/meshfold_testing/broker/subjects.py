@@ -1,4 +1,7 @@
-"""Subjects and patterns. In a pattern, `*` stands for one token, and a last `>` for one or more."""
+"""NATS subject matching.
+
+In a pattern, `*` matches exactly one token, and a final `>` matches one or more tokens.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""`Timer`: one callback that is due at most once."""
+"""A restartable one-shot timer that tolerates jumps of the simulated clock.
+
+A timeout that waits for a client restarts after a jump, because the client had no chance to act.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +11,15 @@ from typing import Final
 
 __all__ = ("Timer",)
 
-#: If a timer is so many seconds late, the clock has jumped.
+#: If a timer is this many seconds late, the clock has jumped.
 LATE_S: Final = 1.0
 
 
 class Timer:
-    """Calls `callback` when its time has come.
+    """Calls `callback` once after a delay.
 
-    :param patient: it waits for a client. After a jump of the clock it begins again,
-        because the client had no time to act
+    :param restart_after_jump: whether to restart the delay if the clock jumped past it. Set it for timeouts
+        that wait for a client
     """
 
     def __init__(self, callback: Callable[[], None], *, restart_after_jump: bool = False) -> None:

@@ -1,4 +1,7 @@
-"""Times as the server writes them: RFC 3339 in UTC, with nanoseconds."""
+"""Timestamps in the format of `nats-server`.
+
+The format is RFC 3339 in UTC, with nanosecond precision.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ __all__ = ("format_time", "parse_time")
 
 
 def format_time(time_ns: int) -> str:
-    """Return the text for ns since 1970. Zeros at the end of the fraction are left out."""
+    """Return the string for ns since 1970. Zeros at the end of the fraction are left out."""
     seconds, rest = divmod(time_ns, 10**9)
     fraction = f".{rest:09}".rstrip("0").rstrip(".")
     return f"{datetime.fromtimestamp(seconds, UTC).isoformat()[:19]}{fraction}Z"
@@ -18,7 +21,7 @@ def format_time(time_ns: int) -> str:
 def parse_time(text: str) -> int:
     """Return ns since 1970.
 
-    :raises ValueError: if the text is not such a time
+    :raises ValueError: if the string is not such a time
     """
     match = re.fullmatch(r"([^.Z]+)(?:\.(\d{1,9}))?Z", text)
     if match is None:

@@ -1,6 +1,6 @@
-"""Simulated machines: their time, threads, event loops, network and disks.
+"""The simulated operating system: time, threads, event loops, network and disks.
 
-Nothing here knows what a mesh is.
+This package knows nothing about meshes.
 """
 
 __all__ = ()

@@ -1,8 +1,7 @@
 """The disks of simulated machines.
 
-Files are real, but nothing waits for them to reach the device, and a disk can be full.
-
-A kill loses nothing that was written, as on a machine that stays on. It releases the locks of the process.
+Files are real, but syncs return immediately, and a test can make a disk appear full. Killing a process loses
+nothing that it has written, as on a machine that stays powered on, and releases its file locks.
 """
 
 from __future__ import annotations

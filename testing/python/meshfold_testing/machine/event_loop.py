@@ -1,4 +1,8 @@
-"""`EventLoop`: asyncio on simulated time, with the simulated network."""
+"""An asyncio event loop that runs on simulated time and uses the simulated network.
+
+The scheduler decides when each loop runs. Real sockets, TLS and subprocesses are not supported and raise
+`OSError`.
+"""
 
 from __future__ import annotations
 
@@ -154,7 +158,7 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
         self.close()
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
-        """Report an error of a callback, or of a task that nobody has awaited."""
+        """Report an error of a callback, or of a task that was never awaited."""
         # After the simulation, the garbage collector may still find such a task.
         if current.process is not None and current.process.world is self.process.world:
             error = context.get("exception")
@@ -166,8 +170,9 @@ class EventLoop(asyncio.BaseEventLoop, Runner):
         return [task for task in list(self.tasks.values()) if not task.done()]
 
     def report_dead_tasks(self) -> None:
-        """Report the tasks whose error nobody has asked for.
-        asyncio would do so only when they are garbage.
+        """Report the tasks whose exception was never retrieved.
+
+        asyncio would report them only when they are garbage collected.
         """
         for task in list(self.tasks.values()):
             if getattr(task, "_log_traceback", False) and not self._may_be_awaited(task):

@@ -1,4 +1,7 @@
-"""`SimulatedGraphHost`: the time and the waiting of a graph on a simulated machine."""
+"""The clocks, timers and blocking waits of a graph on a simulated machine.
+
+An exception in one of the graph's user functions is reported as a failure of the test.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +24,15 @@ class SimulatedGraphHost(Runner):
         self._due_ns: int | None = None
 
     def now(self) -> tuple[int, int]:
-        """Return the clocks of the graph's machine, whoever asks."""
+        """Return the clocks of the graph's machine, regardless of the calling process."""
         return self.process.machine.wall_ns(), self.process.scheduler.now_ns
 
     def begin(self, advance: Callable[[], None]) -> None:
-        """Note what to call when the alarm rings."""
+        """Set the function to call when the alarm fires."""
         self._advance = advance
 
     def set_alarm(self, after_ns: int | None, /) -> None:
-        """Ring after so many ns, or never."""
+        """Set the alarm to fire after `after_ns`, or clear it with None."""
         scheduler = self.process.scheduler
         due_ns = None if after_ns is None else scheduler.now_ns + after_ns
         if due_ns != self._due_ns:
@@ -54,7 +57,7 @@ class SimulatedGraphHost(Runner):
         self._waiters.wait(seconds)
 
     def notify(self) -> None:
-        """Let the waiting threads go on."""
+        """Wake the waiting threads."""
         self._waiters.wake_all()
 
     def failed(self, name: str, error: str, /) -> None:

@@ -1,9 +1,9 @@
-"""HPKE whose ephemeral key comes from the seed.
+"""Deterministic HPKE encryption for the simulation.
 
-`cryptography` takes its own from the real system, and accepts no other.
-
-Links compress what contains such boxes, so their bytes decide the sizes of messages.
-This is the sender of RFC 9180 in its base mode, only for the simulation. The library still decrypts.
+`cryptography` always draws its ephemeral key from the real operating system. Site links compress data that
+contains HPKE boxes, so those random bytes would change message sizes and make runs irreproducible. This
+module implements the sender of RFC 9180 in base mode, with a key derived from the seed. Decryption still uses
+the library.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""`Network`: TCP between simulated machines.
+"""Simulated TCP between machines.
 
-A connection loses no bytes and keeps their order.
-While a line is cut they wait, and neither end is told, as with a real cable.
+A connection delivers all bytes in order. While a machine is disconnected, its bytes are held back and neither
+end is notified, as with an unplugged cable.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from meshfold_testing.machine.scheduler import Machine, Scheduler
 
 __all__ = ("Network",)
 
-#: The seed chooses how long bytes take on a healthy line.
+#: The seed chooses how long bytes take on a healthy link.
 LATENCY_NS: Final = (100_000, 300_000)
 #: What the systems at both ends buffer. Only bytes beyond it count as waiting for the socket.
 SYSTEM_BUFFER_BYTES: Final = 1024 * 1024
 HIGH_WATER_BYTES: Final = 64 * 1024
-#: On a slow line, large writes arrive in pieces.
+#: On a slow link, large writes arrive in pieces.
 SEGMENT_BYTES: Final = 16 * 1024
-#: Seconds between two attempts to connect over a cut line, and their number.
+#: Seconds between two attempts to connect to a disconnected machine, and their number.
 CONNECT_RETRY_S: Final = 1.0
 CONNECT_TRIES: Final = 127
 _THIS_MACHINE: Final = ("localhost", "127.0.0.1", "::1")
@@ -58,23 +58,23 @@ class Network:
         self.scheduler = scheduler
         self.machines: dict[str, Machine] = {}
         self.servers: dict[_Address, _Server] = {}
-        #: an ordered set of the sockets whose bytes wait at a cut
+        #: an ordered set of the sockets whose bytes are held back by a network partition
         self.stalled: dict[_Socket, None] = {}
-        #: how many segments are on their way on a healthy line
+        #: how many segments are in flight on a healthy link
         self.in_flight = 0
         #: over the time, the way and the size of all that has arrived
         self.hash = hashlib.sha256()
         self._random = random.Random(f"{seed} network")
 
     def reconnect(self) -> None:
-        """Send the bytes that have waited at a cut which is gone."""
+        """Deliver the bytes that were held back by a network partition that has healed."""
         stalled = self.stalled
         self.stalled = {}
         for sender in stalled:
             sender.carry()
 
     def arrival_ns(self, sender: Machine, receiver: Machine, size: int) -> int:
-        """Return when so many bytes arrive that are sent now. They fill a slow line until then."""
+        """Return the arrival time of `size` bytes that are sent now. They occupy a slow link until then."""
         at_ns = self.scheduler.now_ns
         if sender is not receiver:
             for machine, direction in ((sender, "out"), (receiver, "in")):
@@ -235,7 +235,7 @@ class _Socket(asyncio.Transport):
         self.carry()
 
     def carry(self) -> None:
-        """Hand over the segments that have arrived, unless the line is cut."""
+        """Hand over the segments that have arrived, unless the machines are disconnected."""
         network = self._network
         peer = self.peer
         sent = self._sent
@@ -326,7 +326,7 @@ class _Socket(asyncio.Transport):
         self._protocol.connection_lost(None)
 
     def abort(self) -> None:
-        """Close, and drop what waits at a cut."""
+        """Close, and drop the bytes that a network partition holds back."""
         if self in self._network.stalled:
             del self._network.stalled[self]
             self._sent.clear()

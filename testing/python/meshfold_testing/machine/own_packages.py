@@ -1,4 +1,7 @@
-"""The import packages of Meshfold. The simulation treats their code differently from a program's."""
+"""The list of Meshfold's own import packages.
+
+The simulation treats their locks and tasks differently from those of an application.
+"""
 
 from importlib.util import find_spec
 from typing import Final

@@ -1,20 +1,20 @@
-"""`Scheduler`: decides what runs next, and what time it is.
+"""Simulated machines and processes, and the scheduler that runs them and keeps the time.
 
-Nouns
-- A **runner** is a thread or an event loop of a simulated process.
-  A **turn** is a run of it until it has to wait.
-- The **driver** is the real thread that gives out the turns.
-  It runs the turns of event loops itself, which is fast.
-- A **sleeper** is a runner that has blocked, as in `time.sleep`. It keeps its real thread.
-  If that was the driver, a new one starts.
+A `Machine` holds the state that survives a restart, and a `Process` the state that does not. They are defined
+here because processes and the scheduler call each other.
 
-Invariants
-- One real thread runs at a time. The others wait at their gates.
-- Time moves only when no runner is ready, and by a moment for each turn.
-- The seed alone chooses among the ready runners.
-- A process that is paused or dead gets no turn.
+- A runner is a thread or an event loop of a simulated process. In one turn, it runs until it has to wait.
+- The driver is the real thread that assigns the turns. It runs the turns of event loops itself, which avoids
+  thread switches.
+- A sleeper is a runner that has blocked, for example in `time.sleep`. It keeps its real thread. If that
+  thread was the driver, a new driver starts.
 
-`Process`, `Machine` and `World` are defined here too, because processes and the scheduler call each other.
+Invariants:
+
+- Only one real thread runs at a time. The others are blocked on their own locks.
+- Time advances by a tiny step for each turn, and otherwise only when no runner is ready.
+- The seed alone determines which ready runner goes next.
+- A paused or dead process gets no turns.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ __all__ = (
 )
 
 TURN_NS: Final = 1_000
-#: After so many turns without a rest, each takes about as long as a real one.
+#: After this many turns without an idle moment, each takes about as long as a real one.
 #: So a loop that spins also gets to its end.
 BUSY_TURNS: Final = 2_000
 BUSY_TURN_NS: Final = 50_000
@@ -132,7 +132,7 @@ class Sleeper(Runner):
         self._gate = _closed_gate()
 
     def wake(self) -> None:
-        """End the wait. The thread goes on in a later turn."""
+        """End the wait. The thread resumes in a later turn."""
         if not self._is_over:
             self.was_woken = True
             self.time_out()
@@ -149,7 +149,7 @@ class Sleeper(Runner):
         self.time_out()
 
     def sleep(self, seconds: float | None = None) -> bool:
-        """Let the others run until `wake`, for at most so many seconds. Return whether it was woken.
+        """Let the others run until `wake`, for at most `seconds`. Return whether it was woken.
 
         :raises Ended: if the simulation ends meanwhile
         """
@@ -296,7 +296,7 @@ class Scheduler:
             runner.process.held.append(runner)
 
     def _call_due_timers(self) -> None:
-        """While nobody is ready, the time goes on to the next timer."""
+        """Call the timers that are due. While no runner is ready, advance the time to the next timer."""
         timers = self._timers
         while timers and (not self._ready or timers[0][0] <= self.now_ns):
             due_ns, _, timer = heapq.heappop(timers)
@@ -334,7 +334,7 @@ class World:
     seed: int
     scheduler: Scheduler
     network: SocketNetwork
-    #: takes the name of a machine, and the text of an error that nothing there has handled
+    #: called with the name of a machine and the message of an unhandled error
     on_failure: Callable[[str, str], None]
     #: all that were ever started
     processes: list[Process] = field(default_factory=list["Process"])
@@ -348,7 +348,7 @@ class World:
 
 @dataclass(eq=False)
 class Machine:
-    """A computer with a wall clock, a disk and a line to the network.
+    """A computer with a wall clock, a disk and a network link.
 
     Faults are lists, because several can overlap.
     """
@@ -359,13 +359,13 @@ class Machine:
     starts: int = 0
     #: how far the wall clock is ahead, in ns
     clock_errors: list[int] = field(default_factory=list[int])
-    #: `in` or `out`: where the line carries nothing
+    #: `in` or `out`: the directions in which the link is disconnected
     blocked_directions: list[str] = field(default_factory=list[str])
     #: ns that are added in each direction
     delays: list[int] = field(default_factory=list[int])
     #: bytes per second in each direction; the lowest counts
     bandwidths: list[float] = field(default_factory=list[float])
-    #: for `in` and `out`: until when earlier bytes fill the line
+    #: for `in` and `out`: until when earlier bytes occupy the link
     busy_until_ns: dict[str, int] = field(default_factory=dict[str, int])
     #: the disk is full while there is one
     disk_full_faults: list[object] = field(default_factory=list[object])
@@ -400,7 +400,7 @@ class Process:
         self.at_exit: dict[object, Callable[[], object]] = {}
         #: its `stdout` and `stderr`, unless they are those of the real process
         self.streams: dict[str, TextIO] = {}
-        #: its copies of the pools of threads that it has not made
+        #: its copies of the pools of threads that it did not create
         self.thread_pools: dict[object, object] = {}
         self._pauses = 0
 

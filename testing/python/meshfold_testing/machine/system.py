@@ -1,8 +1,8 @@
-"""The calls by which Python reaches the operating system, and what simulated code gets in their place.
+"""Intercepts Python's calls to the operating system and redirects them to the simulation.
 
-Meshfold, nats-py and applications call `time.time` and `os.urandom` as always. While a simulation runs,
-these names stand for functions that ask which process is calling. Threads outside the simulation still get
-the real thing.
+Meshfold, nats-py and applications call functions such as `time.time` and `os.urandom` as usual. While a
+simulation runs, those names are patched with wrappers that check which simulated process is calling. Threads
+outside the simulation still get the real functions.
 """
 
 from __future__ import annotations
@@ -209,7 +209,7 @@ _NAMES: Final = _Names()
 
 
 def _set_method(owner: type, name: str, method: Any) -> None:
-    """`setattr` refuses classes that are written in C, such as `datetime`."""
+    """`setattr` rejects classes that are written in C, such as `datetime`."""
     gc.get_referents(vars(owner))[0][name] = method
     ctypes.pythonapi.PyType_Modified(ctypes.py_object(owner))
 

@@ -1,9 +1,8 @@
-"""Threads, locks and queues that take turns.
+"""Cooperatively scheduled threads, locks and queues.
 
-They are real threads, but only one runs, and only until it has to wait.
-
-`threading` builds its events, conditions and semaphores from locks, so those follow.
-Outside the simulation all of these work as the real ones do.
+Simulated threads are real threads, but only one runs at a time, and it runs until it blocks. `threading`
+builds its events, conditions and semaphores from locks, so those are simulated too. Outside the simulation,
+all of these classes behave like the real ones.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ class Waiters:
             del self._sleepers[sleeper]
 
     def wait_until(self, condition: Callable[[], object], seconds: float | None) -> bool:
-        """Wait until a condition is true, which is asked after each `wake_all`.
+        """Wait until a condition is true, which is checked after each `wake_all`.
 
         Return False if the time is over first.
         """
@@ -63,7 +62,7 @@ class Waiters:
         return True
 
     def wake_all(self) -> None:
-        """Let them go on."""
+        """Wake all waiting threads."""
         for sleeper in self._sleepers:
             sleeper.wake()
 
@@ -83,7 +82,7 @@ class Lock:
 
     @classmethod
     def around(cls, real: _thread.LockType) -> Lock:
-        """Return a stand-in for a lock that was made before the simulation."""
+        """Return a stand-in for a lock that was created before the simulation."""
         lock = object.__new__(cls)
         lock._lock = real
         lock._waiters = None
@@ -101,13 +100,13 @@ class Lock:
     __enter__ = acquire
 
     def release(self) -> None:
-        """Give it back."""
+        """Release the lock."""
         self._lock.release()
         if self._waiters is not None:
             self._waiters.wake_all()
 
     def locked(self) -> bool:
-        """Return whether somebody has it."""
+        """Return whether the lock is held."""
         return self._lock.locked()
 
     def _at_fork_reinit(self) -> None:
