@@ -15,7 +15,7 @@ from meshfold.core import Graph, ManualClock
 from meshfold.core.errors import WiringError
 from meshfold.core.stores import Keyspace
 from meshfold.library import Points, Poses, Signal
-from meshfold_library.geometry.frames import Question
+from meshfold_library.geometry.frames import PoseQuery
 
 HALF = 0.5**0.5
 QUARTER_TURN = [0, 0, HALF, HALF]
@@ -117,7 +117,7 @@ def test_the_pose_of_any_frame_in_any_other_is_known_at_any_time() -> None:
         bench.send(MOUNT, "poses")
         bench.send(driving(1.5), "poses")
         bench.send(driving(0), "poses")
-        bench.send(Question("world", SECOND), "question")
+        bench.send(PoseQuery("world", SECOND), "query")
         (pose,) = bench.values("pose")
     assert_allclose(pose.positions, [[-1, 1, 0]], atol=1e-9)
     assert_allclose(Rotation.from_quat(pose.rotations.copy()).apply([0, 1, 0]), [[1, 0, 0]], atol=1e-9)
@@ -127,7 +127,7 @@ def test_bad_poses_harm_no_others_and_nothing_is_extrapolated() -> None:
     clock = ManualClock()
     with Workbench("geometry.frames", graph=Graph(clock=clock), target="world", gap=1, history=4) as bench:
         bench.send(driving(0, 4e9), "poses")
-        assert "lies in it" in bench.failure(driving(0, frame="world", parent="body"), "poses")
+        assert "would form a cycle" in bench.failure(driving(0, frame="world", parent="body"), "poses")
         broken = driving(1)
         broken.rotations[:] = numpy.nan
         assert "unit quaternion" in bench.failure(broken, "poses")

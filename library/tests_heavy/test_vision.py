@@ -64,7 +64,7 @@ def test_a_damaged_file_or_a_bomb_fails_its_tick_and_nothing_else() -> None:
             data = saved(PIXELS, kind)
             for end in (2, 30, len(data) // 2):
                 assert bench.failure(data[:end])
-        assert "no JPEG" in bench.failure(b"%!PS-Adobe-3.0 EPSF-3.0")
+        assert "not a JPEG" in bench.failure(b"%!PS-Adobe-3.0 EPSF-3.0")
         assert bench.values() == []
         assert_array_equal(bench.result(png).pixels, PIXELS)
 

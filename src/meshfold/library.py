@@ -1,7 +1,7 @@
-"""The standard library of templates, and the records that they exchange.
+"""The standard library of actor templates, and the record types that they exchange.
 
-Get a template by its name, such as `template("signal.filter", kind="lowpass", hz=40)`.
-Each family is an extra of the package.
+Create a template by name, for example `template("signal.filter", kind="lowpass", hz=40)`. The part of the
+name before the dot is the template's family, and each family is a package extra.
 
 >>> import numpy
 >>> Signal(numpy.zeros((480, 2)), rate=48_000).samples.shape

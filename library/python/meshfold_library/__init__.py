@@ -1,6 +1,6 @@
-"""The standard library of templates, and the records that they exchange.
+"""The standard library of actor templates, and the record types that they exchange.
 
-The public names are in `meshfold.library`.
+The public API is `meshfold.library`. Templates are registered as entry points.
 """
 
 __all__ = ()

@@ -1,4 +1,7 @@
-"""The family `animation`: keyframes, on SciPy."""
+"""The `animation` family: keyframe interpolation, built on SciPy.
+
+Playback state is checkpointed, so a profile resumes where it stopped after a restart.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +25,18 @@ _LATE_S: Final = 1.0
 
 
 class Keyframes(Actor):
-    """Emits values along `keys`: pairs of a time in seconds, and a number or a list of numbers.
+    """Interpolates between `keys`, which are pairs of a time in seconds and a number or list of numbers.
 
-    The `easing` between two keys is `step`, `linear`, `ease` (at rest in each key), `smooth` (without
-    overshoot) or `spline`. Outside of the keys the first or last value holds, or with `loop` they repeat.
+    The `easing` between two keys is `step`, `linear`, `ease` (at rest at each key), `smooth` (no overshoot)
+    or `spline`. Before the first key and after the last, the value stays constant, unless `loop` repeats the
+    sequence.
 
-    A time on `time` gives the value at that time. An event on `play` begins at 0, and emits a value `every`
-    so often, as a profile for a setpoint. It ends exactly on the last key, and then emits on `done`. An event
-    on `halt` ends it early. After a restart it goes on where it was, so the setpoint does not jump. The first
-    value then has the taint TIME_REPAIRED.
+    An event on `time` emits the value at that time. An event on `play` starts playback at 0 and emits a value
+    at the interval `every`, for example as a setpoint profile. Playback ends exactly on the last key and then
+    emits on `done`. An event on `halt` stops it early.
+
+    After a restart, playback resumes where it stopped, so the setpoint does not jump. The first value after
+    the restart has the taint TIME_REPAIRED.
     """
 
     optional_inputs = ("time", "play", "halt")
@@ -52,15 +58,13 @@ class Keyframes(Actor):
         def __post_init__(self) -> None:
             times = [time for time, _ in self.keys]
             if len(times) < 2 or times != sorted(set(times)):
-                raise ValueError("there must be at least two keys, with rising times")
+                raise ValueError("there must be at least two keys, with increasing times")
             if len({numpy.shape(value) for _, value in self.keys}) > 1:
-                raise ValueError("all keys need as many numbers")
+                raise ValueError("all keys must have the same number of values")
 
     @dataclass
     class State:
-        """How far it has played in ns, or None if it does not play,
-        and the time of the graph at that point.
-        """
+        """The playback position in ns (None when stopped), and the graph's time at that position."""
 
         position: int | None = None
         at: int = 0
@@ -92,7 +96,7 @@ class Keyframes(Actor):
         return numpy.array(final).tolist() if seconds >= last else self._curve(max(seconds, first)).tolist()
 
     def start(self, tick: Tick[State]) -> None:
-        """Go on, if it was playing."""
+        """Resume playback if it was in progress."""
         tick.wake_after(self.config.every)
 
     def run(self, tick: Tick[State]) -> None:
@@ -111,11 +115,11 @@ class Keyframes(Actor):
         if state.position is None:
             return
         now = tick.now
-        was_away = not 0 <= now - state.at <= (self.config.every + _LATE_S) * 1e9
-        position: int = state.position + (round(self.config.every * 1e9) if was_away else now - state.at)
+        was_stopped = not 0 <= now - state.at <= (self.config.every + _LATE_S) * 1e9
+        position: int = state.position + (round(self.config.every * 1e9) if was_stopped else now - state.at)
         state.position = position
         state.at = now
-        tick.emit("out", self._value(position / 1e9), taints=["TIME_REPAIRED"] * was_away)
+        tick.emit("out", self._value(position / 1e9), taints=["TIME_REPAIRED"] * was_stopped)
         left_s = self.config.keys[-1][0] - position / 1e9
         if self.config.loop or left_s > 0:
             tick.wake_after(

@@ -1,4 +1,7 @@
-"""The family `browser`: web pages, on Playwright and Chromium."""
+"""The `browser` family: web page capture, built on Playwright and Chromium.
+
+All of the browser's traffic goes through a local SOCKS proxy, which enforces `Effects.http`.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,7 @@ from meshfold_library.relay import Relay
 
 __all__ = ("Page",)
 
-#: The answers of SOCKS 5: no login is needed, and the connection is made.
+#: SOCKS 5 replies: no authentication is required, and the connection is established.
 _NO_LOGIN: Final = b"\x05\x00"
 _CONNECTED: Final = b"\x05\x00\x00\x01" + bytes(6)
 _CONNECT_BY_NAME: Final = b"\x05\x01\x00\x03"
@@ -70,14 +73,15 @@ def _read(client: socket.socket, size: int) -> bytes:
 
 
 class Page(Actor):
-    """Loads the page at each `url` in Chromium, and emits its visible text,
-    or with `returns="picture"` a PNG file of it.
+    """Loads each `url` in Chromium, and emits the page's visible text or a screenshot.
 
-    It waits until the page is loaded, and for the CSS `selector` if there is one.
-    Then it takes only that element. A status from 400 is a failure. Each page begins without cookies.
+    Set `returns="picture"` to get a PNG screenshot. The template waits until the page has loaded. If
+    `selector` is set, it also waits for that CSS selector and captures only the matching element. An HTTP
+    status of 400 or above is a failure. Each page starts without cookies.
 
-    The page reaches only the servers in `Effects.http`, also by redirects, frames, scripts and WebSockets.
-    The `program` must be in `Effects.programs`. Chromium has no sandbox if it runs as root.
+    The page can reach only the servers in `Effects.http`, including through redirects, frames, scripts and
+    WebSockets. `program` must be listed in `Effects.programs`. If the node runs as root, Chromium runs
+    without its sandbox.
     """
 
     url = In(str)
@@ -104,7 +108,7 @@ class Page(Actor):
         return {"url": self.url, "out": Out(bytes) if self.config.returns == "picture" else self.out}
 
     def check_effects(self) -> None:
-        """Refuse to start if the browser is not allowed."""
+        """Reject to start if the browser is not allowed."""
         effects_of(self).check_program(self.config.program)
 
     def start(self, tick: Tick[None]) -> None:
@@ -130,7 +134,7 @@ class Page(Actor):
         )
 
     def stop(self) -> None:
-        """End both."""
+        """Stop the browser and the proxy."""
         self._stack.close()
 
     def run(self, tick: Tick[None]) -> None:

@@ -1,4 +1,7 @@
-"""The family `gpu`: compute shaders, on wgpu."""
+"""The `gpu` family: compute shaders, built on wgpu.
+
+Tensors are copied to the GPU and back for each event.
+"""
 
 from __future__ import annotations
 
@@ -28,16 +31,18 @@ _DOUBLE: Final = """@group(0) @binding(0) var<storage, read> a: array<f32>;
 
 
 class Shader(Actor):
-    """Runs the function `main` of a compute shader in WGSL, the text `code`,
-    on tensors of a `dtype` and `rank`.
+    """Runs a WGSL compute shader on tensors of the given `dtype` and `rank`.
 
-    The `inputs` are taken in pairs, and are the read-only storage buffers 0, 1, … of the group 0. The next
-    buffer is the result. It begins as zeros, and has the `shape`, or that of the first input. There is one
-    invocation along x for each of its numbers, rounded up to whole groups, so `group_size` must be the
-    shader's `workgroup_size`. Or give the number of `groups` along x, y and z.
+    `code` is the shader's source, and its entry point is `main`. Each run takes one tensor from each of the
+    `inputs`, and binds them as the read-only storage buffers 0, 1, … of group 0. The next binding is the
+    output buffer. It starts as zeros, and has the given `shape` or else the shape of the first input.
 
-    Nothing ends a shader that loops for ever. Give the actor `run="process"` and a `deadline` if you
-    do not trust it.
+    By default, there is one invocation along x for each output element, rounded up to whole workgroups, so
+    `group_size` must equal the shader's `workgroup_size`. Alternatively, set `groups` to the number of
+    workgroups along x, y and z.
+
+    Nothing stops a shader that loops forever. If you do not trust the code, give the actor `run="process"`
+    and a `deadline`.
     """
 
     wait = "zip"
@@ -58,7 +63,7 @@ class Shader(Actor):
 
         def __post_init__(self) -> None:
             if not self.inputs or len({*self.inputs, "out"}) != len(self.inputs) + 1:
-                raise ValueError("there must be inputs, with different names other than out")
+                raise ValueError("there must be inputs, and their names must be unique and not `out`")
             check_size(math.prod(self.shape or ()) * 4)
 
     @property
@@ -97,7 +102,7 @@ class Shader(Actor):
         except (wgpu.GPUError, RuntimeError, ValueError) as error:
             raise WiringError(
                 f"{self.added_as} cannot run its shader: {error!s:.600}",
-                fix="mend the code, or install a driver for Vulkan",
+                fix="fix the code, or install a driver for Vulkan",
                 item=self.added_as,
             ) from None
 

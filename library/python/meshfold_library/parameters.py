@@ -1,5 +1,6 @@
-"""Types of parameters, and checks that several families need.
-A parameter of the type `Seconds` also takes a text such as "5s".
+"""Parameter types and checks that several template families share.
+
+A parameter of type `Seconds` also accepts a string such as "5s".
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ __all__ = (
     "Finite",
     "Hertz",
     "Pixels",
+    "Ratio",
     "Samples",
     "Seconds",
     "Secret",
     "Settings",
-    "Share",
     "check_size",
     "effects_of",
 )
@@ -35,7 +36,7 @@ Pixels: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=16_384)]
 Samples: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=1 << 22)]
 Secret: TypeAlias = dict[Literal["$file", "$env"], str]
 Seconds: TypeAlias = Annotated[float, msgspec.Meta(ge=1e-9, lt=1e9)]
-Share: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1)]
+Ratio: TypeAlias = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 #: The size of the largest event.
 VALUE_BYTES_MAX: Final = 64 << 20

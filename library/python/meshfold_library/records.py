@@ -1,5 +1,6 @@
-"""The records that the templates exchange. Times are nanoseconds since 1970,
-or since the start of a recording.
+"""The record types that the templates exchange.
+
+All times are in nanoseconds, either since 1970 or since the start of a recording.
 """
 
 from __future__ import annotations
@@ -37,7 +38,9 @@ CHANNELS: Final = {"rgb": 3, "bgr": 3, "rgba": 4, "gray": 1}
 
 
 class Signal(msgspec.Struct, frozen=True):
-    """A block of a signal that is sampled at a fixed rate. Events with different keys are different signals.
+    """A block of samples from a signal with a fixed sample rate.
+
+    Events with different keys belong to different signals.
 
     >>> import numpy
     >>> from meshfold.library import Signal
@@ -45,11 +48,11 @@ class Signal(msgspec.Struct, frozen=True):
     >>> second.time_of(second.index)
     100000000
 
-
-    :param samples: float64, of the shape (samples, channels)
-    :param rate: samples per second
-    :param index: the number of its first sample. If it does not continue the block before, there was a gap
-    :param time: the time of its first sample. None: the time since the sample 0
+    :param samples: a float64 array of shape (samples, channels)
+    :param rate: the sample rate, in Hz
+    :param index: the index of the first sample in the whole signal. If it does not continue the previous
+        block, there was a gap
+    :param time: the time of the first sample, in ns. With None, times are measured from sample 0
     """
 
     samples: Annotated[Array, Schema.tensor("float64", 2)]
@@ -58,7 +61,7 @@ class Signal(msgspec.Struct, frozen=True):
     time: int | None = None
 
     def time_of(self, index: float) -> int:
-        """Return the time of the sample with a number, also of another block."""
+        """Return the time in ns of the sample with this index, which can be outside this block."""
         if self.time is None:
             return round(index * 1e9 / self.rate)
         return self.time + round((index - self.index) * 1e9 / self.rate)
@@ -67,14 +70,14 @@ class Signal(msgspec.Struct, frozen=True):
 class Spectrum(msgspec.Struct, frozen=True):
     """The Fourier transforms of consecutive windows of a signal.
 
-    :param bins: complex128, of the shape (windows, channels, size // 2 + 1).
-        The bin k is at `k * rate / size` Hz
-    :param rate: that of the signal
-    :param size: the samples of a window
-    :param hop: the samples from the start of one window to that of the next
-    :param window: the name of the taper
-    :param index: the number of the first sample of the first window
-    :param time: the time of that sample
+    :param bins: a complex128 array of shape (windows, channels, size // 2 + 1). Bin k is at `k * rate / size`
+        Hz
+    :param rate: the sample rate of the signal, in Hz
+    :param size: the length of a window, in samples
+    :param hop: the distance between the starts of two windows, in samples
+    :param window: the name of the window function
+    :param index: the index of the first sample of the first window
+    :param time: the time of that sample, in ns
     """
 
     bins: Annotated[Array, Schema.tensor("complex128", 3)]
@@ -87,20 +90,22 @@ class Spectrum(msgspec.Struct, frozen=True):
 
 
 class Image(msgspec.Struct, frozen=True):
-    """A picture, or a frame of a video. Events with different keys are different cameras.
+    """An image, or one frame of a video.
+
+    Events with different keys belong to different cameras.
 
     >>> import numpy
     >>> from meshfold.library import Image
     >>> Image(numpy.zeros((480, 640, 1), "uint8"), "gray").format
     'gray'
 
-
-    :param pixels: uint8, of the shape (height, width, channels)
-    :param format: what the channels are: `rgb`, `bgr`, `rgba` or `gray`
-    :param time: when it was taken. None: the time of its event
-    :param origin: where it lies in the picture that it was cut or scaled from, as (left, top, scale of x,
-        scale of y). Its pixel (x, y) is at (left + x * scale of x, top + y * scale of y) there
-    :raises ValueError: if it has no pixels, or the channels do not fit the format
+    :param pixels: a uint8 array of shape (height, width, channels)
+    :param format: the channel layout: `rgb`, `bgr`, `rgba` or `gray`
+    :param time: the capture time, in ns. None means the time of the event
+    :param origin: the image's placement in the original that it was cropped or scaled from, as (left, top, x
+        scale, y scale). The pixel (x, y) corresponds to (left + x * x scale, top + y * y scale) in the
+        original
+    :raises ValueError: if the image is empty, or the number of channels does not match `format`
     """
 
     pixels: Annotated[Array, Schema.tensor("uint8", 3)]
@@ -113,16 +118,16 @@ class Image(msgspec.Struct, frozen=True):
             raise ValueError(f"an image in {self.format} cannot have the shape {self.pixels.shape}")
 
     def in_origin(self, x: float, y: float) -> tuple[float, float]:
-        """Return where a place of this image is in the picture that it was cut or scaled from."""
+        """Map a point of this image to the original that it was cropped or scaled from."""
         left, top, across, down = self.origin
         return left + x * across, top + y * down
 
 
 class Box(msgspec.Struct, frozen=True):
-    """Something in a picture, in the pixels of the picture before it was cut or scaled.
+    """A bounding box, in the pixel coordinates of the original image before any cropping or scaling.
 
-    :param points: its landmarks or outline, as (x, y)
-    :param track: a number that it keeps from frame to frame
+    :param points: the object's landmarks or outline, as (x, y) pairs
+    :param track: a number that identifies the object across frames
     """
 
     left: float
@@ -136,14 +141,14 @@ class Box(msgspec.Struct, frozen=True):
 
 
 class Boxes(msgspec.Struct, frozen=True):
-    """All that was found in one picture, and the time of that picture."""
+    """The objects that were detected in one image, and the time of that image in ns."""
 
     boxes: list[Box]
     time: int = 0
 
 
 class Classes(msgspec.Struct, frozen=True):
-    """The most probable class, and the scores of the best ones by their labels, in falling order."""
+    """The result of a classification: the best class, and the top scores by label in descending order."""
 
     label: str
     score: float
@@ -151,10 +156,10 @@ class Classes(msgspec.Struct, frozen=True):
 
 
 class Motion(msgspec.Struct, frozen=True):
-    """What has changed since the frame before.
+    """The change between a video frame and the previous one.
 
-    :param share: the changed part of the picture, from 0 to 1
-    :param box: the box around all changes, if it is `moving`
+    :param share: the fraction of the image that has changed, from 0 to 1
+    :param box: the bounding box of all changes, if `moving` is true
     """
 
     moving: bool
@@ -164,8 +169,9 @@ class Motion(msgspec.Struct, frozen=True):
 
 
 class Poses(msgspec.Struct, frozen=True):
-    """Where a frame of reference lies in its parent, at some times.
-    A point p of `frame` is at `rotation(p) + position` there.
+    """The position and orientation of a coordinate frame in its parent frame, at one or more times.
+
+    A point p in `frame` is at `rotation(p) + position` in `parent`.
 
     >>> import numpy
     >>> from meshfold.library import Poses
@@ -174,12 +180,11 @@ class Poses(msgspec.Struct, frozen=True):
     ...     fixed=True,
     ... )
 
-
-    :param times: int64, of the shape (n,)
-    :param positions: float64, of the shape (n, 3), in metres
-    :param rotations: float64, of the shape (n, 4): quaternions as (x, y, z, w)
-    :param fixed: the last pose holds at all times
-    :raises ValueError: if the three have different lengths
+    :param times: an int64 array of shape (n,), in ns
+    :param positions: a float64 array of shape (n, 3), in metres
+    :param rotations: a float64 array of shape (n, 4), with quaternions as (x, y, z, w)
+    :param fixed: whether the transform is static, so that the last pose is valid at all times
+    :raises ValueError: if the three arrays have different lengths
     """
 
     parent: str
@@ -195,16 +200,17 @@ class Poses(msgspec.Struct, frozen=True):
 
 
 class Points(msgspec.Struct, frozen=True):
-    """Points in a frame of reference.
+    """A set of 3D points in a coordinate frame.
 
     >>> import numpy
     >>> from meshfold.library import Points
     >>> scan = Points("lidar", numpy.array([0]), numpy.array([[1.0, 0, 0], [0, 2.0, 0]]))
 
-
-    :param times: int64: when each point was measured, or one time for all
-    :param positions: float64, of the shape (n, 3), in metres
-    :raises ValueError: if there is neither one time nor one for each point
+    :param frame: the name of the coordinate frame
+    :param times: an int64 array with the measurement time of each point in ns, or with one time for all
+        points
+    :param positions: a float64 array of shape (n, 3), in metres
+    :raises ValueError: if `times` has neither one element nor one for each point
     """
 
     frame: str

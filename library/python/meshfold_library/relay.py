@@ -1,6 +1,6 @@
-"""A relay on loopback, through which a library reaches only the servers that `Effects` allows.
+"""A loopback TCP relay that restricts a library to the servers that `Effects` allows.
 
-FFmpeg and Chromium follow redirects and links by themselves, so checking the first address is not enough.
+FFmpeg and Chromium follow redirects and links on their own, so checking only the first address is not enough.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Relay(socketserver.ThreadingTCPServer, ABC):
 
     @abstractmethod
     def destination(self, client: socket.socket) -> tuple[str, int]:
-        """Return the server for a new connection. Raises `OSError` to refuse it."""
+        """Return the server for a new connection. Raises `OSError` to reject it."""
 
     def editor(self) -> Callable[[bytes], bytes]:
         """Return the function that edits what the server of a new connection sends."""
@@ -67,20 +67,20 @@ class Relay(socketserver.ThreadingTCPServer, ABC):
 
     def close(self) -> None:
         """Stop listening, and end all connections."""
-        _cut(self.socket)
+        _shut_down(self.socket)
         self.shutdown()
         self.server_close()
         for client in self._clients.copy():
-            _cut(client)
+            _shut_down(client)
 
 
 def _pump(source: socket.socket, sink: socket.socket, edit: Callable[[bytes], bytes]) -> None:
     with contextlib.suppress(OSError):
         while chunk := source.recv(_CHUNK_BYTES):
             sink.sendall(edit(chunk))
-    _cut(sink)
+    _shut_down(sink)
 
 
-def _cut(connection: socket.socket) -> None:
+def _shut_down(connection: socket.socket) -> None:
     with contextlib.suppress(OSError):
         connection.shutdown(socket.SHUT_RDWR)

@@ -1,9 +1,9 @@
-"""The base of templates that remember the past of a stream, such as a filter or a tracker.
+"""The base class of templates that keep per-key state, such as filters and trackers.
 
-Each key is a stream of its own. Its memory is part of the actor's state, so it survives a restart and a
-failover. It is emptied if the stream has a gap, or changes its form, or the parameters have changed. Results
-then have the taint DELIVERY_DROPPED, as long as the missing past would have counted. For the same time,
-results keep the taints and labels of the events in the memory.
+Each key is a separate stream. Its state is part of the actor's state, so it survives a restart and a
+failover. The state is reset when the stream has a gap or changes its format, and when the parameters change.
+Results then have the taint DELIVERY_DROPPED for as long as the missing data would have affected them. In the
+same way, results inherit the taints and labels of each input event for as long as it affects them.
 """
 
 from __future__ import annotations
@@ -20,21 +20,22 @@ from meshfold_core.actors.state import Pool
 from meshfold_core.actors.tick import Tick
 from meshfold_core.model.event import Event
 
-__all__ = ("Past", "Stateful")
+__all__ = ("Stateful", "StreamState")
 
-#: Beyond so many keys, the one that was silent longest is forgotten.
+#: The maximum number of keys. The least recently used one is evicted first.
 KEYS_MAX: Final = 4096
 _GAP: Final = "DELIVERY_DROPPED"
 
 
-class Past(msgspec.Struct):
-    """What is kept of one stream. Replace its fields, and never change their contents:
-    the saved state shares them.
+class StreamState(msgspec.Struct):
+    """The state of one stream.
 
-    :param form: what must stay the same for the memory to be valid
+    Assign new values to its fields instead of mutating them, because checkpoints share those objects.
+
+    :param form: the format of the stream, which must stay the same for `memory` to be valid
     :param end: the position at which the next event should begin
     :param taints: for each taint, the position up to which results get it. `labels` is the same
-    :param memory: belongs to the template. None: the stream begins
+    :param memory: the template's own state, or None at the start of the stream
     """
 
     form: tuple[Any, ...]
@@ -43,11 +44,11 @@ class Past(msgspec.Struct):
     labels: dict[str, int]
     memory: Any = None
 
-    def __deepcopy__(self, memo: object) -> Past:
+    def __deepcopy__(self, memo: object) -> StreamState:
         return msgspec.structs.replace(self)
 
     def emit(self, tick: Tick[Any], port: Out[Any], value: Any, key: str | None = None) -> None:
-        """Emit a result with the taints and labels of the past."""
+        """Emit a result with the taints and labels of the earlier events that still affect it."""
         if self.taints or self.labels:
             tick.emit(port, value, key=key, taints=[*self.taints], labels=[*self.labels])
         else:
@@ -55,50 +56,49 @@ class Past(msgspec.Struct):
 
 
 class Stateful(Actor):
-    """An actor that keeps a `Past` for each key."""
+    """An actor that keeps a `StreamState` for each key."""
 
     @functools.cached_property
     def _settings_digest(self) -> str:
         return hashlib.sha256(repr((type(self).__name__, self.config)).encode()).hexdigest()[:16]
 
     def streams(self, tick: Tick[Any]) -> Pool:
-        """Return the `Past` of each key, the one that was silent longest first."""
+        """Return the `StreamState` of each key, least recently used first."""
         return tick.pool("streams", items_max=KEYS_MAX)
 
-    def before_reset(self, tick: Tick[Any], past: Past, key: str | None) -> None:
-        """Emit what a memory has that would be lost, because it is about to be emptied."""
+    def before_reset(self, tick: Tick[Any], past: StreamState, key: str | None) -> None:
+        """Flush any buffered results of a stream whose state is about to be reset."""
 
-    def recall(
+    def state_for(
         self,
         tick: Tick[Any],
         event: Event[Any],
         form: tuple[Any, ...],
         span: tuple[int, int],
         reach: int,
-        pause_max: int = 0,
-    ) -> Past:
-        """Return the past of an event's stream, moved on to the end of that event.
-        What the tick sets there is kept.
+        gap_max: int = 0,
+    ) -> StreamState:
+        """Return the state of an event's stream, advanced to the end of that event.
 
         :param span: the positions at which the event begins and ends, in samples or ns
         :param reach: for how long after its end an event has an effect on results
-        :param pause_max: how much later than the end of the event before it may begin, without a gap
+        :param pause_max: the largest distance from the end of the previous event that does not count as a gap
         """
         first, end = span
         form = (self._settings_digest, *form)
         streams = self.streams(tick)
         key = event.key
-        past: Past | None = streams.pop(key, None)
+        past: StreamState | None = streams.pop(key, None)
         if past is None:
-            past = Past(form, first, {}, {})
+            past = StreamState(form, first, {}, {})
             if len(streams) >= KEYS_MAX:
-                # This key may have been forgotten, too.
+                # This key may have been evicted, too.
                 oldest = next(iter(streams))
                 self.before_reset(tick, streams.pop(oldest), oldest)
                 past.taints = {_GAP: first + reach + 1}
-        elif past.form != form or not 0 <= first - past.end <= pause_max:
+        elif past.form != form or not 0 <= first - past.end <= gap_max:
             self.before_reset(tick, past, key)
-            past = Past(form, first, {_GAP: first + reach + 1}, {})
+            past = StreamState(form, first, {_GAP: first + reach + 1}, {})
         taints = event.taints
         if taints or past.taints:
             past.taints = _lasting(past.taints, first) | dict.fromkeys(taints, end + reach)

@@ -1,5 +1,6 @@
-"""Inputs that take a tensor of any schema that fits,
-so that a wrong one is refused when the network is checked.
+"""Tensor inputs that accept any compatible schema.
+
+The dtype and shape are checked when the network is validated, so a mismatch is found before any event flows.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Templates that calculate with vectors, rotations and matrices. Each has a table of operations."""
+"""Templates for vector, rotation and matrix arithmetic.
+
+Each template has a table of operations, from which the parameter `do` selects one. The operation determines
+the types of the ports.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ class _Operation(NamedTuple):
     function: Callable[..., Any]
 
 
-class _Calculating(Actor):
+class _TensorOperation(Actor):
     wait = "zip"
     described_ports = ("a tensor, b tensor", "out tensor")
     operations: ClassVar[dict[str, _Operation]]
@@ -77,17 +81,20 @@ def _dot(a: Array, b: Array) -> Array:
 def _unit(a: Array) -> Array:
     lengths = numpy.linalg.norm(a, axis=1, keepdims=True)
     if not lengths.all():
-        raise ValueError("a vector of the length 0 has no direction")
+        raise ValueError("a vector of length 0 has no direction")
     units: Array = a / lengths
     return units
 
 
-class Vector(_Calculating):
-    """Calculates with vectors, of the shape (n, 3). A single one goes with each of the others.
+class Vector(_TensorOperation):
+    """Applies the operation `do` to vectors of shape (n, 3).
 
-    `add`, `subtract`, `cross`, `lerp` (at `t`, from 0 for a to 1 for b) and `reflect` (a, at the plane with
-    the normal b) give vectors. `dot` and `distance` give numbers, of the shape (n,). `length`, `normalize`
-    and `scale` (by `t`) need only a. With the parameter `b`, there is no such input.
+    `add`, `subtract`, `cross`, `lerp` and `reflect` return vectors. `lerp` interpolates from a at `t=0` to b
+    at `t=1`, and `reflect` mirrors a in the plane whose normal is b. `dot` and `distance` return numbers of
+    shape (n,). `length`, `normalize` and `scale` (by `t`) use only the input a.
+
+    A single vector is broadcast against the other operand. If you set the parameter `b`, it is used as a
+    constant and the input b does not exist.
     """
 
     example: ClassVar[dict[str, Any]] = {"do": "cross", "b": [0, 0, 1]}
@@ -129,14 +136,16 @@ def _slerp(config: Any, a: Array, b: Array) -> Array:
     return between
 
 
-class Rotate(_Calculating):
-    """Calculates with rotations: quaternions as (x, y, z, w), of the shape (n, 4).
-    A single one goes with each of the others.
+class Rotate(_TensorOperation):
+    """Applies the operation `do` to rotations, which are (x, y, z, w) quaternions of shape (n, 4).
 
-    `from_euler` and `to_euler` convert from and to angles of the shape (n, 3), about the `axes`: lower case
-    for fixed axes, and upper case for those that turn along. They are in radians, or in `degrees`. `multiply`
-    gives b and then a. `slerp` gives the rotation at `t` between a and b. `invert` needs only a. `apply`
-    rotates the vectors b. With the parameter `b`, there is no such input.
+    `from_euler` and `to_euler` convert from and to Euler angles of shape (n, 3) about `axes`. Lowercase axes
+    are extrinsic (fixed), and uppercase axes are intrinsic. Angles are in radians unless `degrees` is set.
+    `multiply` returns the rotation that applies b first and then a. `slerp` interpolates between a and b at
+    `t`. `invert` uses only the input a. `apply` rotates the vectors b.
+
+    A single value is broadcast against the other operand. If you set the parameter `b`, it is used as a
+    constant and the input b does not exist.
     """
 
     example: ClassVar[dict[str, Any]] = {"do": "from_euler", "degrees": True}
@@ -184,13 +193,15 @@ def _apply(_: object, a: Array, b: Array) -> Array:
     return points
 
 
-class Matrix(_Calculating):
-    """Calculates with homogeneous matrices, of the shape (n, 4, 4).
-    A single one goes with each of the others.
+class Matrix(_TensorOperation):
+    """Applies the operation `do` to homogeneous transformation matrices of shape (n, 4, 4).
 
-    `translation` and `scaling` make them of vectors, and `rotation` of quaternions. `multiply` gives b
-    and then a. `invert` needs only a. `apply` transforms the points b. With the parameter `b`, there is
-    no such input.
+    `translation` and `scaling` build matrices from vectors, and `rotation` builds them from quaternions.
+    `multiply` returns the transformation that applies b first and then a. `invert` uses only the input a.
+    `apply` transforms the points b.
+
+    A single value is broadcast against the other operand. If you set the parameter `b`, it is used as a
+    constant and the input b does not exist.
     """
 
     example: ClassVar[dict[str, Any]] = {"do": "apply", "b": [1, 0, 0]}

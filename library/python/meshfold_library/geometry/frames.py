@@ -1,4 +1,7 @@
-"""The template that places points by the poses at their time."""
+"""The template that transforms points between coordinate frames.
+
+Points can arrive before the poses that they need, so they wait in a bounded buffer.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from meshfold_core.actors.actor import Actor
 from meshfold_core.actors.ports import In, Out
 from meshfold_core.actors.tick import Tick
 from meshfold_core.model.event import Event
-from meshfold_library.geometry.tree import Received, Tree, Unknown
+from meshfold_library.geometry.tree import PoseUnavailable, Received, Tree
 from meshfold_library.parameters import Count, Seconds, Settings
 from meshfold_library.records import Points, Poses
 
@@ -21,48 +24,47 @@ _FRAMES_MAX: Final = 1024
 _WAITING_MAX: Final = 64
 
 
-class Question(msgspec.Struct, frozen=True):
-    """Asks for the pose of a frame at a time."""
+class PoseQuery(msgspec.Struct, frozen=True):
+    """A request for the pose of a frame at a time."""
 
     frame: str
     time: int
 
 
 class Unplaced(msgspec.Struct):
-    """An event that was given up."""
+    """An event that could not be transformed, with the reason."""
 
     event: str
     reason: str
 
 
-class Waiting(msgspec.Struct, frozen=True):
-    """Points or a question that wait for their poses, since a time of the graph's clock."""
+class PendingEvent(msgspec.Struct, frozen=True):
+    """Points or a query that have been waiting for their poses since `since`, on the graph's clock."""
 
     received: Received
     key: str | None
     since: int
 
-    def __deepcopy__(self, memo: object) -> Waiting:
+    def __deepcopy__(self, memo: object) -> PendingEvent:
         return self
 
 
 class Frames(Actor):
-    """Keeps a tree of frames of reference, and transforms `points` into the frame `target`,
-    each by the pose at its time.
+    """Transforms `points` into the coordinate frame `target`, using the poses at each point's time.
 
-    `poses` takes the poses of any frame in its parent. The last `history` of each are kept, and those that
-    are at most `gap` apart are interpolated. Nothing is extrapolated. `{frame, time}` on `question` gives the
-    pose of that frame in the target, on `pose`.
+    The input `poses` builds a tree of frames, in which each pose places a frame in its parent. The last
+    `history` poses of each frame are kept. Poses that are at most `gap` apart are interpolated, and nothing
+    is extrapolated. Send `{frame, time}` to `query` to get that frame's pose in the target frame on `pose`.
 
-    Up to 64 events wait for their poses. Those that have waited for `timeout` go to `unplaced` with the
-    reason, at the next event. The poses that were used are parents of a result. All keys share one tree, so
-    give the frames of each robot their own names.
+    Up to 64 events can wait for their poses. An event that has waited longer than `timeout` is sent to
+    `unplaced`, with the reason, when the next event arrives. The poses that were used become parents of the
+    result in its lineage. All keys share one tree, so give each robot's frames their own names.
     """
 
-    optional_inputs = ("points", "question")
+    optional_inputs = ("points", "query")
     poses = In(Poses)
     points = In(Points)
-    question = In(Question)
+    query = In(PoseQuery)
     out = Out(Points)
     pose = Out(Poses)
     unplaced = Out(Unplaced)
@@ -77,7 +79,7 @@ class Frames(Actor):
         timeout: Seconds = 5.0
 
     def run(self, tick: Tick[None]) -> None:
-        """Add poses, points or a question. Then answer what can be answered."""
+        """Add poses, points or a query, and process the waiting events whose poses are now known."""
         event = tick.event(tick.port)
         received = _received(event)
         tree = Tree(tick.pool("links", items_max=_FRAMES_MAX), round(self.config.gap * 1e9))
@@ -85,14 +87,14 @@ class Frames(Actor):
         if tick.port == "poses":
             tree.add(received, self.config.history)
         else:
-            waiting[event.id] = Waiting(received, event.key, tick.now)
+            waiting[event.id] = PendingEvent(received, event.key, tick.now)
         for name, entry in list(waiting.items()):
             is_overdue = tick.now - entry.since > self.config.timeout * 1e9 or len(waiting) > _WAITING_MAX
             if tick.port != "poses" and name != event.id and not is_overdue:
                 continue
             try:
-                self._answer(tick, tree, entry)
-            except Unknown as unknown:
+                self._transform(tick, tree, entry)
+            except PoseUnavailable as unknown:
                 if not is_overdue:
                     continue
                 tick.emit(self.unplaced, Unplaced(name, str(unknown)), key=entry.key, parents=[name])
@@ -101,7 +103,7 @@ class Frames(Actor):
             del waiting[name]
         tick.done()
 
-    def _answer(self, tick: Tick[None], tree: Tree, waiting: Waiting) -> None:
+    def _transform(self, tick: Tick[None], tree: Tree, waiting: PendingEvent) -> None:
         value = waiting.received.value
         target = self.config.target
         times = value.times if isinstance(value, Points) else numpy.array([value.time])
@@ -124,7 +126,7 @@ class Frames(Actor):
 
 def _received(event: Event[Any]) -> Received:
     value = event.value
-    times = numpy.array([value.time], "int64") if isinstance(value, Question) else value.times
+    times = numpy.array([value.time], "int64") if isinstance(value, PoseQuery) else value.times
     if not len(times) or times.min() < 0:
-        raise ValueError("there must be a time, and none before 1970")
+        raise ValueError("the event needs at least one time, and none may be before 1970")
     return Received(value, event.id, event.taints, event.labels, int(times.min()), int(times.max()))

@@ -1,4 +1,7 @@
-"""The template that fuses an inertial measurement unit."""
+"""The template that estimates orientation from an inertial measurement unit.
+
+It is built on the AHRS algorithm of imufusion.
+"""
 
 from __future__ import annotations
 
@@ -13,30 +16,30 @@ from meshfold_core.actors.ports import Out
 from meshfold_core.actors.tick import Tick
 from meshfold_library.parameters import Settings
 from meshfold_library.records import Array, Poses, Signal
-from meshfold_library.signal.blocks import OnSignal, require_finite
-from meshfold_library.stateful import Past
+from meshfold_library.signal.blocks import SignalActor, require_finite
+from meshfold_library.stateful import StreamState
 
 __all__ = ("FuseImu",)
 
 Gain: TypeAlias = Annotated[float, msgspec.Meta(ge=0.001, le=100)]
 
 #: More samples than any stream has.
-_FOR_EVER: Final = 2**60
-#: An error has decayed after so many seconds, divided by the gain.
+_UNBOUNDED: Final = 2**60
+#: An error has decayed after this many seconds, divided by the gain.
 _SETTLING: Final = 20
 
 
-class FuseImu(OnSignal):
-    """Fuses a gyroscope and an accelerometer into the orientation of `frame` in `parent`,
-    with one pose for each sample.
+class FuseImu(SignalActor):
+    """Fuses gyroscope and accelerometer samples into the orientation of `frame` in `parent`.
 
-    The channels are x, y and z of the gyroscope in its `unit`, then those of the accelerometer, and with
-    `magnetometer` those of that, in any unit. In the parent, z points up. `gain` says how fast the other
-    sensors correct the gyroscope. Positions are zero.
+    It emits one pose for each sample. The signal's channels are the x, y and z of the gyroscope in `unit`,
+    followed by those of the accelerometer and, if `magnetometer` is set, the magnetometer. The last two can
+    have any unit. In the parent frame, z points up. `gain` sets how quickly the other sensors correct the
+    gyroscope's drift. All positions are zero.
 
-    With a magnetometer, x points north. Without one, the heading begins at 0 and is never corrected, so a
-    taint stays until the next gap. After a gap the heading begins at 0 again, and all poses have the taint
-    DELIVERY_DROPPED.
+    With a magnetometer, x points north. Without one, the heading starts at 0 and is never corrected, so a
+    taint on any sample persists until the next gap. After a gap, the heading restarts at 0 and all later
+    poses have the taint DELIVERY_DROPPED.
     """
 
     out = Out(Poses)
@@ -52,9 +55,9 @@ class FuseImu(OnSignal):
         gain: Gain = 0.5
 
     def reach(self, rate: float) -> int:
-        return round(_SETTLING * rate / self.config.gain) if self.config.magnetometer else _FOR_EVER
+        return round(_SETTLING * rate / self.config.gain) if self.config.magnetometer else _UNBOUNDED
 
-    def process(self, tick: Tick[Any], signal: Signal, past: Past) -> None:
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
         config = self.config
         count, channels = signal.samples.shape
         if channels != (9 if config.magnetometer else 6):
@@ -86,9 +89,7 @@ class FuseImu(OnSignal):
 
 
 def _at_rest(readings: Array) -> Array:
-    """Return the orientation in which the accelerometer points up and the magnetometer north,
-    as (w, x, y, z).
-    """
+    """Return the (w, x, y, z) orientation in which the accelerometer points up and the magnetometer north."""
     _, up, *north = readings.astype("float64")
     if not up.any():
         raise ValueError("the accelerometer reads zero, so there is no first orientation")

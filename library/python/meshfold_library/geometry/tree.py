@@ -1,5 +1,7 @@
-"""A tree of frames of reference, with the recent poses of each.
-It has no clock and no newest time, so a wrong time harms no other.
+"""A tree of coordinate frames, with the recent poses of each frame.
+
+The tree has no clock and tracks no latest time, so a pose with a wrong timestamp cannot invalidate the
+others.
 """
 
 from __future__ import annotations
@@ -14,10 +16,10 @@ from scipy.spatial.transform import Rotation, Slerp
 from meshfold_library.geometry.algebra import rotations_of
 from meshfold_library.records import Array, Poses
 
-__all__ = ("Placement", "Received", "Tree", "Unknown")
+__all__ = ("Placement", "PoseUnavailable", "Received", "Tree")
 
 
-class Unknown(Exception):
+class PoseUnavailable(Exception):
     """The tree does not have a pose, or not yet."""
 
 
@@ -67,17 +69,20 @@ class Tree:
         self._gap_ns = gap_ns
 
     def add(self, block: Received, count_max: int) -> None:
-        """Add poses, and forget those that came first.
-        Raises `ValueError` if they are not valid, or close a cycle.
+        """Add poses, and evict the oldest ones beyond `count_max`.
+
+        :raises ValueError: if the poses are invalid, or would create a cycle
         """
         poses: Poses = block.value
         squares = numpy.vecdot(poses.rotations, poses.rotations)
         if not (abs(squares - 1) < 0.1).all() or not numpy.isfinite(poses.positions).all():
-            raise ValueError("a position is not finite, or a rotation is no unit quaternion")
+            raise ValueError("a position is not finite, or a rotation is not a unit quaternion")
         link = self._links.get(poses.frame)
         if link is None or link.newest.parent != poses.parent or poses.fixed or link.newest.fixed:
             if poses.frame in self._ancestry(poses.parent):
-                raise ValueError(f"{poses.frame} cannot lie in {poses.parent}, which lies in it")
+                raise ValueError(
+                    f"{poses.frame} cannot be a child of {poses.parent}, because that would form a cycle"
+                )
             link = Link((), 0)
         blocks = (*link.blocks, block)
         count = link.count + len(poses.times)
@@ -93,12 +98,12 @@ class Tree:
         return frames
 
     def place(self, frame: str, target: str, times: Array) -> Placement:
-        """Return where a frame lies in another one at some times. Raises `Unknown`."""
+        """Return where a frame lies in another one at some times. Raises `PoseUnavailable`."""
         upward = self._ancestry(frame)
         downward = self._ancestry(target)
         common = next((ancestor for ancestor in upward if ancestor in downward), None)
         if common is None:
-            raise Unknown(f"no poses connect {frame} with {target}")
+            raise PoseUnavailable(f"no poses connect {frame} with {target}")
         ours = self._chain(upward[: upward.index(common)], times)
         if common == target:
             return ours
@@ -127,7 +132,7 @@ class Tree:
         end = latest + self._gap_ns
         # Of two poses with one time, the one that came last counts.
         near = [block for block in reversed(link.blocks) if block.last >= start and block.first <= end]
-        unknown = Unknown(f"{frame} has no poses around the times from {earliest} to {latest}")
+        unknown = PoseUnavailable(f"{frame} has no poses around the times from {earliest} to {latest}")
         if not near:
             raise unknown
         known, rows = numpy.unique(

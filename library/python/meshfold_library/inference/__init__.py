@@ -1,3 +1,6 @@
-"""The family `inference`: models and their results, on ONNX Runtime."""
+"""The `inference` family: machine learning models, built on ONNX Runtime.
+
+It also contains the preprocessing, postprocessing and object tracking that surround a model.
+"""
 
 __all__ = ()

@@ -1,4 +1,8 @@
-"""Templates before and behind a model: they make its input, and read its output."""
+"""Preprocessing and postprocessing templates for models.
+
+They convert an image into a model's input tensor, and a model's output tensor into classes, boxes or
+landmarks.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ from meshfold_core.actors.actor import Actor
 from meshfold_core.actors.ports import In, Out
 from meshfold_core.actors.tick import Tick
 from meshfold_core.schema import Schema
-from meshfold_library.parameters import Count, Finite, Pixels, Settings, Share, check_size
+from meshfold_library.parameters import Count, Finite, Pixels, Ratio, Settings, check_size
 from meshfold_library.records import CHANNELS, Array, Box, Boxes, Classes, Image
 from meshfold_library.tensors import Layout
 from meshfold_library.vision.changes import converted
@@ -28,12 +32,13 @@ Rank: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=8)]
 
 
 class ToTensor(Actor):
-    """Makes the input of a model of an image: a batch of one, in the `format` and with the axes in the
-    `order` that it wants.
+    """Converts an image into a model's input tensor, with a batch size of one.
 
-    For `float32`, each channel becomes `(pixel / 255 - mean) / deviation`. `uint8` keeps the pixels. An image
-    that is not `width` by `height` is a failure. Give these, and a model that wants another size is refused
-    when the network is checked.
+    `format` selects the channels, and `order` the order of the axes. With `float32`, each channel is
+    normalized to `(pixel / 255 - mean) / deviation`. With `uint8`, the pixel values are unchanged.
+
+    If you set `width` and `height`, an image of another size is a failure, and a model that expects another
+    size is rejected when the network is validated.
     """
 
     in_ = In(Image)
@@ -91,7 +96,7 @@ class ToTensor(Actor):
         tick.done(out=tensor)
 
 
-class _OnOutput(Actor, ABC):
+class _PostProcessor(Actor, ABC):
     """Reads the output of a model for one image."""
 
     @abstractmethod
@@ -118,11 +123,11 @@ class _OnOutput(Actor, ABC):
         return str(self.config.labels[number] if self.config.labels else number)
 
 
-class FindClasses(_OnOutput):
-    """Emits `{label, score, scores}` for the output of a classifier, of the shape (1, classes).
-    `scores` has the `top` best.
+class FindClasses(_PostProcessor):
+    """Converts a classifier's output, of shape (1, classes), into `{label, score, scores}`.
 
-    Without `labels`, a label is the number of the class. `softmax` turns logits into probabilities.
+    `scores` contains the `top` best classes. Without `labels`, a class is labelled with its index. `softmax`
+    converts logits into probabilities.
     """
 
     out = Out(Classes)
@@ -159,18 +164,20 @@ def _time_of(tick: Tick[None]) -> tuple[Image, int]:
     return image, event.time if image.time is None else image.time
 
 
-class FindBoxes(_OnOutput):
-    """Emits the boxes in the output of a detector.
-    `image` takes the image that the model has seen, for its origin and time.
+class FindBoxes(_PostProcessor):
+    """Converts an object detector's output into bounding boxes.
 
-    The `layout` is one of these, with coordinates in pixels, or with `relative` from 0 to 1:
+    Connect `image` to the image that the model received, which provides the origin and the time of the boxes.
+    Coordinates in the tensor are in pixels, or from 0 to 1 if `relative` is set. The supported values of
+    `layout` are:
 
-    - `yolov8`: (1, 4 + classes, boxes), with middle, width, height and a score for each class;
-    - `yolov5`: (1, boxes, 5 + classes), the same with a score for the box before those of the classes;
-    - `corners`: (1, boxes, 6), with left, top, right, bottom, score and the number of the class.
+    - `yolov8`: (1, 4 + classes, boxes), with the centre, width, height and a score for each class;
+    - `yolov5`: (1, boxes, 5 + classes), the same with an objectness score before the class scores;
+    - `corners`: (1, boxes, 6), with left, top, right, bottom, score and class index.
 
-    Boxes below `score` are left out. So is one that overlaps a better one of its class by more than
-    `overlap`, as intersection over union. The best `most` remain.
+    Boxes that score below `score` are discarded. Non-maximum suppression then discards each box whose
+    intersection over union with a better box of the same class exceeds `overlap`. At most `most` boxes are
+    emitted.
     """
 
     wait = "zip"
@@ -184,8 +191,8 @@ class FindBoxes(_OnOutput):
 
         layout: Literal["yolov8", "yolov5", "corners"]
         labels: tuple[str, ...] = ()
-        score: Share = 0.25
-        overlap: Share = 0.45
+        score: Ratio = 0.25
+        overlap: Ratio = 0.45
         most: Count = 100
         relative: bool = False
 
@@ -197,7 +204,7 @@ class FindBoxes(_OnOutput):
         return Layout("float32", (None, None, width))
 
     def run(self, tick: Tick[None]) -> None:
-        """Read and thin out the boxes."""
+        """Decode the boxes, and apply non-maximum suppression."""
         config = self.config
         rows = self._only(tick).T if config.layout == "yolov8" else self._only(tick)
         image, time = _time_of(tick)
@@ -224,12 +231,11 @@ class FindBoxes(_OnOutput):
         tick.done(out=Boxes(boxes, time))
 
 
-class FindLandmarks(_OnOutput):
-    """Emits the landmarks in the output of a model, as the `points` of one box around them.
-    `image` is as in `inference.boxes`.
+class FindLandmarks(_PostProcessor):
+    """Converts a model's output into landmarks, emitted as the `points` of one enclosing box.
 
-    The tensor has `rank` axes, and `values` numbers for each landmark.
-    The first two are x and y, in pixels, or with `relative` from 0 to 1.
+    `image` has the same purpose as in `inference.boxes`. The tensor has `rank` axes and `values` numbers for
+    each landmark. The first two are x and y, in pixels, or from 0 to 1 if `relative` is set.
     """
 
     wait = "zip"

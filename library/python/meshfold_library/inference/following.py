@@ -1,4 +1,7 @@
-"""Templates that follow boxes from frame to frame."""
+"""Object tracking and smoothing templates.
+
+They relate the bounding boxes of each video frame to those of earlier frames with the same key.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from scipy.optimize import linear_sum_assignment
 
 from meshfold_core.actors.ports import In, Out
 from meshfold_core.actors.tick import Tick
-from meshfold_library.parameters import Seconds, Settings, Share
+from meshfold_library.parameters import Ratio, Seconds, Settings
 from meshfold_library.records import Array, Box, Boxes
 from meshfold_library.stateful import Stateful
 
@@ -21,11 +24,11 @@ __all__ = ("Smooth", "Track")
 
 #: The most boxes of a frame, and the most tracks of a key.
 _BOXES_MAX: Final = 1024
-#: After so many time constants, the past of a mean counts for less than a millionth.
+#: After this many time constants, the past of a mean counts for less than a millionth.
 _DECAY: Final = 14
 
 
-class _OnBoxes(Stateful):
+class _BoxActor(Stateful):
     in_ = In(Boxes)
     out = Out(Boxes)
 
@@ -49,12 +52,12 @@ def _overlaps(old: Sequence[Box], new: Sequence[Box]) -> Array:
     return overlaps
 
 
-class Track(_OnBoxes):
-    """Gives each box a `track`: the number of the box with its label that it overlaps by at least `overlap`,
-    or else a new box.
+class Track(_BoxActor):
+    """Tracks objects across frames by giving each box a `track` number.
 
-    The pairs with the largest total overlap are chosen. A track ends when it was not seen for `lost`.
-    No number is used twice.
+    A box continues the track of an earlier box that has the same label and an intersection over union of at
+    least `overlap`. Any other box starts a new track. Boxes are matched so that the total overlap is largest.
+    A track ends when it has not been seen for the duration `lost`, and its number is never reused.
     """
 
     example: ClassVar[dict[str, Any]] = {"lost": "2s"}
@@ -62,7 +65,7 @@ class Track(_OnBoxes):
     class Config(Settings, frozen=True):
         """The parameters."""
 
-        overlap: Share = 0.3
+        overlap: Ratio = 0.3
         lost: Seconds = 1.0
 
     @dataclass
@@ -79,7 +82,7 @@ class Track(_OnBoxes):
             raise ValueError(f"a frame has more than {_BOXES_MAX} boxes")
         time = event.value.time or event.time
         lost_ns = round(self.config.lost * 1e9)
-        past = self.recall(tick, event, (), (time, time), lost_ns, lost_ns)
+        past = self.state_for(tick, event, (), (time, time), lost_ns, lost_ns)
         alive: list[tuple[Box, int]] = [entry for entry in past.memory or () if time - entry[1] <= lost_ns]
         overlaps = _overlaps([box for box, _ in alive], boxes)
         overlaps[overlaps < self.config.overlap] = 0
@@ -98,11 +101,12 @@ class Track(_OnBoxes):
         tick.done()
 
 
-class Smooth(_OnBoxes):
-    """Steadies the corners and landmarks of boxes, with an exponential mean of the time constant `seconds`.
+class Smooth(_BoxActor):
+    """Smooths the corners and landmarks of boxes with an exponential moving average.
 
-    A box continues the one of the frame before that has its track. Without tracks, it is the one with its
-    label and its place in the list. After more than `gap` without a frame, it begins anew.
+    `seconds` is the time constant. A box continues the box in the previous frame that has the same track.
+    Without tracks, it continues the box with the same label and the same index in the list. The average
+    restarts if no frame arrives for longer than `gap`.
     """
 
     example: ClassVar[dict[str, Any]] = {"seconds": 0.2}
@@ -118,7 +122,7 @@ class Smooth(_OnBoxes):
         event = tick.event(self.in_)
         time = event.value.time or event.time
         reach_ns = round(self.config.seconds * _DECAY * 1e9)
-        past = self.recall(tick, event, (), (time, time), reach_ns, round(self.config.gap * 1e9))
+        past = self.state_for(tick, event, (), (time, time), reach_ns, round(self.config.gap * 1e9))
         before, places = past.memory or (time, dict[Any, Array]())
         kept = math.exp((before - time) / 1e9 / self.config.seconds)
         boxes: list[Box] = []

@@ -1,4 +1,7 @@
-"""An ONNX model that is loaded, and runs the ticks of several threads as one batch."""
+"""A loaded ONNX model, with dynamic batching.
+
+Calls from several threads that wait for the model at the same time can run as one batch.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ def _layouts(ends: Sequence[Any]) -> dict[str, Layout]:
     layouts: dict[str, Layout] = {}
     for end in ends:
         if not end.type.startswith("tensor("):
-            raise ValueError(f"{end.name} is a {end.type}, and no tensor")
+            raise ValueError(f"{end.name} is a {end.type}, not a tensor")
         dtype: str = end.type.removeprefix("tensor(").removesuffix(")")
         axes = tuple(axis if isinstance(axis, int) and axis > 0 else None for axis in end.shape)
         layouts[end.name] = Layout(_DTYPES.get(dtype, dtype), axes)
@@ -40,9 +43,9 @@ def _layouts(ends: Sequence[Any]) -> dict[str, Layout]:
 
 
 class Model:
-    """A model. Making one raises whatever ONNX Runtime does for bytes that are none.
+    """A loaded model. For invalid bytes, the constructor raises ONNX Runtime's own error.
 
-    :param threads: for one run. None: as many as there are cores
+    :param threads: the number of threads for one run. None uses one for each core
     """
 
     def __init__(self, data: bytes, providers: Sequence[str], threads: int | None) -> None:
@@ -71,9 +74,7 @@ class Model:
         return results
 
     def run_in_batch(self, tensors: Sequence[Array]) -> Sequence[Array]:
-        """Like `run`, but together with the calls of other threads that wait for the model at
-        the same time.
-        """
+        """Like `run`, but batched with the concurrent calls of other threads."""
         job = _Job(tensors)
         self._waiting.append(job)
         with self._running:

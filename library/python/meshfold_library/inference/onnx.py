@@ -1,4 +1,8 @@
-"""The template that runs a model."""
+"""The template that runs an ONNX model.
+
+A replacement model is loaded and tested before it takes over,
+so the previous model keeps running if that fails.
+"""
 
 from __future__ import annotations
 
@@ -29,21 +33,22 @@ _CAPACITY: Final = 32
 
 
 class Onnx(Actor):
-    """Runs an ONNX model on tensors. Each result has the label `model:sha256:…`,
-    which everything made of it keeps.
+    """Runs an ONNX model on tensors.
 
-    The model is the `file` within `Effects.files`. With `hub`, it is that file of a repository on the Hugging
-    Face Hub, whose server must be in `Effects.http`. It is cached, and `revision` pins it. Weights in further
-    files are not read.
+    Each result has the label `model:sha256:…`, which every event derived from it inherits.
 
-    The ports have the types of the model. A single input is `in`, and a single output `out`. Several have the
-    model's names, and the inputs are taken in pairs. With `batch`, and `workers=8` in `Network.add`, up to 8
-    ticks run as one batch along the first axis.
+    `file` is the path of the model, and must be within `Effects.files`. If `hub` is set, `file` is instead a
+    file in that repository on the Hugging Face Hub, whose server must be in `Effects.http`. The download is
+    cached, and `revision` pins its version. External weight files are not read.
 
-    With `replaceable`, the input `model` takes the bytes of another model, also as a lazy payload. That event
-    is then a parent of each result. A model that does not load, has other ports or fails a trial is a
-    problem, and the last one goes on. If the first model comes that way too, describe `input` and `output` as
-    (dtype, shape). Ticks fail until it is there.
+    The ports have the model's types. A single input is named `in`, and a single output `out`. Several inputs
+    or outputs keep the model's names, and each run takes one tensor from each input. With `batch`, and
+    `workers=8` in `Network.add`, up to 8 ticks run as one batch along the first axis.
+
+    With `replaceable`, the input `model` accepts the bytes of a new model, also as a lazy payload. That event
+    becomes a parent of each later result. If the new model fails to load, has different ports or fails a test
+    run, the node reports a problem and the previous model keeps running. To deliver the first model this way
+    too, describe `input` and `output` as (dtype, shape). Ticks fail until that model arrives.
     """
 
     runs = "thread"
@@ -71,7 +76,7 @@ class Onnx(Actor):
 
         def __post_init__(self) -> None:
             if (self.input is None) != (self.output is None):
-                raise ValueError("describe both input and output, or none of them")
+                raise ValueError("describe both input and output, or neither")
             if self.file is None and (self.hub or not self.replaceable or self.input is None):
                 raise ValueError("name a file, or set replaceable, input and output")
 
@@ -128,7 +133,7 @@ class Onnx(Actor):
             for part in name.split("/")
         ):
             raise ValueError("file and revision must be names within the repository")
-        # The operator's own token is not for whoever has written the network.
+        # The operator's own token must not be available to the author of the network.
         cached = hf_hub_download(config.hub, config.file, revision=config.revision, token=False)
         return Effects(files=[cached]).read_config(cached)
 
@@ -175,7 +180,7 @@ class Onnx(Actor):
             try:
                 model = Model(tick.fetch("model"), self.config.providers, self.config.threads)
                 self._check_ports(model)
-                self._try_out(model)
+                self._smoke_test(model)
             except Exception as error:
                 tick.problems.report("model", f"a new model was refused: {error}", fix="send another one")
                 raise
@@ -197,7 +202,7 @@ class Onnx(Actor):
                     f"the model has {theirs_named}, not {wanted}", fix="use another one", item=self.added_as
                 )
 
-    def _try_out(self, model: Model) -> None:
+    def _smoke_test(self, model: Model) -> None:
         """Run a model on the last input. Before the first, use zeros if their shape is known."""
         (layout,) = model.inputs.values()
         sample = self._sample

@@ -1,3 +1,6 @@
-"""The family `signal`: filters, spectra and measures of sampled signals, on NumPy and SciPy."""
+"""The `signal` family: digital signal processing, built on NumPy and SciPy.
+
+It contains filters, spectra and measurements for signals that arrive in blocks of samples.
+"""
 
 __all__ = ()

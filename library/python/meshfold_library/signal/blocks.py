@@ -1,4 +1,8 @@
-"""Follows a signal from block to block, and cuts it into windows."""
+"""Helpers for processing a signal block by block.
+
+`SignalActor` carries state from one block to the next, and `windows_of` splits blocks into fixed-size
+windows.
+"""
 
 from __future__ import annotations
 
@@ -13,22 +17,23 @@ from meshfold_core.actors.ports import In
 from meshfold_core.actors.tick import Tick
 from meshfold_library.parameters import check_size
 from meshfold_library.records import Array, Signal
-from meshfold_library.stateful import Past, Stateful
+from meshfold_library.stateful import Stateful, StreamState
 
-__all__ = ("OnSignal", "channel_of", "dsp", "require_finite", "windows_of")
+__all__ = ("SignalActor", "channel_of", "dsp", "require_finite", "windows_of")
 
 #: It has no annotations, and type checkers infer wrong ones from its defaults.
 dsp: Any = scipy.signal
 
 
-class OnSignal(Stateful, ABC):
-    """A template that remembers the past of the signal on its input."""
+class SignalActor(Stateful, ABC):
+    """The base class of templates that keep state across the blocks of their input signal."""
 
     in_ = In(Signal)
 
     def run(self, tick: Tick[None]) -> None:
-        """Process a block. One with NaN or an infinity fails, so it never enters the memory,
-        and leaves a gap.
+        """Process a block.
+
+        A block that contains NaN or infinity fails and leaves a gap, so that it cannot corrupt the state.
         """
         event = tick.event(self.in_)
         signal = event.value
@@ -36,16 +41,16 @@ class OnSignal(Stateful, ABC):
         if count and channels:
             require_finite(signal.samples)
             span = (signal.index, signal.index + count)
-            past = self.recall(tick, event, (signal.rate, channels), span, self.reach(signal.rate))
+            past = self.state_for(tick, event, (signal.rate, channels), span, self.reach(signal.rate))
             self.process(tick, signal, past)
         tick.done()
 
     @abstractmethod
     def reach(self, rate: float) -> int:
-        """Return for how many samples a sample has an effect on the results."""
+        """Return the number of later samples whose results one input sample can affect."""
 
     @abstractmethod
-    def process(self, tick: Tick[Any], signal: Signal, past: Past) -> None:
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
         """Emit the results of a block that is not empty, and set `past.memory`."""
 
 
@@ -63,8 +68,10 @@ def channel_of(signal: Signal, channel: int) -> Array:
 
 
 def windows_of(samples: Array, rest: Array | None, size: int, hop: int) -> tuple[Array, Array, int]:
-    """Return the complete windows as (windows, channels, size), the samples to keep,
-    and how many the old `rest` had.
+    """Split samples into windows.
+
+    Returns the complete windows with shape (windows, channels, size), the samples to carry over, and the
+    length of the previous `rest`.
     """
     before = 0 if rest is None else len(rest)
     joined = (

@@ -1,4 +1,7 @@
-"""Templates at which signals begin and end: a generator, and WAV files."""
+"""Signal sources and sinks: a waveform generator, and WAV decoding and encoding.
+
+The WAV templates work on bytes, and leave file access to other templates.
+"""
 
 from __future__ import annotations
 
@@ -15,20 +18,21 @@ from meshfold_core.actors.ports import In, Out
 from meshfold_core.actors.tick import Tick
 from meshfold_library.parameters import Channel, Finite, Hertz, Samples, Seconds, Settings, check_size
 from meshfold_library.records import Array, Signal
-from meshfold_library.signal.blocks import OnSignal, dsp
-from meshfold_library.stateful import Past
+from meshfold_library.signal.blocks import SignalActor, dsp
+from meshfold_library.stateful import StreamState
 
 __all__ = ("DecodeWav", "EncodeWav", "Generate")
 
-#: A generator that is further behind, in blocks, leaves a gap.
-_BEHIND_MAX: Final = 64
+#: A generator that lags by more blocks than this skips them, which leaves a gap.
+_LAG_BLOCKS_MAX: Final = 64
 
 
 class Generate(Actor):
-    """Emits a wave of `hz` or Gaussian noise, in blocks of `size` samples, as the graph's clock goes.
+    """Generates a waveform of frequency `hz`, or Gaussian noise, in blocks of `size` samples.
 
-    For noise, `amplitude` is the standard deviation, and the same `seed` gives the same blocks.
-    After a stop it goes on at the present time, so its readers see a gap.
+    The blocks are paced by the graph's clock. For noise, `amplitude` is the standard deviation, and the same
+    `seed` produces the same blocks. After a stop, the generator resumes at the current time, so its readers
+    see a gap.
     """
 
     out = Out(Signal)
@@ -69,7 +73,7 @@ class Generate(Actor):
         period_ns = config.size * 1e9 / config.rate
         due = int((now - state.began + 1) / period_ns)
         first = round(state.covered / period_ns)
-        for block in range(due - 1 if due - first > _BEHIND_MAX else first, due):
+        for block in range(due - 1 if due - first > _LAG_BLOCKS_MAX else first, due):
             time = state.began + round(block * period_ns)
             tick.emit(self.out, Signal(self._samples(block), config.rate, block * config.size, time))
             state.covered = round((block + 1) * period_ns)
@@ -92,9 +96,10 @@ class Generate(Actor):
 
 
 class DecodeWav(Actor):
-    """Emits the samples of a WAV file in blocks of `size`, from -1 to 1. Each file begins with the index 0.
+    """Decodes a WAV file into blocks of `size` samples, scaled to the range from -1 to 1.
 
-    Get the bytes from `read_file`. A file that is shorter than its header says is a failure.
+    Each file starts at index 0. Use `read_file` to get the bytes. A file that is shorter than its header
+    declares is a failure.
     """
 
     in_ = In(bytes)
@@ -122,11 +127,11 @@ class DecodeWav(Actor):
         tick.done()
 
 
-class EncodeWav(OnSignal):
-    """Emits a WAV file for each `duration` of a signal.
-    It emits a shorter one before a gap, and when the network drains.
+class EncodeWav(SignalActor):
+    """Encodes a signal as WAV files, one for each `duration`.
 
-    `int16` clips the samples to the range from -1 to 1. The rate must be a whole number.
+    It emits a shorter file before a gap and when the network drains. The format `int16` clips samples to the
+    range from -1 to 1. The sample rate must be an integer.
     """
 
     out = Out(bytes)
@@ -141,12 +146,12 @@ class EncodeWav(OnSignal):
     def reach(self, rate: float) -> int:
         return max(round(float(self.config.duration) * rate), 1)
 
-    def before_reset(self, tick: Tick[Any], past: Past, key: str | None) -> None:
+    def before_reset(self, tick: Tick[Any], past: StreamState, key: str | None) -> None:
         if past.memory is not None:
             rate, blocks = past.memory
             past.emit(tick, self.out, self._file(rate, numpy.concatenate(blocks)), key)
 
-    def process(self, tick: Tick[Any], signal: Signal, past: Past) -> None:
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
         size = self.reach(signal.rate)
         check_size(size * signal.samples.shape[1] * 4)
         if signal.rate % 1:

@@ -1,4 +1,7 @@
-"""Templates that make one signal of another."""
+"""Templates that transform one signal into another: filters, resampling and gain.
+
+Filter state carries over between blocks, so the result does not depend on the block size.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,8 @@ from meshfold_core.actors.tick import Tick
 from meshfold_core.schema import Schema
 from meshfold_library.parameters import Finite, Hertz, Settings, check_size
 from meshfold_library.records import Array, Signal
-from meshfold_library.signal.blocks import OnSignal, dsp, require_finite
-from meshfold_library.stateful import Past
+from meshfold_library.signal.blocks import SignalActor, dsp, require_finite
+from meshfold_library.stateful import StreamState
 
 __all__ = ("Convolve", "Envelope", "Filter", "Gain", "Resample")
 
@@ -33,9 +36,7 @@ _FACTOR_MAX: Final = 4096
 
 
 class _Design(NamedTuple):
-    """Second-order sections, their state for a constant input of 1,
-    and the samples until their past has decayed.
-    """
+    """An IIR filter: its second-order sections, their steady state for input 1, and its decay in samples."""
 
     sections: Array
     steady: Array
@@ -50,7 +51,7 @@ def _design_of(sections: Array) -> _Design:
     return _Design(sections, dsp.sosfilt_zi(sections), reach)
 
 
-def _filtered(design: _Design, samples: Array, past: Past) -> Array:
+def _filtered(design: _Design, samples: Array, past: StreamState) -> Array:
     state = design.steady[:, :, None] * samples[0] if past.memory is None else past.memory
     both: tuple[Array, Array] = dsp.sosfilt(design.sections, samples, axis=0, zi=state)
     result, past.memory = both
@@ -58,13 +59,15 @@ def _filtered(design: _Design, samples: Array, past: Past) -> Array:
     return result
 
 
-class Filter(OnSignal):
-    """Filters each channel with a recursive filter. It begins as if the first sample had always been there.
+class Filter(SignalActor):
+    """Applies an IIR filter to each channel.
 
-    `lowpass` and `highpass` need one frequency in `hz`, and `bandpass` and `bandstop` two. They are of the
-    `design` and `order`. A highpass of a low frequency removes an offset. `notch` removes the frequency `hz`,
-    and `peak` keeps only that one, with a width of `hz / q`. The kind `sections` takes any filter as
-    `sections`, the second-order sections of SciPy.
+    The filter starts in its steady state for the first sample, which avoids a startup transient.
+
+    `lowpass` and `highpass` need one frequency in `hz`, and `bandpass` and `bandstop` need two. These four
+    use the given `design` and `order`. A highpass with a low cutoff removes a DC offset. `notch` removes the
+    frequency `hz` and `peak` keeps only that frequency, both with a bandwidth of `hz / q`. For any other
+    filter, use the kind `sections` and pass SciPy's second-order sections as `sections`.
     """
 
     out = Out(Signal)
@@ -94,7 +97,7 @@ class Filter(OnSignal):
     def reach(self, rate: float) -> int:
         return _design(self.config, rate).reach
 
-    def process(self, tick: Tick[Any], signal: Signal, past: Past) -> None:
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
         samples = _filtered(_design(self.config, signal.rate), signal.samples, past)
         past.emit(tick, self.out, Signal(samples, signal.rate, signal.index, signal.time))
 
@@ -114,9 +117,10 @@ def _design(config: Filter.Config, rate: float) -> _Design:
     )
 
 
-class Envelope(OnSignal):
-    """Follows the amplitude of each channel: its absolute value, through a lowpass at `hz`.
-    A sine of 1 gives 2/π.
+class Envelope(SignalActor):
+    """Computes the amplitude envelope of each channel: its absolute value, lowpass filtered at `hz`.
+
+    A sine wave with amplitude 1 has the envelope 2/π.
     """
 
     out = Out(Signal)
@@ -135,14 +139,15 @@ class Envelope(OnSignal):
     def reach(self, rate: float) -> int:
         return _design(self._lowpass, rate).reach
 
-    def process(self, tick: Tick[Any], signal: Signal, past: Past) -> None:
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
         samples = _filtered(_design(self._lowpass, signal.rate), numpy.abs(signal.samples), past)
         past.emit(tick, self.out, Signal(samples, signal.rate, signal.index, signal.time))
 
 
-class Convolve(OnSignal):
-    """Convolves each channel with `taps`, an impulse response or a moving average.
-    Before the first sample there are zeros.
+class Convolve(SignalActor):
+    """Convolves each channel with `taps`, such as an impulse response or a moving average.
+
+    The signal is treated as zero before its first sample.
     """
 
     out = Out(Signal)
@@ -164,7 +169,7 @@ class Convolve(OnSignal):
     def reach(self, rate: float) -> int:
         return len(self._taps) - 1
 
-    def process(self, tick: Tick[Any], signal: Signal, past: Past) -> None:
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
         count, channels = signal.samples.shape
         check_size(len(self._taps) * channels * 8)
         before = numpy.zeros((len(self._taps) - 1, channels)) if past.memory is None else past.memory
@@ -190,7 +195,7 @@ def _polyphase(source: float, target: float) -> _Polyphase:
     ratio = Fraction(target / source).limit_denominator(_FACTOR_MAX)
     up, down = ratio.as_integer_ratio()
     if up > _FACTOR_MAX or not math.isclose(source * up / down, target, rel_tol=1e-12):
-        raise ValueError(f"{target:g} to {source:g} is no ratio of whole numbers up to {_FACTOR_MAX}")
+        raise ValueError(f"{target:g} to {source:g} is not a ratio of integers up to {_FACTOR_MAX}")
     if up == down:
         return _Polyphase(1, 1, numpy.ones(1), 0)
     half = 10 * max(up, down)
@@ -199,10 +204,11 @@ def _polyphase(source: float, target: float) -> _Polyphase:
     return _Polyphase(up, down, numpy.concatenate((numpy.zeros(padding), taps)), (half + padding) // down)
 
 
-class Resample(OnSignal):
-    """Changes the rate to `rate`, without aliasing. The results are those of SciPy's `resample_poly`.
+class Resample(SignalActor):
+    """Resamples a signal to `rate`, with an anti-aliasing filter.
 
-    A result waits for the ten samples after it, at the lower of the two rates.
+    The results are the same as those of SciPy's `resample_poly`. The filter adds a latency of ten samples at
+    the lower of the two rates.
     """
 
     out = Out(Signal)
@@ -217,7 +223,7 @@ class Resample(OnSignal):
         design = _polyphase(rate, self.config.rate)
         return len(design.taps) // design.up + 1
 
-    def process(self, tick: Tick[Any], signal: Signal, past: Past) -> None:
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
         up, down, taps, delay = _polyphase(signal.rate, self.config.rate)
         # Positions count from `origin`. `kept` begins at a multiple of `down`,
         # where a result falls on a sample.
@@ -238,8 +244,9 @@ class Resample(OnSignal):
 
 
 class Gain(Actor):
-    """Multiplies the samples by `factor` and by `db` decibels, and adds `offset`.
-    Then it clips them to ±`limit`.
+    """Scales each sample by `factor` and by `db` decibels, and adds `offset`.
+
+    If `limit` is set, the result is then clipped to ±`limit`.
     """
 
     in_ = In(Signal)

@@ -1,4 +1,7 @@
-"""Templates that measure a signal. Their results are records, which expressions can read."""
+"""Templates that compute measurements from a signal.
+
+Their results are records, so expressions can read their fields.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +15,8 @@ from meshfold_core.actors.ports import Out
 from meshfold_core.actors.tick import Tick
 from meshfold_library.parameters import Channel, Finite, Samples, Seconds, Settings
 from meshfold_library.records import Signal
-from meshfold_library.signal.blocks import OnSignal, channel_of, dsp, windows_of
-from meshfold_library.stateful import Past
+from meshfold_library.signal.blocks import SignalActor, channel_of, dsp, windows_of
+from meshfold_library.stateful import StreamState
 
 __all__ = ("Correlate", "Levels", "Peaks", "Silence")
 
@@ -29,12 +32,12 @@ class Level(msgspec.Struct):
     kurtosis: float | None
 
 
-class Levels(OnSignal):
-    """Emits `{time, mean, rms, peak, crest, kurtosis}` for each `size` samples of one `channel`.
+class Levels(SignalActor):
+    """Emits `{time, mean, rms, peak, crest, kurtosis}` for every `size` samples of one `channel`.
 
-    `time` is that of the first sample, `peak` the largest absolute value, and `crest` the peak divided by the
-    RMS. The kurtosis is Pearson's: 3 for Gaussian noise. It is null for a constant window, as is the crest
-    factor for zeros.
+    `time` is the time of the first sample, `peak` is the largest absolute value, and `crest` is the peak
+    divided by the RMS. `kurtosis` uses Pearson's definition, which gives 3 for Gaussian noise. The kurtosis
+    is null for a constant window, and the crest factor is null for a window of zeros.
     """
 
     out = Out(Level)
@@ -49,7 +52,7 @@ class Levels(OnSignal):
     def reach(self, rate: float) -> int:
         return int(self.config.size) - 1
 
-    def process(self, tick: Tick[Any], signal: Signal, past: Past) -> None:
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
         size = self.config.size
         windows, past.memory, before = windows_of(
             channel_of(signal, self.config.channel), past.memory, size, size
@@ -74,12 +77,11 @@ class Peak(msgspec.Struct):
     height: float
 
 
-class Peaks(OnSignal):
-    """Emits `{time, index, height}` for each sample of one `channel` that reaches `height`,
-    and is the highest around it.
+class Peaks(SignalActor):
+    """Detects the peaks in one `channel` that reach `height`, and emits `{time, index, height}` for each.
 
-    It must be higher than the `distance` samples before it, and not lower than as many after it.
-    It is emitted when those are there.
+    A peak must be higher than the `distance` samples before it, and at least as high as the `distance`
+    samples after it. It is emitted once those later samples have arrived.
     """
 
     out = Out(Peak)
@@ -95,7 +97,7 @@ class Peaks(OnSignal):
     def reach(self, rate: float) -> int:
         return 2 * int(self.config.distance)
 
-    def process(self, tick: Tick[Any], signal: Signal, past: Past) -> None:
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
         distance = self.config.distance
         samples = channel_of(signal, self.config.channel)[:, 0]
         joined = samples if past.memory is None else numpy.concatenate((past.memory, samples))
@@ -123,11 +125,12 @@ class Correlation(msgspec.Struct):
     coefficient: float
 
 
-class Correlate(OnSignal):
-    """Emits `{time, lag, coefficient}` for each `size` samples of two `channels`: where they match best.
+class Correlate(SignalActor):
+    """Cross-correlates two `channels`, and emits `{time, lag, coefficient}` for every `size` samples.
 
-    `lag` is the time by which the second follows the first, in seconds. The coefficient is from -1 to 1.
-    If a channel is constant, it is 0 and the lag is null.
+    `lag` is the delay of the second channel relative to the first at the best match, in seconds.
+    `coefficient` ranges from -1 to 1. If either channel is constant, the coefficient is 0 and the lag is
+    null.
     """
 
     out = Out(Correlation)
@@ -142,7 +145,7 @@ class Correlate(OnSignal):
     def reach(self, rate: float) -> int:
         return int(self.config.size) - 1
 
-    def process(self, tick: Tick[Any], signal: Signal, past: Past) -> None:
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
         size = self.config.size
         channel_of(signal, max(self.config.channels))
         windows, past.memory, before = windows_of(signal.samples, past.memory, size, size)
@@ -158,22 +161,22 @@ class Correlate(OnSignal):
             past.emit(tick, self.out, result)
 
 
-class Quiet(msgspec.Struct):
+class SilenceChange(msgspec.Struct):
     """A change between sound and silence."""
 
     time: int
     silent: bool
 
 
-class Silence(OnSignal):
-    """Emits `{time, silent}` when all channels have stayed below `level` for `duration`,
-    and when one reaches it again.
+class Silence(SignalActor):
+    """Detects silence, and emits `{time, silent}` when it starts or ends.
 
-    It also emits what it finds first, at the start and after a gap.
-    `time` is that of the sample that decided.
+    Silence starts when all channels have stayed below `level` for `duration`, and ends when any channel
+    reaches that level. The first state is also emitted, at the start and after a gap. `time` is the time of
+    the sample that caused the change.
     """
 
-    out = Out(Quiet)
+    out = Out(SilenceChange)
     example: ClassVar[dict[str, Any]] = {"level": 0.01, "duration": "200ms"}
 
     class Config(Settings, frozen=True):
@@ -185,7 +188,7 @@ class Silence(OnSignal):
     def reach(self, rate: float) -> int:
         return max(round(float(self.config.duration) * rate), 1)
 
-    def process(self, tick: Tick[Any], signal: Signal, past: Past) -> None:
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
         needed = self.reach(signal.rate)
         last_loud, silent = past.memory or (signal.index - 1, None)
         loud = numpy.flatnonzero(numpy.abs(signal.samples).max(axis=1) >= self.config.level) + signal.index
@@ -197,6 +200,6 @@ class Silence(OnSignal):
                 changes.append((int(loud[at]), False))
         for index, now_silent in changes:
             if now_silent != silent:
-                past.emit(tick, self.out, Quiet(signal.time_of(index), now_silent))
+                past.emit(tick, self.out, SilenceChange(signal.time_of(index), now_silent))
                 silent = now_silent
         past.memory = (int(marks[-2]), silent)

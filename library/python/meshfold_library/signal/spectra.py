@@ -1,4 +1,7 @@
-"""Templates that make and use spectra."""
+"""Templates for the short-time Fourier transform, its inverse, and band power.
+
+They exchange `Spectrum` records.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,8 @@ from meshfold_core.actors.tick import Tick
 from meshfold_core.schema import Schema
 from meshfold_library.parameters import Channel, Finite, Samples, Settings
 from meshfold_library.records import Array, Signal, Spectrum
-from meshfold_library.signal.blocks import OnSignal, dsp, require_finite, windows_of
-from meshfold_library.stateful import Past, Stateful
+from meshfold_library.signal.blocks import SignalActor, dsp, require_finite, windows_of
+from meshfold_library.stateful import Stateful, StreamState
 
 __all__ = ("BandPower", "InverseSpectrum", "ToSpectrum")
 
@@ -31,10 +34,10 @@ def _checked(spectrum: Spectrum) -> Array:
     return spectrum.bins
 
 
-class ToSpectrum(OnSignal):
-    """Cuts a signal into windows of `size` samples, one every `hop`, and emits their Fourier transforms.
+class ToSpectrum(SignalActor):
+    """Computes a short-time Fourier transform over windows of `size` samples, one every `hop` samples.
 
-    By default the windows overlap by half. The bins are those of `numpy.fft.rfft`, without any scaling.
+    By default, the windows overlap by half. The bins are the unscaled output of `numpy.fft.rfft`.
     """
 
     out = Out(Spectrum)
@@ -54,7 +57,7 @@ class ToSpectrum(OnSignal):
     def reach(self, rate: float) -> int:
         return int(self.config.size) - 1
 
-    def process(self, tick: Tick[Any], signal: Signal, past: Past) -> None:
+    def process(self, tick: Tick[Any], signal: Signal, past: StreamState) -> None:
         size = self.config.size
         hop = self.config.hop or size // 2
         windows, past.memory, before = windows_of(signal.samples, past.memory, size, hop)
@@ -78,8 +81,9 @@ def _synthesis_taper(name: str, size: int, hop: int) -> Array:
 
 
 class InverseSpectrum(Stateful):
-    """Makes a signal of spectra again, by adding up their windows.
-    The first `size - hop` samples are left out.
+    """Reconstructs a signal from its spectra by overlap-add.
+
+    The first `size - hop` samples are omitted, because their windows are incomplete.
     """
 
     in_ = In(Spectrum)
@@ -97,7 +101,7 @@ class InverseSpectrum(Stateful):
         size = spectrum.size
         hop = spectrum.hop
         form = (spectrum.rate, size, hop, spectrum.window, channels)
-        past = self.recall(tick, event, form, (spectrum.index, spectrum.index + count * hop), size)
+        past = self.state_for(tick, event, form, (spectrum.index, spectrum.index + count * hop), size)
         if count and channels:
             windows = numpy.fft.irfft(spectrum.bins, size) * _synthesis_taper(spectrum.window, size, hop)
             overlap, incomplete = past.memory or (0.0, size - hop)
@@ -132,8 +136,9 @@ def _band_weights(bands: tuple[tuple[float, float], ...], rate: float, size: int
 class BandPower(Actor):
     """Emits the power of one `channel` in each of the `bands`, for each window of a spectrum.
 
-    A band is a name with two frequencies in Hz. The upper one does not belong to it.
-    A power is a mean square, in the square of the signal's unit: a sine with the amplitude 2 has the power 2.
+    `bands` maps a name to a lower and an upper frequency in Hz, and the upper frequency is exclusive. The
+    power is the mean square, in the square of the signal's unit, so a sine wave with amplitude 2 has the
+    power 2.
     """
 
     in_ = In(Spectrum)

@@ -1,4 +1,7 @@
-"""The template that reads frames."""
+"""The template that reads frames from a video file or a live camera.
+
+A file is read without loss, under backpressure. A live camera cannot wait, so it drops frames instead.
+"""
 
 from __future__ import annotations
 
@@ -38,16 +41,18 @@ class Progress(msgspec.Struct):
 class Camera(Actor):
     """Emits the frames of a `source`: a file, a device such as `/dev/video0`, or `rtsp://host:port/path`.
 
-    A live camera is opened again when it fails or is silent for `timeout`. Meanwhile it is a problem of the
-    node. If readers are slow, they get the newest frame, with the taint DELIVERY_SAMPLED. The frame after a
-    failure has DELIVERY_DROPPED. `progress` gets `{frames, skipped, ended}` each time. Redirects are not
-    followed. A device is asked for `size` and `rate`.
+    A live camera is reopened if it fails or sends nothing for `timeout`, and the node reports a problem until
+    it recovers. Slow readers get only the latest frame, with the taint DELIVERY_SAMPLED. The first frame
+    after a failure has the taint DELIVERY_DROPPED. In both cases, `progress` emits
+    `{frames, skipped, ended}`. RTSP redirects are not followed. For a device, `size` and `rate` request a
+    capture mode.
 
-    A file loses no frame. It plays at its own speed, or with `pace=False` as fast as it is read, and
-    continues after a restart. Its frames have the time since its start. `progress` tells when it has ended.
+    A file is read without dropping frames, and resumes where it stopped after a restart. It plays in real
+    time or, with `pace=False`, as fast as its readers consume it. Frame times are relative to the start of
+    the file. `progress` reports the end of the file.
 
-    It needs the file in `Effects.files`, the device in `devices`, or the server in `connect`.
-    A `password` is in `secrets`.
+    The file must be allowed by `Effects.files`, the device by `devices`, and the server by `connect`. A
+    `password` must be allowed by `secrets`.
     """
 
     out = Out(Image)
@@ -90,7 +95,7 @@ class Camera(Actor):
         self._began: int | None = None
 
     def check_effects(self) -> None:
-        """Refuse to start if the source is not allowed."""
+        """Reject to start if the source is not allowed."""
         self._opener()
 
     def _opener(self) -> functools.partial[Any]:
@@ -120,7 +125,7 @@ class Camera(Actor):
                 problems.clear("camera")
             else:
                 text = f"{self.config.source} gives no frames: {reason}"
-                problems.report("camera", text, fix="check the camera; it is tried again")
+                problems.report("camera", text, fix="check the camera; the connection is retried")
 
         if opener.func is open_file:
             try:
@@ -194,9 +199,7 @@ class Camera(Actor):
 
 
 def _frames_after(container: Any, position: int) -> Iterator[tuple[Any, int]]:
-    """Yield the frames of a file that are later than a position, with their times in ns.
-    A damaged one is None.
-    """
+    """Yield the frames of a file after a position, with their times in ns. A corrupt frame is None."""
     stream = container.streams.video[0]
     if position > 0 and stream.duration:
         container.seek(int(position / stream.time_base) // 10**9, stream=stream)

@@ -1,4 +1,7 @@
-"""Reads a live camera in a thread, connects again when it fails, and keeps only the newest frame."""
+"""A background reader for a live camera.
+
+It runs in a thread, reconnects with exponential backoff, and keeps only the latest frame.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +11,14 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, Final, NamedTuple
 
-__all__ = ("LiveReader", "Taken")
+__all__ = ("LiveFrame", "LiveReader")
 
-#: The pauses before the first and the later attempts to connect, in seconds.
-_PAUSE_S: Final = 0.1
-_PAUSE_MAX_S: Final = 5.0
+#: The initial and the maximum backoff between connection attempts, in seconds.
+_BACKOFF_S: Final = 0.1
+_BACKOFF_MAX_S: Final = 5.0
 
 
-class Taken(NamedTuple):
+class LiveFrame(NamedTuple):
     """A frame, and what was lost since the last one that was taken.
 
     :param skipped: frames that a newer one has replaced
@@ -29,7 +32,7 @@ class Taken(NamedTuple):
 
 
 class LiveReader:
-    """Begins to read at once, and goes on until `close`.
+    """Starts reading immediately, and continues until `close`.
 
     :param report: called with the reason when the camera fails, and with None when it works again
     """
@@ -40,14 +43,14 @@ class LiveReader:
         self._connect = connect
         self._report = report
         self._changed = threading.Condition()
-        self._newest: Taken | None = None
+        self._newest: LiveFrame | None = None
         self._broken = False
         self._closed = threading.Event()
-        self._pause_s = _PAUSE_S
+        self._backoff_s = _BACKOFF_S
         self._thread = threading.Thread(target=self._run, name="meshfold camera", daemon=True)
         self._thread.start()
 
-    def take(self, timeout_s: float) -> Taken | None:
+    def take(self, timeout_s: float) -> LiveFrame | None:
         """Return the newest frame, or None if no new one comes in time."""
         with self._changed:
             taken = self._changed.wait_for(lambda: self._newest, timeout_s)
@@ -66,13 +69,13 @@ class LiveReader:
                     self._read(container)
                 reason = "the stream has ended"
             except Exception as error:  # noqa: BLE001 - whatever a camera sends, the next connection may work
-                # The text of an error of FFmpeg has the URL, with the password.
+                # FFmpeg's full error message contains the URL, including the password.
                 reason = getattr(error, "strerror", None) or f"{type(error).__name__}: {error}"
             if not self._closed.is_set():
                 self._report(reason)
             self._broken = True
-            self._closed.wait(self._pause_s)
-            self._pause_s = min(self._pause_s * 2, _PAUSE_MAX_S)
+            self._closed.wait(self._backoff_s)
+            self._backoff_s = min(self._backoff_s * 2, _BACKOFF_MAX_S)
 
     def _read(self, container: Any) -> None:
         for number, frame in enumerate(container.decode(video=0)):
@@ -80,13 +83,15 @@ class LiveReader:
                 return
             if number == 0:
                 self._report(None)
-                self._pause_s = _PAUSE_S
+                self._backoff_s = _BACKOFF_S
             if frame.is_corrupt:
                 self._broken = True
                 continue
             with self._changed:
                 old = self._newest
                 skipped = 0 if old is None else old.skipped + 1
-                self._newest = Taken(frame, time.time_ns(), skipped, self._broken or bool(old and old.broken))
+                self._newest = LiveFrame(
+                    frame, time.time_ns(), skipped, self._broken or bool(old and old.broken)
+                )
                 self._broken = False
                 self._changed.notify()

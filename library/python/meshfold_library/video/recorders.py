@@ -1,4 +1,7 @@
-"""Templates that write video files."""
+"""Templates that record video files, either continuously or around a trigger.
+
+Open files are not part of the actor's state, so a restart begins a new file.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ class _Recorder(Actor):
             raise ValueError(f"one actor records at most {_KEYS_MAX} keys")
         self._seen[event.key] = tick.now
         tick.wake_after(_IDLE_S)
-        self._forget_idle(tick)
+        self._evict_idle(tick)
         recording = self._open.get(event.key)
         if recording is not None:
             is_full = time_of(event) - recording.start >= self.config.duration * 1e9
@@ -79,16 +82,16 @@ class _Recorder(Actor):
             marks: dict[str, Any] = {"taints": [*recording.taints], "labels": [*recording.labels]}
             tick.emit(self.out, recording.close(), key=key, parents=recording.parents, **marks)
 
-    def _forget(self, tick: Tick[None], key: str | None) -> None:
+    def _evict(self, tick: Tick[None], key: str | None) -> None:
         del self._seen[key]
         self._complete(tick, key)
 
-    def _forget_idle(self, tick: Tick[None]) -> None:
+    def _evict_idle(self, tick: Tick[None]) -> None:
         for key in [key for key, seen in self._seen.items() if tick.now - seen >= _IDLE_S * 0.9e9]:
-            self._forget(tick, key)
+            self._evict(tick, key)
 
     def on_timer(self, tick: Tick[None]) -> None:
-        self._forget_idle(tick)
+        self._evict_idle(tick)
 
     def on_drain(self, tick: Tick[None]) -> None:
         for key in list(self._open):
@@ -101,11 +104,11 @@ class _Recorder(Actor):
 
 
 class Write(_Recorder):
-    """Records frames as MP4 files in `folder`, one for each key and `duration`.
-    It emits `{path, frames, start, end}` of each.
+    """Records frames as MP4 files in `folder`, with one file for each key and `duration`.
 
-    A file also ends when the size changes, the time goes back, no frame comes for 10 s, or the network
-    drains. After a crash it can be played, except for its last seconds. Files are never replaced or removed.
+    It emits `{path, frames, start, end}` for each finished file. A file also ends when the frame size
+    changes, the time goes backwards, no frame arrives for 10 s, or the network drains. After a crash, the
+    file is playable except for its last seconds. Existing files are never overwritten or deleted.
     """
 
     example: ClassVar[dict[str, Any]] = {"folder": "/data/video", "duration": "10m"}
@@ -126,13 +129,14 @@ class Write(_Recorder):
 
 
 class Clip(_Recorder):
-    """Records the frames from `before` an event on `trigger` until `after` it,
-    in files like those of `video.write`.
+    """Records a clip from `before` each event on `trigger` until `after` it.
 
-    The time of a trigger is its field `time`, or else that of the newest frame with its key. Further triggers
-    extend the clip, and are its parents. Earlier frames wait in memory, at most `bytes_max` for each key, and
-    do not survive a restart. A clip that lacks its beginning or its end has the taint DELIVERY_DROPPED. A
-    trigger that gets no frame at all is a warning of the node.
+    The files are like those of `video.write`. The time of a trigger is its field `time`, or else the time of
+    the latest frame with the same key. Further triggers extend the clip, and all triggers become its parents.
+
+    Recent frames are buffered in memory, up to `bytes_max` for each key, and do not survive a restart. A clip
+    that lacks its beginning or its end has the taint DELIVERY_DROPPED. If a trigger gets no frames at all,
+    the node reports a warning.
     """
 
     trigger = In[Any](Var("trigger"))
@@ -160,14 +164,14 @@ class Clip(_Recorder):
         self._triggers: dict[str | None, deque[Event[Any]]] = {}
 
     def run(self, tick: Tick[None]) -> None:
-        """Keep a frame or note a trigger, and write what is due."""
+        """Buffer a frame or register a trigger, and write what is due."""
         event = tick.event(tick.port)
         if tick.port == "trigger":
             self._on_trigger(event)
         else:
             recent = self._recent.get(event.key)
             if recent and time_of(event) < time_of(recent[-1]):
-                self._forget(tick, event.key)
+                self._evict(tick, event.key)
             self._admit(tick, event)
             self._keep(event)
         if event.key in self._wanted:
@@ -240,12 +244,12 @@ class Clip(_Recorder):
             tick.problems.report("trigger", text, fix="check the camera and its clock", severity="warning")
         self._complete(tick, key)
 
-    def _forget(self, tick: Tick[None], key: str | None) -> None:
+    def _evict(self, tick: Tick[None], key: str | None) -> None:
         self._mark_incomplete(key)
         self._end_clip(tick, key)
         self._recent.pop(key, None)
         self._evicted.pop(key, None)
-        super()._forget(tick, key)
+        super()._evict(tick, key)
 
     def on_drain(self, tick: Tick[None]) -> None:
         """Complete the open clips, without their ends."""

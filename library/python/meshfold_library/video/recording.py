@@ -1,4 +1,7 @@
-"""One video file that is being written."""
+"""A writer for one MP4 file.
+
+The file is fragmented, so it stays playable if the process crashes before closing it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Opens files, devices and RTSP streams, so that FFmpeg can open nothing else on their behalf."""
+"""Opens video files, devices and RTSP streams with FFmpeg.
+
+Containers and protocols are restricted, so that an input cannot make FFmpeg open other files or URLs.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ __all__ = ("open_device", "open_file", "open_stream", "server_of")
 
 #: Playlists are left out, because they name further files and URLs.
 _CONTAINERS: Final = "mov,matroska,avi,mpegts,flv,ogg,h264,hevc,mjpeg,jpeg_pipe,gif,yuv4mpegpipe"
-#: The decoder refuses larger frames, which would not fit into an event.
+#: The decoder rejects larger frames, which would not fit into an event.
 _PIXELS_MAX: Final = 22_000_000
 _RTSP_PORT: Final = 554
 #: The header of a redirect. FFmpeg ignores carriage returns within it.
@@ -28,7 +31,8 @@ _LOCATION: Final = re.compile(rb"\r*".join(bytes([letter]) for letter in b"locat
 
 def server_of(url: str) -> tuple[str, int]:
     """Return the host and the port of an RTSP URL.
-    Raises `ValueError` if it is not valid, or contains a login.
+
+    :raises ValueError: if the URL is invalid, or contains credentials
     """
     parts = urlsplit(url)
     if parts.scheme != "rtsp" or not parts.hostname or "@" in parts.netloc or re.search(r"[\s\x00]", url):
@@ -37,7 +41,7 @@ def server_of(url: str) -> tuple[str, int]:
 
 
 class _CameraRelay(Relay):
-    """Reaches one server, and spoils its redirects."""
+    """Relays to one server, and disables its redirects by renaming the `Location` header."""
 
     def __init__(self, server: tuple[str, int], timeout_s: float) -> None:
         self._server = server

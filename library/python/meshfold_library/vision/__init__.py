@@ -1,3 +1,6 @@
-"""The family `vision`: images, on OpenCV and Pillow."""
+"""The `vision` family: image processing, built on OpenCV and Pillow.
+
+The templates exchange `Image` records.
+"""
 
 __all__ = ()

@@ -1,4 +1,7 @@
-"""Templates that make one image of another. OpenCV writes each result into the memory of its event."""
+"""Image transformations: resizing, cropping, colour adjustment and blurring.
+
+OpenCV writes each result directly into the buffer of its event, which avoids a copy.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ def _moved(image: Image, pixels: Array, left: float, top: float, scales: tuple[f
     return Image(pixels, image.format, image.time, origin)
 
 
-class _OnImage(Actor, ABC):
+class _ImageTransform(Actor, ABC):
     in_ = In(Image)
     out = Out(Image)
 
@@ -67,12 +70,12 @@ class _OnImage(Actor, ABC):
     def change(self, image: Image) -> Image: ...
 
 
-class Resize(_OnImage):
-    """Scales an image to `width` by `height`.
+class Resize(_ImageTransform):
+    """Resizes an image to `width` by `height` pixels.
 
-    `letterbox` keeps its proportions, and fills the rest with the gray `fill`. `cover` keeps them, and cuts
-    off the edges. `stretch` does not keep them. The result knows its `origin`, so boxes that are found in it
-    refer to the first picture.
+    The `fit` mode `letterbox` keeps the aspect ratio and pads the image with the gray level `fill`. `cover`
+    keeps the aspect ratio and crops the edges. `stretch` ignores the aspect ratio. The result records its
+    `origin`, so boxes that are detected in it refer to the original image.
     """
 
     example: ClassVar[dict[str, Any]] = {"width": 224, "height": 224, "fit": "cover"}
@@ -118,9 +121,10 @@ def _middle(pixels: Array, width: int, height: int) -> tuple[Array, int, int]:
     return pixels[top : top + height, left : left + width], left, top
 
 
-class Crop(_OnImage):
-    """Cuts out `width` by `height` pixels, from `left` and `top`.
-    An image that does not contain them all is a failure.
+class Crop(_ImageTransform):
+    """Crops an image to `width` by `height` pixels, starting at `left` and `top`.
+
+    An image that does not contain the whole region is a failure.
     """
 
     example: ClassVar[dict[str, Any]] = {"left": 10, "top": 20, "width": 64, "height": 48}
@@ -145,11 +149,11 @@ class Crop(_OnImage):
         return _moved(image, pixels, config.left, config.top, (1, 1))
 
 
-class Colour(_OnImage):
-    """Converts an image to a `format`. Then it multiplies the distance from the middle gray by `contrast`,
-    and adds `brightness`.
+class Colour(_ImageTransform):
+    """Converts an image to `format`, and adjusts its `contrast` and `brightness`.
 
-    Values go from 0 to 255, and are clipped to that. Transparency stays as it is.
+    Each value's distance from middle gray is multiplied by `contrast`, and `brightness` is then added. The
+    results are clipped to the range from 0 to 255. The alpha channel is unchanged.
     """
 
     example: ClassVar[dict[str, Any]] = {"format": "gray"}
@@ -174,9 +178,11 @@ class Colour(_OnImage):
         return Image(pixels, format, image.time, image.origin)
 
 
-class Blur(_OnImage):
-    """Blurs an image. `radius` is in pixels: the standard deviation for `gaussian`,
-    and half the width for `box` and `median`.
+class Blur(_ImageTransform):
+    """Blurs an image.
+
+    `radius` is in pixels. It is the standard deviation for `gaussian`, and half the kernel width for `box`
+    and `median`.
     """
 
     example: ClassVar[dict[str, Any]] = {"radius": 2}

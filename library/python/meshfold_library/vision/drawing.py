@@ -1,4 +1,7 @@
-"""The template that draws on images."""
+"""The template that draws shapes and bounding boxes on images.
+
+It draws on a copy, because other readers share the input image.
+"""
 
 from __future__ import annotations
 
@@ -46,13 +49,15 @@ class Shape(Settings, frozen=True):
 
 
 class Draw(Actor):
-    """Draws `shapes` on each image. With `boxes`, it waits for the boxes of each image, and draws them with
-    labels and landmarks.
+    """Draws `shapes` on each image.
 
-    A shape is `{kind, points, colour, filled, size, text}`, with points as (x, y) in pixels. A `line` and a
-    `polygon` have two or more, and a `rectangle` two corners. A `circle` has its middle, and the radius
-    `size`. A `text` has its lower left corner, and the height `size`. `{time}` in it is replaced by the time
-    of the image, in UTC. Colours are (red, green, blue).
+    If `boxes` is set, the template also waits for the boxes of each image, and draws them with their labels
+    and landmarks.
+
+    A shape is `{kind, points, colour, filled, size, text}`, with points as (x, y) in pixels and colours as
+    (red, green, blue). A `line` or `polygon` has two or more points, and a `rectangle` has two corners. A
+    `circle` has its centre and the radius `size`. A `text` has its lower left corner and the height `size`,
+    and `{time}` in it is replaced by the image's time in UTC.
     """
 
     wait = "zip"

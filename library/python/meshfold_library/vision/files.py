@@ -1,4 +1,7 @@
-"""Templates that read and write picture files."""
+"""Templates that decode and encode image files.
+
+Only four formats are decoded, because some of Pillow's other readers start external programs.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +35,10 @@ _MODES: Final = {"rgb": "RGB", "bgr": "RGB", "rgba": "RGBA", "gray": "L"}
 
 
 class Decode(Actor):
-    """Makes an image of a JPEG, PNG, WebP or BMP file, turned upright as its EXIF data say.
+    """Decodes a JPEG, PNG, WebP or BMP file into an image, and applies its EXIF orientation.
 
-    A file that is cut off is a failure. So is one with more than `pixels_max` pixels, before it is unpacked.
-    JPEG has no checksum, so other damage may only show in the picture.
+    A truncated file is a failure. So is a file with more than `pixels_max` pixels, which is checked before
+    decompression. JPEG has no checksum, so other corruption may be visible only in the image.
     """
 
     in_ = In(bytes)
@@ -54,7 +57,7 @@ class Decode(Actor):
         """Decode a file."""
         data = tick[self.in_]
         if data[:2] not in _READERS:
-            raise ValueError("the bytes are no JPEG, PNG, WebP or BMP file")
+            raise ValueError("the bytes are not a JPEG, PNG, WebP or BMP file")
         picture: Pillow.Image = _READERS[data[:2]](io.BytesIO(data))
         width, height = picture.size
         if width * height > self.config.pixels_max:
@@ -70,8 +73,10 @@ class Decode(Actor):
 
 
 class Encode(Actor):
-    """Makes a file of an image. `quality` is for JPEG and WebP.
-    JPEG has no transparency, so `rgba` is a failure there.
+    """Encodes an image as a JPEG, PNG or WebP file.
+
+    `quality` applies to JPEG and WebP. JPEG has no alpha channel, so encoding an `rgba` image as JPEG is a
+    failure.
     """
 
     in_ = In(Image)

@@ -1,4 +1,7 @@
-"""The template that finds motion."""
+"""The template that detects motion by frame differencing.
+
+It keeps one downscaled frame for each key.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ import cv2
 
 from meshfold_core.actors.ports import In, Out
 from meshfold_core.actors.tick import Tick
-from meshfold_library.parameters import Pixels, Seconds, Settings, Share
+from meshfold_library.parameters import Pixels, Ratio, Seconds, Settings
 from meshfold_library.records import Box, Image, Motion
 from meshfold_library.stateful import Stateful
 from meshfold_library.vision.changes import Byte, converted
@@ -17,12 +20,14 @@ __all__ = ("FindMotion",)
 
 
 class FindMotion(Stateful):
-    """Compares each frame with the one before, and emits `{moving, share, time, box}`.
-    Frames with motion also go to `moving`.
+    """Detects motion by comparing each frame with the previous one, and emits `{moving, share, time, box}`.
 
-    Both are made gray, and scaled to at most `width` pixels. A pixel has changed if it differs by more than
-    `threshold`, of 255. There is motion if more than `share` of the pixels have. The first frame has none,
-    nor has one after more than `gap`.
+    Frames that contain motion are also forwarded to `moving`.
+
+    Both frames are converted to grayscale and scaled down so that their longer side has at most `width`
+    pixels. A pixel has changed if it differs by more than `threshold`, out of 255. There is motion if the
+    fraction of changed pixels exceeds `share`. The first frame never has motion, nor does a frame that
+    follows a break longer than `gap`.
     """
 
     in_ = In(Image)
@@ -34,7 +39,7 @@ class FindMotion(Stateful):
         """The parameters."""
 
         threshold: Byte = 25
-        share: Share = 0.01
+        share: Ratio = 0.01
         width: Pixels = 160
         gap: Seconds = 5.0
 
@@ -52,7 +57,7 @@ class FindMotion(Stateful):
         size = (max(round(width * scale), 1), max(round(height * scale), 1))
         small = cv2.resize(converted(image, "gray"), size, interpolation=cv2.INTER_AREA)
         # The reach of a frame is the next frame, so positions are only used to find gaps.
-        past = self.recall(tick, event, (width, height), (time, time), 1, round(config.gap * 1e9))
+        past = self.state_for(tick, event, (width, height), (time, time), 1, round(config.gap * 1e9))
         before, taints, labels = past.memory or (small, (), ())
         past.memory = (small, event.taints, event.labels)
         changed = cv2.threshold(cv2.absdiff(small, before), config.threshold, 255, cv2.THRESH_BINARY)[1]

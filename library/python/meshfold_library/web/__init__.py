@@ -1,3 +1,6 @@
-"""The family `web`: web services, on httpx."""
+"""The `web` family: clients for web services, built on httpx.
+
+It shares its HTTP client with the built-in `http_request` template.
+"""
 
 __all__ = ()

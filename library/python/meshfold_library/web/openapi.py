@@ -1,4 +1,7 @@
-"""The template that calls a web service."""
+"""The template that calls a web service through its OpenAPI document.
+
+It handles authentication, rate limiting and retries. `operation.py` builds the requests.
+"""
 
 from __future__ import annotations
 
@@ -27,31 +30,31 @@ __all__ = ("OpenApi",)
 Retries: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=100)]
 Size: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=VALUE_BYTES_MAX)]
 
-#: The pause before the first retry, and the longest one, in seconds.
-_PAUSE_S: Final = 0.5
-_PAUSE_MAX_S: Final = 300.0
-_REPEATABLE: Final = ("GET", "HEAD", "PUT", "DELETE", "OPTIONS")
+#: The initial and the maximum backoff between retries, in seconds.
+_BACKOFF_S: Final = 0.5
+_BACKOFF_MAX_S: Final = 300.0
+_IDEMPOTENT_METHODS: Final = ("GET", "HEAD", "PUT", "DELETE", "OPTIONS")
 
 
 class OpenApi(Actor):
-    """Calls an `operation` of an OpenAPI 3 `document` for each event, and emits the response
-    `{status, headers, body}`.
+    """Calls an `operation` of an OpenAPI 3 `document` for each event, and emits `{status, headers, body}`.
 
-    The document is a JSON or YAML file within `Effects.files`. The operation is an `operationId`, or a text
-    such as `GET /orders`. An event is an object with its parameters by name, and its `body`. Values are
-    quoted, so they cannot change the path or add a parameter. The `server`, by default that of the document,
-    must be in `Effects.http`. Redirects are not followed.
+    `document` is a JSON or YAML file within `Effects.files`. `operation` is an `operationId`, or a string
+    such as `GET /orders`. Each input event is an object with the operation's parameters by name, and its
+    `body`. Values are escaped, so they cannot change the path or add a parameter. The `server` defaults to
+    the one in the document, and must be in `Effects.http`. Redirects are not followed.
 
-    `secret`, within `Effects.secrets`, is read for each request. It is sent as the document says: as a key,
-    as a bearer token, or as `user:password`. Where a response repeats it, it becomes `***`. At most `rate`
-    requests begin each second. `parallel=8` in `Network.add` runs eight at once.
+    `secret` must be within `Effects.secrets`, and is read for each request. It is sent as the document
+    specifies: as an API key, as a bearer token, or as `user:password`. If a response contains the secret, it
+    is replaced by `***`.
 
-    A request is repeated up to `retries` times after the status 429, and if its method allows that, after 502
-    to 504 or no response. All requests wait as long as `Retry-After` says. `error` gets the reason if there
-    was no complete response within `timeout`.
+    At most `rate` requests start each second. To run eight requests concurrently, pass `parallel=8` to
+    `Network.add`. A request is retried up to `retries` times after status 429 or a failure to connect.
+    Idempotent methods are also retried after status 502 to 504 or a missing response. A `Retry-After` header
+    delays all requests. If there is no complete response within `timeout`, the reason is emitted on `error`.
 
-    If `error` is neither connected nor exposed, the tick fails instead, so `on_failure` applies.
-    The same holds for `out` and a status from 300.
+    If `error` is neither connected nor exposed, the tick fails instead, so `on_failure` applies. The same is
+    true of `out` for a status of 300 or above.
     """
 
     in_ = In[Any](Var("in", ("json",)))
@@ -98,10 +101,14 @@ class OpenApi(Actor):
         return None if self.config.secret is None else effects_of(self).reveal(self.config.secret)
 
     def check_effects(self) -> None:
-        """Refuse to start if the document or the server is not allowed, or the login does not fit."""
+        """Reject to start if the document or the server is not allowed, or the login does not fit."""
         effects_of(self).check_url(self._server)
         if "?" in self._server or "#" in self._server:
-            raise WiringError("a server has no query", fix="write https://host/path", item=self.added_as)
+            raise WiringError(
+                "the server URL must not have a query or a fragment",
+                fix="write https://host/path",
+                item=self.added_as,
+            )
         if self._secret() is None and self._operation.needs_login:
             raise WiringError(
                 f"{self.config.operation} needs a login", fix="give it a secret", item=self.added_as
@@ -111,7 +118,7 @@ class OpenApi(Actor):
             raise WiringError(what, fix="add a security scheme, or leave out the secret", item=self.added_as)
 
     async def start(self, tick: Tick[None]) -> None:
-        """Make the client. It uses no proxy, and keeps no cookies."""
+        """Create the HTTP client. It uses no proxy, and keeps no cookies."""
         tls = ssl.create_default_context()
         self._client = HttpClient(effects_of(self), tls, self.config.timeout, self.config.bytes_max)
 
@@ -126,30 +133,30 @@ class OpenApi(Actor):
         secret = self._secret()
         request = self._operation.request(values, secret)
         wired = self.wiring.connected
-        is_repeatable = self._operation.method in _REPEATABLE
+        is_idempotent = self._operation.method in _IDEMPOTENT_METHODS
         attempt = 0
         while True:
-            await self._take_turn()
+            await self._throttle()
             is_last = attempt == self.config.retries or tick.stopping
-            pause_s = _PAUSE_S * 2**attempt
+            backoff_s = _BACKOFF_S * 2**attempt
             try:
                 response = await self._exchange(request, secret)
             except NO_RESPONSE as error:
-                if is_last or not (is_repeatable or isinstance(error, httpx.ConnectError)):
+                if is_last or not (is_idempotent or isinstance(error, httpx.ConnectError)):
                     reason = without_secret(f"{type(error).__name__}: {error}".encode(), secret).decode()
                     return tick.done(error=reason) if "error" in wired else tick.fail(reason)
             else:
                 status = response["status"]
-                if is_last or not (status == 429 or (is_repeatable and 502 <= status <= 504)):
+                if is_last or not (status == 429 or (is_idempotent and 502 <= status <= 504)):
                     if status >= 300 and "out" not in wired:
                         return tick.fail(f"the response has the status {status}: {response['body']!s:.200}")
                     return tick.done(out=response)
-                asked = response["headers"].get("retry-after", "")
-                pause_s = int(asked[:9]) if asked.isdecimal() else pause_s
-            self._next_s = max(self._next_s, time.monotonic() + min(pause_s, _PAUSE_MAX_S))
+                retry_after = response["headers"].get("retry-after", "")
+                backoff_s = int(retry_after[:9]) if retry_after.isdecimal() else backoff_s
+            self._next_s = max(self._next_s, time.monotonic() + min(backoff_s, _BACKOFF_MAX_S))
             attempt += 1
 
-    async def _take_turn(self) -> None:
+    async def _throttle(self) -> None:
         while (left_s := self._next_s - time.monotonic()) > 0:  # noqa: ASYNC110 - it waits for a time
             await asyncio.sleep(left_s)
         self._next_s = time.monotonic() + 1 / (self.config.rate or math.inf)

@@ -1,4 +1,7 @@
-"""One operation of an OpenAPI 3 document, and how it makes a request of an event."""
+"""Builds HTTP requests for one operation of an OpenAPI 3 document.
+
+Event values are untrusted, so they can never alter the path or set reserved headers.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +61,9 @@ class Operation:
             for key in (item[method].get("operationId"), f"{method.upper()} {path}")
         }
         if name not in operations:
-            raise LookupError(f"it has no operation {name}, but {', '.join(filter(None, operations)):.300}")
+            raise LookupError(
+                f"it has no operation {name}; its operations are {', '.join(filter(None, operations)):.300}"
+            )
         self._path, method, item = operations[name]
         if not self._path.startswith("/"):
             raise ValueError(f"the path {self._path} does not begin with /")
@@ -100,8 +105,9 @@ class Operation:
         raise ValueError("its references form a cycle")
 
     def request(self, values: Mapping[str, Any], secret: str | None) -> Request:
-        """Return the request for the parameters and the `body`.
-        Raises `ValueError` or `TypeError` if they do not fit.
+        """Build the request from the parameters and the `body` in `values`.
+
+        :raises ValueError, TypeError: if the values do not match the operation
         """
         known = {*self._parameters, *(["body"] if self._body else [])}
         required = [
@@ -110,7 +116,8 @@ class Operation:
         required += ["body"] if self._body.get("required") else []
         if unknown := sorted(values.keys() - known):
             raise ValueError(
-                f"the operation has no parameter {unknown[0]:.100}, but {', '.join(sorted(known))}"
+                f"the operation has no parameter {unknown[0]:.100};"
+                f" its parameters are {', '.join(sorted(known))}"
             )
         if absent := [name for name in required if values.get(name) is None]:
             raise ValueError(f"the operation needs {', '.join(absent)}")
@@ -166,9 +173,7 @@ def _put(request: Request, parameter: Mapping[str, Any], value: Any) -> None:
 
 
 def without_secret(data: bytes, secret: str | None) -> bytes:
-    """Return what a server has sent, with `***` for the secret:
-    as it is, or as a URL, JSON or a login has it.
-    """
+    """Replace the secret with `***` in a response, in its plain, URL, JSON and base64 encodings."""
     if not secret:
         return data
     in_json = msgspec.json.encode(secret).decode()[1:-1]
