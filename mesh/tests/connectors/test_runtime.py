@@ -314,10 +314,10 @@ async def test_a_command_sends_a_setpoint_to_the_address_of_its_binding(
 
 
 @pytest.mark.parametrize(
-    ("order", "rows"), [("seek table --to now", [1, 3]), ("seek table --to first", [1, 1, 2, 3])]
+    ("command", "rows"), [("seek table --to now", [1, 3]), ("seek table --to first", [1, 1, 2, 3])]
 )
 async def test_a_command_holds_if_a_sink_restarts_before_its_next_write(
-    simulated_mesh: SimulatedMesh, order: str, rows: list[float]
+    simulated_mesh: SimulatedMesh, command: str, rows: list[float]
 ) -> None:
     class Failing(Table):
         fails = False
@@ -337,7 +337,7 @@ async def test_a_command_holds_if_a_sink_restarts_before_its_next_write(
     await run.close()
     await node.publish(results, 2.0)
     await simulated_mesh.advance("1s")
-    await simulated_mesh.command(f"consumer {order} --yes")
+    await simulated_mesh.command(f"consumer {command} --yes")
     table.fails = True
     node.sink("table", table, of=results)
     await simulated_mesh.advance("2s")
