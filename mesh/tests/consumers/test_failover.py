@@ -369,7 +369,7 @@ async def test_one_node_cannot_take_all_places_in_the_roster(
             await report(a, consumer)
         await report(b, "three")
         for consumer in ("three", "four"):
-            with pytest.raises(QueueFull, match="at most 2 works"):
+            with pytest.raises(QueueFull, match="at most 2 consumers"):
                 await report(a, consumer)
         await report(a, "one", 0)
         await report(a, "four")

@@ -154,7 +154,7 @@ async def test_a_kill_after_any_step_continues_from_the_newest_checkpoint(
         return counted
 
     for owner, name in (
-        (migration._Migration, "_tell_voters"),
+        (migration._Migration, "_notify_voters"),
         (BrokerCheckpoints, "replace"),
         (ClaimedTask, "write"),
         (DiskCheckpoints, "replace"),
