@@ -229,7 +229,7 @@ async def test_an_expired_owner_keeps_what_it_stored_while_no_voter_ran_and_eras
         await store(spare, shared, [2])
     # The grant ends now.
     ended_ms = time.time_ns() // 10**6 + 1
-    for module in ("mesh.voter.store.owners", "security.grant_book"):
+    for module in ("mesh.voter.store.owners", "security.grant_store"):
         monkeypatch.setattr(f"meshfold_{module}.SKEW_MS", ended_ms - owning.not_after_ms)
     await eventually(lambda: time.time_ns() // 10**6 > ended_ms)
     await contractor.send_junk()
