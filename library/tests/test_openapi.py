@@ -139,7 +139,7 @@ def test_what_is_not_allowed_or_does_not_fit_is_refused_at_the_start(
     refusals: list[tuple[dict[str, Any], type[Exception], str]] = [
         ({"server": "http://127.0.0.2"}, EffectDenied, "http"),
         ({"document": "/etc/passwd"}, EffectDenied, "files"),
-        ({"operation": "getOrders"}, WiringError, "but getOrder"),
+        ({"operation": "getOrders"}, WiringError, "operations are getOrder"),
         ({"secret": {"$env": "HOME"}}, EffectDenied, "secrets"),
         ({"secret": "s3cret"}, WiringError, "not valid"),
         ({"secret": None}, WiringError, "needs a login"),
