@@ -21,3 +21,7 @@ def test_each_thing_has_one_name_and_each_name_one_thing() -> None:
     names = Counter(name for things in groups for name in things)
     assert [name for name, count in names.items() if count > 1] == []
     assert len({id(thing) for things in groups for thing in things.values()}) == len(names)
+
+
+def test_every_error_is_public() -> None:
+    assert public_api.exported("meshfold.core.errors") == public_api.exported("meshfold_core.errors")
